@@ -90,12 +90,16 @@ class HostFacts:
                 found = found or full
         return found
 
-    def read_envfile(self, path: str, identity: UserIdentity | None) -> EnvFile:
+    def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
         """Parse an `envfile` for a daemon's user; return its variables and its problems."""
         from lowsuper.process import envfile
 
         try:
             data = envfile.read_bytes(path, (identity or self.master).uid)
+            if syntax != "sh":
+                from lowsuper.process.variables import parse_foreign
+
+                return parse_foreign(data, path, syntax, None), []
             changes = envfile.parse(data, os.path.abspath(path.removeprefix("-")))
         except KernelError as error:
             # The master may run as a more privileged user than `lowsuper check`.

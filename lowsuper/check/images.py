@@ -38,6 +38,8 @@ def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
     environment = build_environment({}, (*daemon.image_env, *daemon.env))
     facts = JailFacts(environment.variables, JailSpec(daemon.root, keeps=daemon.mounts))
     program = daemon.command.argv[0]
+    if daemon.expand_command and any(char in program for char in "$'\"\\"):
+        return  # the program is only known at the start
     if not facts.find_program(program, daemon.chdir or "/"):
         origin = daemon.origin.replace(key="command", value=daemon.command.text)
         reason = f"program {program} not found in the image"

@@ -164,11 +164,11 @@ class JailFacts:
         """Skip the check: the configuration parser already rejects credentials in a jail."""
         return ""
 
-    def read_envfile(self, path: str, identity: UserIdentity | None) -> EnvFile:
+    def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
         """Parse an `envfile` in the jail; return its variables and its problems."""
         optional = "-" * path.startswith("-")
         outside = self.host_path(path.removeprefix("-"))
-        return facts.HostFacts({}).read_envfile(optional + outside, identity)
+        return facts.HostFacts({}).read_envfile(optional + outside, identity, syntax)
 
     def supplementary_groups(self, number: str) -> str:
         """Return "": supplementary groups are not checked in a jail."""

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
         def check_credential(self, path: str, identity: UserIdentity | None) -> str:
             """Return an error message if the file cannot be used as a credential, else ""."""
 
-        def read_envfile(self, path: str, identity: UserIdentity | None) -> EnvFile:
+        def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
             """Parse an `envfile`; return its variables and its problems."""
 
         def supplementary_groups(self, number: str) -> str:
@@ -308,7 +308,7 @@ class _ConfigChecker:
         """Check a daemon's envfiles and credentials; return its PATH, or "" if inherited."""
         changes: list[EnvChange] = []
         for file in daemon.envfile:
-            found, problems = self._facts.read_envfile(file, identity)
+            found, problems = self._facts.read_envfile(file, identity, daemon.envfile_syntax)
             changes += found
             origin = daemon.origin.replace(key="envfile", value=file)
             for reason, advice, is_error in problems:

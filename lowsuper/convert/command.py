@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig
 
 USAGE = """\
-usage: lowsuper convert [--strict] [--from FORMAT] FILE
+usage: lowsuper convert [--strict] [--images] [--from FORMAT] FILE
 
 Convert another supervisor's configuration file and print the result. For example:
 
@@ -27,6 +27,7 @@ Convert another supervisor's configuration file and print the result. For exampl
 FORMAT is uwsgi, supervisord, procfile, compose or systemd. By default it is detected from the
 file's name and content. No command from the file is run. Settings that are not converted exactly
 are reported on standard error and in comments; with --strict, the exit status is then 1.
+With --images, the services of a Compose file run in their images instead of on the host.
 """
 FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
 _MAX_CHARACTERS = 1 << 20  # per file, and per [include] pattern
@@ -53,8 +54,10 @@ def main(args: Sequence[str]) -> int:
     if options:
         stdio.write(USAGE)
         return 0
-    is_strict = "--strict" in rest
-    rest = ["--from" if arg == "--from=" else arg for arg in rest if arg != "--strict"]
+    is_strict, images = "--strict" in rest, "--images" in rest
+    rest = [
+        "--from" if arg == "--from=" else arg for arg in rest if arg not in ("--strict", "--images")
+    ]
     try:
         options, rest = split_known(rest, (OptionSpec("from", "", "FORMAT"),))
     except OptionError:
@@ -67,7 +70,7 @@ def main(args: Sequence[str]) -> int:
         _print_error(f"--from {requested_format}: must be one of {', '.join(FORMATS)}")
         return 2
     try:
-        text, losses = convert_with_losses(rest[0], requested_format)
+        text, losses = convert_with_losses(rest[0], requested_format, images=images)
     except ConvertError as error:
         _print_error(f"{rest[0]}: {error}")
         return 1
@@ -94,21 +97,26 @@ def convert(path: str, requested_format: str = "") -> str:
     return convert_with_losses(path, requested_format)[0]
 
 
-def convert_with_losses(path: str, requested_format: str = "") -> tuple[str, list[str]]:
+def convert_with_losses(
+    path: str, requested_format: str = "", *, images: bool = False
+) -> tuple[str, list[str]]:
     """Convert a file; return the configuration and a message for each inexact setting.
 
     Args:
         path: The input file, or `-` for standard input.
         requested_format: The input format, or "" to detect it.
+        images: Whether Compose services run in their images.
 
     Raises:
         ConvertError: The file is unreadable, is invalid or defines no daemons.
     """
     text = _read(path)
     kind = requested_format or detect_format(path, text)
+    if images and kind != "compose":
+        raise ConvertError(f"--images requires a Compose file (parsed as {kind})")
     absolute_path = os.path.abspath("stdin" if path == "-" else path)
     try:
-        config = _parse(kind, text, absolute_path)
+        config = _parse(kind, text, absolute_path, images=images)
     except RecursionError:
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
@@ -134,7 +142,7 @@ def detect_format(path: str, text: str) -> str:
     return detected
 
 
-def _parse(kind: str, text: str, path: str) -> ConvertedConfig:
+def _parse(kind: str, text: str, path: str, *, images: bool) -> ConvertedConfig:
     if kind == "supervisord":
         from lowsuper.convert import supervisord
 
@@ -146,7 +154,7 @@ def _parse(kind: str, text: str, path: str) -> ConvertedConfig:
     if kind == "compose":
         from lowsuper.convert import compose
 
-        return compose.parse(text, path)
+        return compose.parse(text, path, _read_optional, images=images)
     if kind == "systemd":
         from lowsuper.convert import systemd
 

@@ -1,488 +1,379 @@
-"""Converter for Docker Compose files whose commands can run without their images."""
+"""Converter for Docker Compose files."""
 
 from __future__ import annotations
 
 import os
 import re
 
-from lowsuper.convert.model import (
-    REFERENCE,
-    ConvertedConfig,
-    ConvertError,
-    Setting,
-    display_text,
-    variable_marker,
-)
-from lowsuper.convert.quoting import join, keep_or_join, quote, split
-from lowsuper.convert.yaml_loader import load
+from lowsuper.convert import compose_command, compose_container
+from lowsuper.convert.compose_project import ProjectReader, as_mapping
+from lowsuper.convert.compose_values import NO_EQUIVALENT, ServiceValues, format_value, locate
+from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
+from lowsuper.convert.yaml_loader import Scalar
+from lowsuper.core.base.errors import KernelError
+from lowsuper.process.variables import parse_dotenv
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.model import DaemonSection
+    from collections.abc import Callable
+
+    from lowsuper.convert.compose_project import Mapping
     from lowsuper.convert.yaml_loader import Value
 
-    Service = dict[str, Value]
-
-_NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-_OPERATOR = re.compile(r":?[-?+]")
-_MAX_DISPLAY_LENGTH = 200
 _EQUIVALENT_KEYS = {
     "stop_signal": "stopsignal",
     "stop_grace_period": "stop_timeout",
-    "mem_limit": "cgroup_memory_max",
-    "pids_limit": "cgroup_pids_max",
     "oom_score_adj": "oom_score",
     "hostname": "hostname",
 }
+_CONVERTERS = {
+    "environment": compose_command.convert_environment,
+    "env_file": compose_command.convert_env_files,
+    "ulimits": compose_container.convert_ulimits,
+    "security_opt": compose_container.convert_security_options,
+}
+_HOST_PORTS = "ports are not mapped; every port that the daemon listens on is a port of the host"
 _REASONS = {
-    "extends": "cannot extend another file; merge the files with docker compose config",
-    "image": "images are not used; install the programs on the host",
-    "build": "images are not used; install the programs on the host",
-    "ports": "ports are not mapped; the daemon listens directly on the host",
-    "expose": "ports are not mapped; the daemon listens directly on the host",
-    "volumes": "the daemon sees the host's files; use mounts = SOURCE:TARGET for bind mounts",
+    "extends": "cannot read the other file; merge the files with docker compose config",
+    "include": "cannot resolve this entry; merge the files with docker compose config",
+    "image": "the image's files, user and isolation are not used; see --images",
+    "build": "images are not built; provide an image, or install the programs on the host",
+    "ports": _HOST_PORTS,
+    "expose": _HOST_PORTS,
+    "volumes": "volumes are not managed; use mounts = SOURCE:TARGET for bind mounts",
     "networks": "the daemon uses the host network",
+    "network_mode": "the daemon uses the host network",
     "links": "the daemon uses the host network",
-    "container_name": "no container is created",
-    "version": "obsolete setting, ignored",
+    "container_name": "the daemon is named after the service",
+    "healthcheck": "a oneshot is ready when it exits successfully",
+    "secrets": "use credential = NAME:FILE, or mounts with an image",
     "tty": "use tty = /dev/... to attach a terminal",
     "stdin_open": "use stdin = true to keep standard input open",
 }
-_HEALTH_KEYS = {
-    "interval": "health_every",
-    "retries": "health_fails",
-    "start_period": "health_grace",
+_HANDLED_KEYS = ("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir")
+_OFF_BY_DEFAULT = ("privileged", "read_only", "tty", "stdin_open", "init")
+_RESTART_POLICIES = {
+    **dict.fromkeys(("", "no", "false", "none"), "never"),
+    **dict.fromkeys(("always", "unless-stopped", "any"), "always"),
+    "on-failure": "on-failure",
 }
-_DEFAULT_HEALTH_INTERVAL = "30s"
-_HEALTH_REASONS = {
-    "timeout": "a health check times out after health_every or 10 s, whichever is shorter",
-    "start_interval": "readiness is checked at increasing intervals",
+_DEPENDENCY_KEYS = {
+    "service_started": "after",
+    "service_healthy": "wants",
+    "service_completed_successfully": "requires",
 }
-_NO_EQUIVALENT = "no equivalent in lowsuper"
-_COMMAND_IN_OTHER_FILE = (
-    "the command is in another file; merge the files with docker compose config"
-)
-_REPLACED_LISTS = ("command", "entrypoint", "test")
-"""Keys whose list replaces the inherited list instead of extending it."""
-_HANDLED_KEYS = frozenset(
-    (
-        *("command", "entrypoint", "environment", "env_file", "depends_on"),
-        *("restart", "profiles", "scale"),
-    )
-)
+_DOCKERFILE_USER = re.compile(r"^[ \t]*USER[ \t]+(\S+)", re.IGNORECASE | re.MULTILINE)
+_ROOT = ("0", "root")
 
 
-def parse(text: str, path: str) -> ConvertedConfig:
-    """Convert a Compose file. Relative paths are resolved in the directory of `path`.
+def parse(
+    text: str,
+    path: str,
+    read_optional: Callable[[str], str] = lambda _: "",
+    *,
+    images: bool = False,
+) -> ConvertedConfig:
+    """Convert a Compose file.
+
+    Args:
+        text: The content of the file.
+        path: Its absolute path.
+        read_optional: Returns the content of another file, or "" if it does not exist.
+        images: Whether the services run in their images rather than on the host.
 
     Raises:
         ConvertError: The file is not a valid Compose file, or PyYAML is not installed.
     """
-    document = load(text)
-    services = document.get("services") if isinstance(document, dict) else None
-    if not isinstance(document, dict) or not isinstance(services, dict):
-        raise ConvertError("invalid Compose file: no services section")
-    return _ComposeConverter(services, os.path.dirname(path)).convert(document)
+    reader = ProjectReader(read_optional)
+    document = reader.read(text, path)
+    project = _Project(path, read_optional, images=images)
+    for other, content in reader.documents.items():
+        if content and other != path:
+            project.config.add_comment(f"Merged with {other}.")
+    return project.convert(document)
 
 
-def interpolate(text: str, *, in_shell: bool) -> str:
-    """Replace `$NAME` and `${NAME:-default}` with variable markers, and `$$` with `$`.
+class _Project:
+    """Single-use converter for a merged Compose document."""
 
-    Args:
-        text: A value from the Compose file.
-        in_shell: Whether a shell will expand the result. If not, a variable that has a default is
-            replaced by that default now.
+    def __init__(self, path: str, read_optional: Callable[[str], str], *, images: bool) -> None:
+        self.config = ConvertedConfig()
+        self.path = path
+        self.read_optional = read_optional
+        self.uses_images = images
+        self.oneshots: set[str] = set()
+        self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
+        self._variables: dict[str, dict[str, str]] = {}  # by project directory
 
-    Raises:
-        ConvertError: A variable reference is invalid.
-    """
-    parts: list[str] = []
-    start = 0
-    while (dollar := text.find("$", start)) >= 0:
-        parts.append(text[start:dollar])
-        result, start = _read_variable(text, dollar + 1, in_shell=in_shell)
-        parts.append(result)
-    return "".join([*parts, text[start:]])
+    def find_variables(self, directory: str) -> dict[str, str]:
+        """Return the current variables of the main project or of an included one."""
+        if directory not in self._variables:
+            main = os.path.dirname(self.path)
+            inherited = dict(os.environ) if directory == main else self.find_variables(main)
+            path = os.path.join(directory, ".env")
+            try:
+                own = parse_dotenv(self.read_optional(path), path, inherited)
+            except (KernelError, ConvertError) as error:
+                self.config.comment_on(path, None, str(error))
+                own = {}
+            self._variables[directory] = own | inherited
+        return self._variables[directory]
 
-
-def _read_variable(text: str, start: int, *, in_shell: bool) -> tuple[str, int]:
-    """Parse the variable after a `$`; return its replacement and its end offset."""
-    if text[start : start + 1] == "$":
-        return "$", start + 1
-    braced = text[start : start + 1] == "{"
-    name = _NAME.match(text, start + braced)
-    if name is None:
-        raise ConvertError(f"{text}: invalid variable reference; write $$ for a literal $")
-    if not braced:
-        return variable_marker("{" if in_shell else "$", name[0]), name.end()
-    end = _find_closing_brace(text, start)
-    operator = _OPERATOR.match(text, name.end(), end)
-    if operator is None:
-        if name.end() != end:
-            raise ConvertError(f"invalid variable reference {text[start - 1 : end + 1]}")
-        return variable_marker("{" if in_shell else "$", name[0]), end + 1
-    other = interpolate(text[operator.end() : end], in_shell=in_shell)
-    if in_shell:
-        return variable_marker("{", f"{name[0]}{operator[0]}{_escape_default(other)}"), end + 1
-    return other if "-" in operator[0] else variable_marker("$", name[0]), end + 1
-
-
-def _find_closing_brace(text: str, start: int) -> int:
-    """Return the index of the brace that matches the opening brace at `start`."""
-    depth = 0
-    for index in range(start, len(text)):
-        depth += (text[index] == "{") - (text[index] == "}")
-        if not depth:
-            return index
-    raise ConvertError(f"{text}: missing closing brace")
-
-
-def _escape_default(text: str) -> str:
-    """Escape the default value in `"${NAME:-default}"`, keeping nested variables."""
-    pieces = re.split("\0\\{([^\0]*)\0", text)
-    for index in range(0, len(pieces), 2):
-        pieces[index] = re.sub(r'([\\"`$}])', r"\\\1", pieces[index])
-    return "".join(
-        piece if index % 2 == 0 else f"${{{piece}}}" for index, piece in enumerate(pieces)
-    )
-
-
-def _as_strings(value: Value) -> list[str]:
-    """Return a YAML list or single value as a list of strings."""
-    if isinstance(value, list):
-        return [item if isinstance(item, str) else _format_value(item) for item in value]
-    return [] if value is None else [_format_value(value)]
-
-
-def _format_value(value: Value) -> str:
-    """Format a YAML value on one line, truncating long lists and mappings."""
-    if isinstance(value, dict):
-        pairs = ((key, _format_value(item)) for key, item in value.items())
-        text = ", ".join(f"{key}: {item}" if item else key for key, item in pairs)
-    elif isinstance(value, list):
-        text = ", ".join(map(_format_value, value))
-    else:
-        return value or ""
-    return text if len(text) <= _MAX_DISPLAY_LENGTH else text[:_MAX_DISPLAY_LENGTH] + "..."
-
-
-def _resolve_extends(services: dict[str, Service]) -> dict[str, Service]:
-    """Merge each service with the service in the same file that it `extends`.
-
-    Raises:
-        ConvertError: A base service is unknown, or the services form a cycle.
-    """
-    resolved: dict[str, Service | None] = {}  # None while in progress, to detect cycles
-
-    def find(name: str) -> Service:
-        result = resolved.setdefault(name, None)
-        if result is not None:
-            return result
-        override = services[name]
-        extends = override.get("extends")
-        base = extends.get("service") if isinstance(extends, dict) else extends
-        if isinstance(base, str) and not (isinstance(extends, dict) and extends.get("file")):
-            if base not in services or resolved.get(base, override) is None:
-                raise ConvertError(
-                    f"service {name}: cannot extend {base}: unknown service or circular reference"
-                )
-            merged = _merge(find(base), override)
-            assert isinstance(merged, dict)
-            override = {key: value for key, value in merged.items() if key != "extends"}
-        resolved[name] = override
-        return override
-
-    return {name: find(name) for name in services}
-
-
-def _merge(base: Value, override: Value, key: str = "") -> Value:
-    """Merge an overriding value into an inherited value by the rules of Compose."""
-    if override is None and isinstance(base, dict | list):
-        return base
-    if key in ("environment", "depends_on") and isinstance(base, list) != isinstance(
-        override, list
-    ):
-        base, override = _as_mapping(base), _as_mapping(override)
-    if isinstance(base, dict) and isinstance(override, dict):
-        changed = {item: _merge(base.get(item), value, item) for item, value in override.items()}
-        return base | changed
-    if isinstance(base, list) and isinstance(override, list) and key not in _REPLACED_LISTS:
-        return [*base, *(item for item in override if item not in base)]
-    return override
-
-
-def _as_mapping(value: Value) -> Value:
-    """Convert a list of `NAME=value` and `NAME` entries to a mapping."""
-    if not isinstance(value, list):
-        return value
-    parts = (text.partition("=") for text in _as_strings(value))
-    return {name: text if equals else None for name, equals, text in parts}
-
-
-def _parse_argv(value: Value) -> list[str]:
-    """Return the argument list of a `command` or `entrypoint` value."""
-    if isinstance(value, list):
-        return [interpolate(word, in_shell=True) for word in _as_strings(value)]
-    return split(interpolate(_format_value(value), in_shell=True)) if value else []
-
-
-class _ComposeConverter:
-    """Single-use converter for one Compose file."""
-
-    def __init__(self, services: dict[str, Value], base_dir: str) -> None:
-        definitions = {
-            name: service if isinstance(service, dict) else {} for name, service in services.items()
-        }
-        self._services = _resolve_extends(definitions)
-        self._base_dir = base_dir
-        self._config = ConvertedConfig()
-        self._daemon_names: dict[
-            str, list[str]
-        ] = {}  # service -> its automatically started daemons
-        self._oneshots = {
-            other
-            for service in self._services.values()
-            for other, condition in _list_conditions(service)
-            if condition == "service_completed_successfully"
-        }
-
-    def convert(self, document: dict[str, Value]) -> ConvertedConfig:
-        self._config.set("reload-mercy", "10")
+    def convert(self, document: Mapping) -> ConvertedConfig:
+        config = self.config
+        config.at(1)
+        config.set("reload-mercy", "10")
+        for name in ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_PROFILES"):
+            if self.find_variables(os.path.dirname(self.path)).get(name):
+                config.comment_on(name, None, "this variable is set, but it is not applied")
         for key, value in document.items():
-            if key != "services" and not key.startswith("x-"):
-                self._config.comment_on(
-                    key, _format_value(value), _REASONS.get(key, "applies only to containers")
-                )
-        if len(self._services) > 1:
-            names = " ".join(self._services)
-            self._config.add_comment(
-                f"To resolve the service names, add this to /etc/hosts: 127.0.0.1 {names}"
+            if value and key not in ("services", "version", "name") and not key.startswith("x-"):
+                locate(config, key)
+                config.comment_on(key, format_value(value), _REASONS.get(key, NO_EQUIVALENT))
+        services = as_mapping(document.get("services"))
+        if len(services) > 1:
+            config.add_comment(
+                f"To resolve service names, add this to /etc/hosts: 127.0.0.1 {' '.join(services)}"
             )
-        converted: list[tuple[DaemonSection, Service]] = []
-        for name, service in self._services.items():
-            size = len(str(service))
-            for _ in range(self._replica_count(name, service)):
-                daemon = self._config.add_daemon(name, size)
-                converted.append((daemon, service))
+        converters = [_Service(self, name, as_mapping(each)) for name, each in services.items()]
+        for step in (_Service.read_dependencies, _Service.convert, _Service.add_daemons):
+            for service in converters:
+                locate(config, service.name)
                 try:
-                    self._convert_service(daemon, name, service)
+                    step(service)
                 except ValueError as error:
-                    raise ConvertError(f"service {name}: {error}") from None
-                if daemon.starts_automatically:
-                    self._daemon_names.setdefault(name, []).append(daemon.name)
-        for daemon, service in converted:
-            self._convert_dependencies(daemon, service)
-        lines = (line for daemon in self._config.daemons for line in daemon.lines)
-        uses_variables = any(isinstance(line, Setting) and "\0$" in line.value for line in lines)
-        if uses_variables and os.path.exists(dotenv_path := f"{self._base_dir}/.env"):
-            example = f"set -a; . {quote(dotenv_path)}; lowsuper ..."
-            self._config.add_comment(
-                f"Export .env before starting lowsuper so that $(...) expands: {example}"
-            )
-        return self._config
+                    location = config.location.replace(f"{self.path}:", "line ")
+                    raise ConvertError(f"{location}: service {service.name}: {error}") from None
+        for service in converters:
+            service.add_dependencies()
+        return config
 
-    @staticmethod
-    def _replica_count(name: str, service: Service) -> int:
-        deploy = service.get("deploy")
-        replicas = deploy.get("replicas") if isinstance(deploy, dict) else None
-        count = service.get("scale") or replicas
-        if not count:
-            return 1
-        if not isinstance(count, str) or not count.isdecimal() or len(count) > 4:
-            raise ConvertError(f"service {name}: invalid replica count {_format_value(count)}")
-        return int(count)
 
-    def _convert_service(self, daemon: DaemonSection, name: str, service: Service) -> None:
-        entry, command = (_parse_argv(service.get(key)) for key in ("entrypoint", "command"))
-        words = [*entry, *command]
-        if not words or words[0].startswith("-"):
-            image = _format_value(service.get("image") or service.get("build"))
-            problem = "no command" if not words else "only command arguments"
-            explanation = (
-                f"the command is defined by the image {image}" if image else _COMMAND_IN_OTHER_FILE
-            )
-            daemon.disabled_reason = f"{name} has {problem} in this file: {explanation}."
-            daemon.set("command", join(words) or "...")
-        elif not entry and isinstance(service.get("command"), str):
-            text = interpolate(_format_value(service["command"]), in_shell=True)
-            daemon.set("command", keep_or_join(text, words))
-        else:
-            daemon.set("command", join(words))
-        if "profiles" in service:
-            daemon.comment_on(
-                "profiles",
-                _format_value(service["profiles"]),
-                f"start the daemon with lowsuper start {name}",
-            )
-            daemon.set("start", "manual")
-        if not service.get("working_dir"):
-            daemon.set("chdir", self._build_context(service))
+class _Service:
+    """Converts one service to a section, which is then copied for each replica."""
+
+    def __init__(self, project: _Project, name: str, service: Mapping) -> None:
+        self.name = name
+        self._project = project
+        self._service = service
+        self._daemon = DaemonSection(name, project.config)
+        directory = os.path.dirname(name.path if isinstance(name, Scalar) else project.path)
+        self._values = ServiceValues(self._daemon, directory, project.find_variables(directory))
+        self._has_image = project.uses_images and bool(service.get("image"))
+        self._dependencies: list[tuple[str, str]] = []  # daemon key and service
+        self._replicas: list[DaemonSection] = []
+        self._count = 1
+
+    def _get(self, *keys: str) -> Value:
+        """Return a possibly nested value, and make its line the current location."""
+        value: Value = self._service
+        for key in keys:
+            mapping = as_mapping(value)
+            locate(self._project.config, next((each for each in mapping if each == key), None))
+            value = mapping.get(key)
+        return value
+
+    def read_dependencies(self) -> None:
+        values = self._values
+        for other, options in as_mapping(self._get("depends_on")).items():
+            condition = "service_started"
+            for key, value in values.items(options):
+                if key == "condition":
+                    condition = values.constant(key, value)
+                elif (key, value) not in (("required", "true"), ("restart", "false")):
+                    values.report(f"depends_on.{key}", value)
+            if condition not in _DEPENDENCY_KEYS:
+                raise ValueError(f"unknown condition {condition}")
+            self._dependencies.append((_DEPENDENCY_KEYS[condition], other))
+            if condition == "service_completed_successfully":
+                self._project.oneshots.add(other)
+
+    def convert(self) -> None:
+        daemon, values = self._daemon, self._values
+        if self._has_image:
+            image = values.resolve("image", self._get("image"))
+            daemon.set("image", compose_container.image_reference(image))
+            if not self._service.keys() & {"network_mode", "ports", "expose"}:
+                values.report("image", self._get("image"), _HOST_PORTS)
+        self._convert_command()
+        self._convert_user()
+        self._convert_directory()
+        self._convert_start()
+        is_restarted = self._convert_restart()
         daemon.set("stop_group", "false")
-        self._convert_restart(daemon, name, service)
-        for env_file in self._list_env_files(service.get("env_file")):
-            daemon.set("envfile", env_file)
-        self._convert_environment(daemon, service.get("environment"))
-        for key, value in service.items():
-            if key == "healthcheck" and name in self._oneshots:
-                daemon.comment_on(
-                    key, _format_value(value), "a oneshot is ready when it exits successfully"
-                )
-            else:
-                self._convert_key(daemon, service, key, value)
+        if not self._has_image:
+            daemon.set("clean_env", "true")
+            daemon.set("env_default", "PATH=${PATH:-/usr/local/bin:/usr/bin:/bin}")
+        for key, value in values.items(self._service):
+            if key == "healthcheck" and self.name not in self._project.oneshots:
+                compose_command.convert_healthcheck(values, value, is_restarted=is_restarted)
+            elif value and key not in (*_HANDLED_KEYS, "profiles", "cap_add", "cap_drop"):
+                self._convert_key(key, value)
+        if values.needs_dotenv:
+            for directory in dict.fromkeys((values.directory, os.path.dirname(self._project.path))):
+                daemon.set("expand_file", "-" + os.path.join(directory, ".env"))
+        variables = self._project.find_variables(values.directory)
+        if "COMPOSE_PROJECT_NAME" in str(self._service) and "COMPOSE_PROJECT_NAME" not in variables:
+            locate(self._project.config, self.name)
+            values.report("COMPOSE_PROJECT_NAME", None, "not set by lowsuper; add it to .env")
 
-    def _list_env_files(self, value: Value) -> list[str]:
-        """Return the service's `env_file` paths, preceded by .env if that file exists."""
-        dotenv_path = f"{self._base_dir}/.env"
-        result = [dotenv_path] if os.path.exists(dotenv_path) else []
-        for item in value if isinstance(value, list) else [value]:
-            path = item.get("path") if isinstance(item, dict) else item
-            if not isinstance(path, str):
-                continue
-            is_optional = isinstance(item, dict) and item.get("required") == "false"
-            full_path = os.path.join(self._base_dir, interpolate(path, in_shell=False))
-            result.append("-" * is_optional + os.path.normpath(full_path))
-        return list(dict.fromkeys(result))
-
-    def _build_context(self, service: Service) -> str:
-        """Return the build context, which stands in for the image's working directory."""
-        build = service.get("build")
-        context = build.get("context") if isinstance(build, dict) else build
-        directory = interpolate(context, in_shell=False) if isinstance(context, str) else "."
-        return os.path.normpath(os.path.join(self._base_dir, directory))
-
-    def _convert_restart(self, daemon: DaemonSection, name: str, service: Service) -> None:
-        if name in self._oneshots:
-            daemon.set("type", "oneshot")
-            return
-        policy, _, count = _format_value(service.get("restart") or "no").partition(":")
-        if policy in ("no", "on-failure"):
-            daemon.set("restart", "never" if policy == "no" else policy)
-        if count:
-            daemon.set("max_restarts", f"{count}/1d")
-
-    @staticmethod
-    def _convert_environment(daemon: DaemonSection, value: Value) -> None:
-        if isinstance(value, dict):
-            pairs = [
-                (name, None if text is None else _format_value(text))
-                for name, text in value.items()
-            ]
-        else:
-            parts = (text.partition("=") for text in _as_strings(value))
-            pairs = [(name, text if equals else None) for name, equals, text in parts]
-        for name, text in pairs:
-            # Daemons already inherit the variables from lowsuper's environment and .env.
-            if text is not None and text not in (f"${name}", f"${{{name}}}"):
-                daemon.set("env", f"{name}={interpolate(text, in_shell=True)}")
-
-    def _convert_key(self, daemon: DaemonSection, service: Service, key: str, value: Value) -> None:
-        if key in _HANDLED_KEYS or key.startswith("x-"):
-            return
-        text = _format_value(value)
-        if key in _EQUIVALENT_KEYS:
-            result = _interpolate_setting(daemon, key, text)
-            daemon.set(
-                _EQUIVALENT_KEYS[key],
-                result.lower().removesuffix("b") if key == "mem_limit" else result,
+    def _convert_command(self) -> None:
+        entrypoint, command = self._get("entrypoint"), self._get("command")
+        text = compose_command.convert_command(self._values, [entrypoint, command])
+        if self._has_image:
+            if entrypoint is not None:
+                self._daemon.set("entrypoint", "none")
+            elif command is not None and not text:
+                self._values.report("command", None, "cannot be empty; the image's Cmd is used")
+        elif self._project.uses_images and self._service.get("build"):
+            self._daemon.disabled_reason = f"{self.name} has no image: build one and set image."
+        elif not text or text.lstrip("'\"").startswith("-"):
+            problem = "only command arguments" if text else "no command"
+            source = "another file" if "extends" in self._service else "its image; see --images"
+            self._daemon.disabled_reason = (
+                f"{self.name} has {problem} in this file: the command is in {source}."
             )
-        elif key == "working_dir":
-            self._convert_working_dir(daemon, service, text)
-        elif key == "user":
-            user, colon, group = _interpolate_setting(daemon, key, text).partition(":")
-            daemon.set("uid", user)
-            if colon:
-                daemon.set("gid", group)
-        elif key == "healthcheck" and isinstance(value, dict):
-            _convert_healthcheck(daemon, value, is_restarted=service.get("restart", "no") != "no")
+            if not text:
+                self._daemon.set("command", "...")
+
+    def _convert_user(self) -> None:
+        text = self._get("user")
+        user, _, group = self._values.resolve("user", text).partition(":")
+        is_root = user in _ROOT
+        if user:
+            self._daemon.set("uid", user)
+        elif text:
+            self._daemon.require_user("user", format_value(text), "the user is empty")
+        elif "extends" in self._service:
+            self._get("extends")
+            self._daemon.require_user("extends", None, "the other file may set a user")
+        elif not self._has_image:
+            builder = self._find_dockerfile_user()
+            is_root = builder in _ROOT
+            if not is_root:
+                self._daemon.require_user("build", None, f"the Dockerfile has USER {builder}")
+        if group:
+            self._daemon.set("gid", group)
+        if self._get("cap_add") or self._get("cap_drop"):
+            compose_container.convert_capabilities(self._values, self._service, is_root=is_root)
+
+    def _find_dockerfile_user(self) -> str:
+        build = self._get("build")
+        options = build if isinstance(build, dict) else {}
+        text = options.get("dockerfile_inline")
+        if build and not text:
+            name = self._values.resolve("dockerfile", options.get("dockerfile")) or "Dockerfile"
+            text = self._project.read_optional(os.path.join(self._build_context(), name))
+        users: list[str] = _DOCKERFILE_USER.findall(str(text))
+        return users[-1].partition(":")[0] if users else "root"
+
+    def _build_context(self) -> str:
+        """Return the build context, which stands in for the image's working directory."""
+        build = self._get("build")
+        return self._values.path(
+            "build", build.get("context") if isinstance(build, dict) else build
+        )
+
+    def _convert_directory(self) -> None:
+        values = self._values
+        directory = values.resolve("working_dir", self._get("working_dir"))
+        if directory and not self._has_image:
+            if mounted := compose_container.find_host_path(values, self._get("volumes"), directory):
+                directory = mounted
+            elif "\0" not in directory and not os.path.isdir(directory):
+                reason = "not found on the host; using the build context"
+                values.report("working_dir", self._get("working_dir"), reason)
+                directory = ""
+        if directory or not self._has_image:
+            self._daemon.set("chdir", directory or self._build_context())
+
+    def _convert_start(self) -> None:
+        value = self._get("scale") or self._get("deploy", "replicas") or "1"
+        count = self._values.constant("replicas", value)
+        if not count.isdecimal() or len(count) > 4:
+            raise ValueError(f"invalid replica count {count}")
+        self._count = max(int(count), 1)
+        if not int(count) or self._get("profiles"):
+            self._daemon.note(f"Start this daemon with lowsuper start {self.name}.")
+            self._daemon.set("start", "manual")
+
+    def _convert_restart(self) -> bool:
+        """Convert the restart policy; return whether the daemon is ever restarted."""
+        values = self._values
+        policy, _, count = values.constant("restart", self._get("restart")).partition(":")
+        if options := self._get("deploy", "restart_policy"):
+            policy, count = "any", ""
+            for key, value in values.items(options):
+                if key == "condition":
+                    policy = values.constant(key, value)
+                elif key == "max_attempts":
+                    count = values.constant(key, value)
+                else:
+                    values.report(f"restart_policy.{key}", value)
         else:
-            daemon.comment_on(key, text, _REASONS.get(key, _NO_EQUIVALENT))
+            self._get("restart")
+        if policy not in _RESTART_POLICIES:
+            raise ValueError(f"invalid restart policy {policy}; use no, always or on-failure")
+        restart = _RESTART_POLICIES[policy]
+        if self.name in self._project.oneshots:
+            self._daemon.set("type", "oneshot")
+            if restart != "never":
+                values.report("restart", policy, "not applied to a service that must complete")
+            return False
+        if restart != "always":
+            self._daemon.set("restart", restart)
+        if count.strip("0"):
+            values.report("restart", f"{policy}:{count}", "the limit applies per day, not in total")
+            self._daemon.set("max_restarts", f"{count}/1d")
+        return restart != "never"
 
-    def _convert_working_dir(self, daemon: DaemonSection, service: Service, text: str) -> None:
-        """Convert `working_dir` to `chdir`, mapping a path in a volume to its host path."""
-        directory = _interpolate_setting(daemon, "working_dir", text)
-        for volume in _as_strings(service.get("volumes")):
-            source, _, target = volume.partition(":")
-            target = target.partition(":")[0].rstrip("/")
-            if source[:1] in (".", "/") and f"{directory}/".startswith(f"{target}/") and target:
-                inside = directory[len(target) :].lstrip("/")
-                daemon.set("chdir", os.path.normpath(os.path.join(self._base_dir, source, inside)))
-                return
-        if not os.path.isdir(directory):
-            daemon.comment_on("working_dir", text, "not found on the host; using the build context")
-            directory = self._build_context(service)
-        daemon.set("chdir", directory)
+    def _convert_key(self, key: str, value: Value) -> None:
+        values = self._values
+        if key in _CONVERTERS:
+            _CONVERTERS[key](values, value)
+        elif key in _EQUIVALENT_KEYS:
+            self._daemon.set(_EQUIVALENT_KEYS[key], values.resolve(key, value))
+        elif key in compose_container.LIMIT_KEYS:
+            compose_container.convert_limit(values, key, value)
+        elif key == "deploy":
+            self._convert_deploy(value)
+        elif key == "volumes" and self._has_image:
+            compose_container.convert_volumes(values, value)
+        elif key == "network_mode" and (mode := values.resolve(key, value)) in ("none", "host"):
+            if mode == "none":
+                self._daemon.set("namespaces", "net")
+        elif key in ("image", "init") and self._has_image:
+            pass
+        elif key not in _OFF_BY_DEFAULT or value != "false":
+            values.report(key, value, _REASONS.get(key, NO_EQUIVALENT))
 
-    def _convert_dependencies(self, daemon: DaemonSection, service: Service) -> None:
-        """Convert `depends_on` to `after`, `wants` and `requires` settings."""
-        keys: dict[str, list[str]] = {}
-        for other, condition in _list_conditions(service):
-            key = {"service_healthy": "wants", "service_completed_successfully": "requires"}
-            if other in self._daemon_names:
-                keys.setdefault(key.get(condition, "after"), []).extend(self._daemon_names[other])
-            else:
-                daemon.comment_on(
-                    "depends_on", other, "ignored because the service does not start automatically"
-                )
-        for key_name, names in keys.items():
-            daemon.set(key_name, " ".join(names))
+    def _convert_deploy(self, deploy: Value) -> None:
+        values = self._values
+        for key, value in values.items(deploy):
+            if key not in ("replicas", "restart_policy", "resources"):
+                values.report(f"deploy.{key}", value)
+        for kind, resources in values.items(as_mapping(deploy).get("resources")):
+            for name, value in values.items(resources):
+                self._convert_key(f"{kind}.{name}", value)
 
+    def add_daemons(self) -> None:
+        size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
+        for _ in range(self._count):
+            daemon = self._project.config.add_daemon(self.name, size)
+            daemon.lines += dict.fromkeys(self._daemon.lines)
+            daemon.disabled_reason = self._daemon.disabled_reason
+            self._replicas.append(daemon)
+            if daemon.starts_automatically:
+                self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
 
-def _interpolate_setting(daemon: DaemonSection, key: str, text: str) -> str:
-    """Interpolate a non-shell value, adding a comment if only variable defaults are used."""
-    result = interpolate(text, in_shell=False)
-    if "$" in text.replace("$$", "") and not REFERENCE.search(result):
-        daemon.comment_on(key, text, "using the variable's default value")
-    return result
-
-
-def _list_conditions(service: Service) -> list[tuple[str, str]]:
-    """Return the service name and condition of each `depends_on` entry."""
-    value = service.get("depends_on")
-    if isinstance(value, dict):
-        return [
-            (name, _format_value(options.get("condition")) if isinstance(options, dict) else "")
-            for name, options in value.items()
-        ]
-    return [(name, "") for name in _as_strings(value)]
-
-
-def _convert_healthcheck(daemon: DaemonSection, value: Service, *, is_restarted: bool) -> None:
-    """Convert `healthcheck` to `ready` and `health` settings.
-
-    `health` is omitted for a service without a restart policy: a failed check would stop the daemon
-    permanently, whereas Compose leaves an unhealthy container running.
-    """
-    test = value.get("test")
-    words = _as_strings(test)
-    if isinstance(test, str):
-        words = ["CMD-SHELL", test]
-    words = [interpolate(word, in_shell=True) for word in words]
-    if _format_value(value.get("disable")).lower() == "true" or words == ["NONE"]:
-        return
-    if words[:1] == ["CMD-SHELL"] and len(words) == 2:
-        words = ["CMD", "sh", "-c", words[1]]
-    if words[:1] != ["CMD"] or len(words) < 2:
-        daemon.comment_on(
-            "healthcheck",
-            display_text(_format_value(value)),
-            "the test command is defined by the image",
-        )
-        return
-    daemon.set("ready", f"exec:{join(words[1:])}")
-    if not is_restarted:
-        others = {key: item for key, item in value.items() if key != "test"}
-        reason = (
-            "used for readiness only; with restart = never, a failed health check would stop "
-            "the daemon permanently"
-        )
-        daemon.comment_on("healthcheck", display_text(_format_value(others)) or None, reason)
-        return
-    daemon.set("health", f"exec:{join(words[1:])}")
-    settings = {"interval": _DEFAULT_HEALTH_INTERVAL} | {
-        key: _format_value(item) for key, item in value.items()
-    }
-    for key, text in settings.items():
-        if key in _HEALTH_KEYS:
-            daemon.set(_HEALTH_KEYS[key], _interpolate_setting(daemon, key, text))
-        elif key not in ("test", "disable"):
-            daemon.comment_on(f"healthcheck: {key}", text, _HEALTH_REASONS.get(key, _NO_EQUIVALENT))
+    def add_dependencies(self) -> None:
+        for key, other in self._dependencies:
+            locate(self._project.config, other)
+            names = " ".join(self._project.daemon_names.get(other, ()))
+            for daemon in self._replicas:
+                daemon.config.count_size(len(names) or 100)
+                if names:
+                    daemon.set(key, names)
+                else:
+                    reason = "ignored because the service does not start automatically"
+                    daemon.comment_on("depends_on", other, reason)

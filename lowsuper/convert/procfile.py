@@ -6,10 +6,16 @@ import os
 import re
 
 from lowsuper.convert.model import ConvertedConfig, ConvertError
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.command import parse_command
+from lowsuper.process import envfile
+from lowsuper.process.variables import parse_honcho
 
 _LINE = re.compile(r"([A-Za-z0-9_-]+):\s*(.+)")
-_ESCAPED_NEWLINE = re.compile(r"""^[^#\n]*=[ \t]*(["']).*\\n.*\1""", re.MULTILINE)
+_NOT_FOR_HONCHO = re.compile(r"""\s*export\s|\w+=[^\s"'#\\]+[ \t]+[^\s#]""")
+"""Matches a .env line that Honcho would drop, or whose spaces it would remove."""
 _FIRST_PORT = 5000
+_PORT_STEP = 100
 
 
 def parse(text: str, path: str, env: str) -> ConvertedConfig:
@@ -21,21 +27,19 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
         env: The content of the .env file in that directory, or "".
 
     Raises:
-        ConvertError: A process name occurs twice.
+        ConvertError: A process name occurs twice, or a command is invalid.
     """
     base_dir = os.path.dirname(path)
+    env_path = os.path.join(base_dir, ".env")
     config = ConvertedConfig()
     config.set("chdir", base_dir)
     config.add_comment(
         "Daemons restart on exit. Set control = true to stop all of them, as honcho does."
     )
-    if _ESCAPED_NEWLINE.search(env):
-        config.add_comment(
-            r".env: \n in quotes is kept literally; honcho and foreman make it a newline."
-        )
-    port = _find_port(env)
+    syntax = _choose_syntax(config, env, env_path)
     seen: set[str] = set()
     for number, line in enumerate(text.splitlines(), 1):
+        config.at(number)
         match = _LINE.match(line)
         if match is None:
             if line.strip() and not line.lstrip().startswith("#"):
@@ -44,24 +48,63 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
         name, command = match.groups()
         if name in seen:
             raise ConvertError(f"line {number}: duplicate process name {name}")
+        offset = 0 if name == "release" else _PORT_STEP * len(seen - {"release"})
         seen.add(name)
         daemon = config.add_daemon(name)
-        daemon.set("command", command.strip())
-        daemon.set("envfile", f"-{base_dir}/.env")
-        daemon.set("env", f"PORT={port}")
-        port += 100
+        try:
+            daemon.set("command", _add_port_offset(command, offset))
+        except ValueError as error:
+            raise ConvertError(f"line {number}: {error}") from None
+        daemon.set("env_default", f"PORT=${{PORT-{_FIRST_PORT}}}")
+        daemon.set("env_default", f"HONCHO_PROCESS_NAME={name}.1")
+        daemon.set("envfile", f"-{env_path}")
+        if syntax != "sh":
+            daemon.set("envfile_syntax", syntax)
         if name == "release":
-            daemon.comment_on(name, None, "runs once, before the other daemons start")
+            daemon.note("Runs once, before the other daemons start.")
             daemon.set("type", "oneshot")
-    if any(daemon.name == "release" for daemon in config.daemons):
-        for daemon in config.daemons:
-            if daemon.name != "release":
-                daemon.set("requires", "release")
+    for daemon in config.daemons:
+        if "release" in seen and daemon.name != "release":
+            daemon.set("requires", "release")
     return config
 
 
-def _find_port(env: str) -> int:
-    ports = re.findall(
-        r"^[ \t]*(?:export[ \t]+)?PORT[ \t]*=[ \t]*[\"']?(\d{1,5})\b", env, re.MULTILINE
-    )
-    return int(ports[-1]) if ports else _FIRST_PORT
+def _add_port_offset(text: str, offset: int) -> str:
+    """Return a command that increases PORT, whose value is only known at the start."""
+    stripped = text.strip(" \t")
+    if stripped != text and (len(stripped) - len(stripped.rstrip("\\"))) % 2:
+        stripped = text[: len(stripped) + 1] + "''"  # ini would strip the escaped space
+    command = parse_command(stripped)
+    if not offset:
+        return stripped
+    assignment = f"PORT=$((PORT + {offset}))"
+    if command.shell:
+        return f"{assignment}; {command.argv[2]}"
+    return f"{assignment} {stripped}"
+
+
+def _choose_syntax(config: ConvertedConfig, env: str, path: str) -> str:
+    """Return the `envfile_syntax` for .env, reporting lines that Honcho reads differently."""
+    lines = env.split("\n")
+    honcho = _try_parse(env, "honcho")
+    if honcho is not None and not any(map(_NOT_FOR_HONCHO.match, lines)):
+        return "sh" if honcho == _try_parse(env, "sh") else "honcho"
+    if len(env) > envfile.MAX_BYTES:
+        raise ConvertError(f"{path} is larger than {envfile.MAX_BYTES >> 10} KiB")
+    for number, line in enumerate(lines, 1):
+        values = _try_parse(line, "sh") if line else {}
+        if line and (values is None or values != _try_parse(line, "honcho")):
+            config.at(number, path)
+            config.comment_on(".env", None, "envfile and Honcho read this line differently")
+    return "sh"
+
+
+def _try_parse(text: str, syntax: str) -> dict[str, str | None] | None:
+    if len(text) > envfile.MAX_BYTES:
+        return None
+    try:
+        if syntax == "honcho":
+            return {**parse_honcho(text, "")}
+        return {each.name: each.value for each in envfile.parse(os.fsencode(text), "")}
+    except KernelError:
+        return None

@@ -26,7 +26,7 @@ from lowsuper.config.read.ini import (
     is_daemon_or_machine,
 )
 from lowsuper.config.read.keyval import parse_items, unquote
-from lowsuper.convert.model import Comment, ConvertedConfig, ConvertError
+from lowsuper.convert.model import UNDETERMINED_USER, Comment, ConvertedConfig, ConvertError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
 
@@ -58,7 +58,15 @@ _SERVER_OPTIONS = frozenset(
 )
 """Options that create, bind or modify a file or address that the running uWSGI owns."""
 _OWNED = "in use by the running uWSGI; choose another path or address for lowsuper"
-_LEGION_ADDRESS = "Remove this legion from uWSGI before starting lowsuper, which binds its address."
+_LEGION_ADDRESS = "remove this legion from uWSGI before starting lowsuper, which binds its address"
+_RUNS_TWICE = "copied, so uWSGI and lowsuper would both run it; keep it in only one of the files"
+_INCLUDED = "not converted; uWSGI and lowsuper would both run the daemons and hooks in this file"
+_DEBIAN_DIRECTORIES = (
+    "/etc/uwsgi/apps-available",
+    "/etc/uwsgi/apps-enabled",
+    "/etc/uwsgi-emperor/vassals",
+)
+_IMMEDIATE_ID = re.compile(r"^immediate-(?=[ug]id[ \t]*=)")
 
 _SECTIONS = ("uwsgi", "lowsuper")
 _UWSGI_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
@@ -88,11 +96,14 @@ def parse(text: str, path: str) -> ConvertedConfig:
     kind = find_format(path)
     if kind == INI and not _HEADER.search(text):
         kind = {"{": JSON, "<": XML}.get(text.lstrip()[:1], YAML)
-    return _UwsgiConverter(text if kind == INI else _to_ini(text, kind), path).convert()
+    lines = (
+        list(enumerate(re.split(r"\r\n|[\r\n]", text), 1)) if kind == INI else _to_ini(text, kind)
+    )
+    return _UwsgiConverter(lines, path).convert()
 
 
-def _to_ini(text: str, kind: str) -> str:
-    """Return a YAML, JSON or XML configuration as ini, without expanding its variables."""
+def _to_ini(text: str, kind: str) -> list[tuple[int, str]]:
+    """Return a YAML, JSON or XML configuration as numbered ini lines, without expanding it."""
     try:
         parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind)
     except formats.FormatError as error:
@@ -103,12 +114,12 @@ def _to_ini(text: str, kind: str) -> str:
     for line in parsed.lines:
         if line.section != section:
             section = line.section
-            lines.append(f"[{section}]")
+            lines.append((line.number, f"[{section}]"))
         key = "ini" if line.key in FORMATS and line.value.startswith(":") else line.key
-        lines.append(key if line.bare else f"{key} = {line.value}")
-        if len((section + lines[-1]).splitlines()) > 1 or line.value != line.value.strip():
+        lines.append((line.number, key if line.bare else f"{key} = {line.value}"))
+        if len((section + lines[-1][1]).splitlines()) > 1 or line.value != line.value.strip():
             raise ConvertError(f"{key!r}: ini cannot express a line break or surrounding spaces")
-    return "\n".join(lines).replace(_PERCENT, "%")
+    return [(number, line.replace(_PERCENT, "%")) for number, line in lines]
 
 
 def _find_used(text: str) -> set[str]:
@@ -136,11 +147,16 @@ def _server_option(line: str) -> str:
 class _UwsgiConverter:
     """Single-use converter for one uWSGI configuration."""
 
-    def __init__(self, text: str, path: str) -> None:
-        self._text = text
+    def __init__(self, lines: list[tuple[int, str]], path: str) -> None:
+        self._lines = lines
+        self._text = text = "\n".join(line for _, line in lines)
+        self._unconditional: set[str] = set()  # options that the main section always sets
         self._base_dir = os.path.dirname(path)
         name = os.path.basename(path).replace("%", "%%")
+        # The result of converting a vassal or a Debian application must be saved elsewhere.
+        is_watched = self._base_dir.endswith(("/vassals", *_DEBIAN_DIRECTORIES))
         self._magic = {
+            **dict.fromkeys("dD" if is_watched else "", self._base_dir.replace("%", "%%") + "/"),
             **dict.fromkeys("nN", name.rpartition(".")[0] or name),
             **dict.fromkeys("sSoO", name),
         }
@@ -157,11 +173,14 @@ class _UwsgiConverter:
         self._config.used_names = {name.strip() for name in found}
         if any(found in _PATH_MAGIC_VARIABLES for found in _MAGIC.findall(self._text)):
             self._config.add_comment(
-                f"Save this file in {self._base_dir}: variables such as %d depend on its path."
+                f"Variables such as %d depend on the path; the original is in {self._base_dir}."
             )
         section = ""
-        for raw in self._text.splitlines():
+        for number, raw in self._lines:
+            self._config.at(number)
             line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), raw.strip())
+            line = _IMMEDIATE_ID.sub("", line)
+            self._report_shared_effect(section, line)
             if line.startswith("["):
                 section = line[1:].partition("]")[0].strip()
                 if section == "uwsgi" and self._keeps_all:
@@ -178,6 +197,7 @@ class _UwsgiConverter:
             elif line:
                 self._convert_option(line, is_server=section == "uwsgi")
         self._config.master += self._comments
+        self._add_inherited_settings()
         if self._ignored:
             self._config.add_comment("These options name files or addresses of the running uWSGI.")
             self._config.add_comment(
@@ -185,6 +205,41 @@ class _UwsgiConverter:
             )
             self._config.set(options.IGNORE, " ".join(sorted(self._ignored)))
         return self._config
+
+    def _report_shared_effect(self, section: str, line: str) -> None:
+        """Report a copied line that also stays in effect in the running uWSGI."""
+        if section in ("", "lowsuper") or is_daemon_or_machine(section):
+            return
+        key, _, value = (part.strip() for part in line.partition("="))
+        row = options.find_row(value.partition("=")[0] if key == "set" else key)
+        if key in ("legion", "legion-mcast"):
+            self._config.comment_on(key, None, _LEGION_ADDRESS)
+        elif row is not None and row.kind in (*options.HOOK_KINDS, options.CRON):
+            if row.names[0] not in ("print", "chdir2", "cron-harakiri"):
+                self._config.comment_on(key, None, _RUNS_TWICE)
+        elif options.find_reader_option(key) in FORMATS and not value.startswith(":"):
+            self._config.comment_on(key, value, _INCLUDED)
+
+    def _add_inherited_settings(self) -> None:
+        """Prepend what Debian or an Emperor provides, so that the file can still override it."""
+        config = self._config
+        converted, config.master = config.master, []
+        config.at(1)
+        is_vassal = os.path.basename(self._base_dir) == "vassals"
+        missing = [key for key in ("uid", "gid") if key not in self._unconditional]
+        if is_vassal:
+            config.add_comment("Save this file outside the Emperor's directory.")
+            if "chdir" not in self._unconditional:
+                config.set("chdir", self._base_dir)
+        if self._base_dir.endswith(_DEBIAN_DIRECTORIES):
+            for key in missing:
+                config.comment_on(key, "www-data", "added because it is Debian's default for uWSGI")
+                config.set(key, "www-data")
+        elif is_vassal and "uid" in missing:
+            reason = f"the Emperor selects the user; replace {UNDETERMINED_USER} with its name"
+            config.comment_on("uid", None, reason)
+            config.set("uid", UNDETERMINED_USER)
+        config.master += converted
 
     def _convert_option(self, line: str, *, is_server: bool) -> None:
         """Convert one option line and emit the comments that precede it."""
@@ -200,6 +255,8 @@ class _UwsgiConverter:
             self._in_block = False
         elif blocks.is_opener(reader):
             self._in_block = True
+        elif not self._in_block:
+            self._unconditional.add(key)
         is_used = key in self._used or self._keeps_all
         if is_server and self._omit_server_option(line, is_used=is_used or bool(reader)):
             return
@@ -224,9 +281,8 @@ class _UwsgiConverter:
             self._config.comment_on(key, value, _OWNED)
             return True
         if name:
+            self._config.comment_on(key, value, _OWNED)
             self._ignored.add(name)
-        elif key in ("legion", "legion-mcast"):
-            self._config.add_comment(_LEGION_ADDRESS)
         return False
 
     def _add_daemon(self, row: OptionDefinition, value: str) -> bool:

@@ -114,7 +114,12 @@ class _Resolver:
                 each.replace(reason=f"{each.reason} in the image") for each in error.problems
             ]
             return daemon
-        return self._apply(daemon.replace(command=IMAGE_COMMAND), settings).replace(
+        command = IMAGE_COMMAND
+        if daemon.expand_command and daemon.command != IMAGE_COMMAND:
+            prefix = shlex.join(settings.entrypoint).replace("$", "$$")
+            text = f"{prefix} {daemon.command.text}".lstrip()
+            command = Command(text, (*settings.entrypoint, daemon.command.text.split()[0]))
+        return self._apply(daemon.replace(command=command), settings).replace(
             root=root,
             chdir=os.path.join(settings.directory, daemon.chdir or "").rstrip("/") or "/",
             user=str(identity.uid),

@@ -275,17 +275,17 @@ class StartPreparer:
         from lowsuper.process.envfile import read_envfiles
 
         uid = self.uid_of(spec) if uid is None else uid
-        changes = (*read_envfiles(spec, uid), *spec.env)
-        if not (spec.env_default or spec.env_expand):
-            return changes
-        from lowsuper.process.variables import expand_assignments, read_variables
+        if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
+            return (*read_envfiles(spec, uid), *spec.env)
+        from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables
 
         variables = read_variables(spec, self._exec_context.environment.variables, uid)
         if spec.credentials:
             variables["CREDENTIALS_DIRECTORY"] = f"{self._get_runtime_dir()}/credentials"
         return (
             *expand_assignments("env_default", spec.env_default, variables),
-            *changes,
+            *read_dotenvs(spec, variables, uid),
+            *spec.env,
             *expand_assignments("env_expand", spec.env_expand, variables),
         )
 

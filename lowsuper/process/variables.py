@@ -8,7 +8,7 @@ import shlex
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.template import expand, split_value
+from lowsuper.core.spec.template import expand, split_compose, split_value
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.process import envfile
 from lowsuper.process.plan import Environment, encode
@@ -31,23 +31,26 @@ _DOTENV_ENTRY = re.compile(
 _DOTENV_ESCAPES = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True)) | {"$": "$$"}
 
 
-def parse_dotenv(text: str, path: str, inherited: Mapping[str, str]) -> dict[str, str]:
+def parse_dotenv(text: str, path: str, inherited: Mapping[str, str] | None) -> dict[str, str]:
     """Parse a .env file as Compose does; in references, `inherited` takes precedence.
+
+    If `inherited` is None, references are only checked for their syntax.
 
     Raises:
         KernelError: EINVAL, with the line number but never the line's contents.
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     values: dict[str, str] = {}
-    visible = dict(inherited)
+    visible = dict(inherited or {})
+    variables = None if inherited is None else visible
     position = total = 0
     while position < len(text):
         entry = _DOTENV_ENTRY.match(text, position)
         reason = "expected NAME=value" if entry is None or "\0" in entry[0] else ""
         try:
-            if entry and (value := _dotenv_value(entry, visible)) is not None:
+            if entry and (value := _dotenv_value(entry, variables)) is not None:
                 values[entry["name"]] = value
-                visible[entry["name"]] = inherited.get(entry["name"], value)
+                visible[entry["name"]] = (inherited or {}).get(entry["name"], value)
                 total += len(value)
         except ValueError as error:
             reason = str(error)
@@ -59,7 +62,7 @@ def parse_dotenv(text: str, path: str, inherited: Mapping[str, str]) -> dict[str
     return values
 
 
-def _dotenv_value(entry: re.Match[str], variables: Mapping[str, str]) -> str | None:
+def _dotenv_value(entry: re.Match[str], variables: Mapping[str, str] | None) -> str | None:
     if entry["single"] is not None:
         return entry["single"].replace("\\'", "'")
     if entry["double"] is not None:
@@ -67,7 +70,48 @@ def _dotenv_value(entry: re.Match[str], variables: Mapping[str, str]) -> str | N
         return expand(text, variables)
     if entry["plain"] is not None:
         return expand(entry["plain"].partition(" #")[0].rstrip(), variables)
-    return None
+    return variables.get(entry["name"]) if variables and entry["name"] else None
+
+
+def parse_honcho(text: str, path: str) -> dict[str, str]:
+    """Parse a .env file as Honcho does, ignoring lines that are not assignments.
+
+    Raises:
+        KernelError: EINVAL, with the line number but never the line's contents.
+    """
+    values: dict[str, str] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        if "\0" in line:
+            raise KernelError(envfile.CALL, EINVAL, f"{path}:{number}", "contains a NUL byte")
+        try:
+            tokens = list(shlex.shlex(line, posix=True))
+        except ValueError:
+            raise KernelError(
+                envfile.CALL, EINVAL, f"{path}:{number}", "unterminated quote or escape"
+            ) from None
+        if len(tokens) > 2 and tokens[1] == "=" and tokens[0].isidentifier():
+            values[tokens[0]] = "".join(tokens[2:]).replace(r"\n", "\n").replace(r"\t", "\t")
+    return values
+
+
+def parse_foreign(
+    data: bytes, path: str, syntax: str, variables: Mapping[str, str] | None
+) -> list[EnvChange]:
+    """Parse an `envfile` in the syntax of Compose or Honcho, or raise KernelError."""
+    text, path = data.decode("utf-8", "surrogateescape"), path.removeprefix("-")
+    values = parse_honcho(text, path) if syntax == "honcho" else parse_dotenv(text, path, variables)
+    return [EnvChange(name, value) for name, value in values.items()]
+
+
+def read_dotenvs(spec: DaemonSpec, variables: Mapping[str, str], uid: int) -> list[EnvChange]:
+    """Read a daemon's environment files in its `envfile_syntax`, or raise KernelError."""
+    if spec.envfile_syntax == "sh":
+        return envfile.read_envfiles(spec, uid)
+    changes: list[EnvChange] = []
+    for path in spec.envfile:
+        visible = {each.name: each.value or "" for each in (*changes, *spec.env)} | dict(variables)
+        changes += parse_foreign(envfile.read_bytes(path, uid), path, spec.envfile_syntax, visible)
+    return changes
 
 
 def read_variables(spec: DaemonSpec, inherited: Mapping[str, str], uid: int) -> dict[str, str]:
@@ -86,7 +130,10 @@ def expand_assignments(
     changes: list[EnvChange] = []
     for each in assignments:
         try:
-            changes.append(EnvChange(each.name, expand(each.value or "", variables)))
+            value = (
+                variables.get(each.name) if each.value is None else expand(each.value, variables)
+            )
+            changes.append(EnvChange(each.name, value))
         except ValueError as error:
             raise KernelError(key, EINVAL, each.name, str(error)) from None
     return changes
@@ -96,6 +143,8 @@ def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list
     """Return the arguments of a command for an `expand_command` mode, or raise ValueError."""
     if mode == "line":
         words = shlex.split(expand(text, variables))
+    elif mode == "compose":
+        words, _ = split_compose(expand(text, variables))
     else:
         words = []
         for word in shlex.split(text):

@@ -116,14 +116,23 @@ def parse_env_template(text: str) -> tuple[EnvChange, ...]:
     """Parse an environment assignment whose value is expanded at each start."""
     from lowsuper.core.spec.template import expand
 
+    if is_variable_name(text):
+        return (EnvChange(text, None),)
     expand(text.partition("=")[2], None)
     return parse_env(text)
 
 
+def parse_envfile_syntax(text: str) -> str:
+    """Validate the value of `envfile_syntax`."""
+    if text not in ("sh", "compose", "honcho"):
+        raise ValueError("expected sh, compose or honcho")
+    return text
+
+
 def parse_expand_mode(text: str) -> str:
     """Validate the mode of `expand_command`."""
-    if text not in ("line", "words", "systemd"):
-        raise ValueError("expected line, words or systemd")
+    if text not in ("line", "words", "compose", "systemd"):
+        raise ValueError("expected line, words, compose or systemd")
     return text
 
 
@@ -429,10 +438,13 @@ KEYS = (
     KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
     KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
     KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
+    KeyDefinition(("envfile_syntax",), parse_envfile_syntax, "envfile_syntax", "sh|compose|honcho"),
     KeyDefinition(("env_default",), parse_env_template, "env_default", "NAME=TEMPLATE", adds=True),
     KeyDefinition(("env_expand",), parse_env_template, "env_expand", "NAME=TEMPLATE", adds=True),
     KeyDefinition(("expand_file",), parse_envfile, "expand_file", "[-]PATH", adds=True),
-    KeyDefinition(("expand_command",), parse_expand_mode, "expand_command", "line|words|systemd"),
+    KeyDefinition(
+        ("expand_command",), parse_expand_mode, "expand_command", "line|words|compose|systemd"
+    ),
     KeyDefinition(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
     KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),

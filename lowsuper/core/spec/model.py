@@ -115,10 +115,11 @@ class DaemonSpec(Record):
     cgroup: tuple[CgroupSetting, ...] = ()  # for the daemon's cgroup; the last entry per file wins
     env: tuple[EnvChange, ...] = ()  # applied after all other environment changes
     envfile: tuple[str, ...] = ()  # read at each start; a leading - marks an optional file
+    envfile_syntax: str = "sh"  # or "compose" or "honcho"
     env_default: tuple[EnvChange, ...] = ()  # templates, applied before `envfile`
     env_expand: tuple[EnvChange, ...] = ()  # templates, applied after `env`
     expand_file: tuple[str, ...] = ()  # .env files with more variables for the templates
-    expand_command: str = ""  # "line", "words" or "systemd": the command is a template
+    expand_command: str = ""  # how to split the command, if it is a template
     credentials: tuple[Credential, ...] = ()  # files that only this daemon can read
     clean_env: bool = False  # do not inherit the master's environment
     tty: str | None = None  # controlling terminal, also used for the standard streams

@@ -73,6 +73,42 @@ def _apply_operator(
     return word if uses_word else value or "", end
 
 
+def split_compose(text: str) -> tuple[list[str], bool]:
+    """Split a command as Compose does; also return False if a shell operator ended it early.
+
+    Raises:
+        ValueError: A quote or escape is unterminated.
+    """
+    words: list[str] = []
+    word: str | None = None
+    closer = ""  # ends the current quotation or command substitution, which is not executed
+    chars = iter(text)
+    for char in chars:
+        if char == "\\" and closer != "'":
+            if not (escaped := next(chars, "")):
+                raise ValueError("the command ends with a backslash")
+            word = (word or "") + {"n": "\n", "t": "\t"}.get(escaped, escaped)
+        elif closer:
+            word = (word or "") + ("" if char == closer and char in "'\"" else char)
+            closer = "" if char == closer else closer
+        elif char in "'\"`" or (char == "(" and (word or "").endswith("$")):
+            word = (word or "") + ("" if char in "'\"" else char)
+            closer = ")" if char == "(" else char
+        elif char in " \t\r\n":
+            words += [] if word is None else [word]
+            word = None
+        elif char in ";&|<>":
+            is_descriptor = char == ">" and (word or "").isdecimal()
+            return words if word is None or is_descriptor else [*words, word], False
+        elif char == "#" and word is None:
+            next((each for each in chars if each == "\n"), None)  # skip the comment
+        else:
+            word = (word or "") + char
+    if closer:
+        raise ValueError(f"missing closing {closer}")
+    return words if word is None else [*words, word], True
+
+
 def split_value(text: str) -> list[str]:
     """Split the value of a `$NAME` argument as systemd does, tolerating unbalanced quotes."""
     words: list[str] = []

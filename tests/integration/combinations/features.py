@@ -106,7 +106,7 @@ _CGROUP_FILES = (
     "cpu_max cpu_weight cpu_idle io_weight io_max cpuset_cpus cpuset_mems"
 )
 PASSIVE_KEYS = {
-    *("env_default", "env_expand", "expand_file", "expand_command"),
+    *("env_default", "env_expand", "expand_file", "expand_command", "envfile_syntax"),
     *("image", "entrypoint"),
     *("name", "groups", "umask", "nice", "oom_score"),
     *(f"rlimit_{name}" for name in _RLIMITS.split()),

@@ -40,7 +40,7 @@ class World:
     def exists(self, path):
         return self.is_directory(path) or path in self.programs or path == "/bin/sh"
 
-    def read_envfile(self, path, identity):
+    def read_envfile(self, path, identity, syntax="sh"):
         return self.envfiles[path]
 
     def supplementary_groups(self, number):

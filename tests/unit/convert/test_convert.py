@@ -15,6 +15,7 @@ from lowsuper.convert.quoting import join
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.crontab import parse_schedule
 from lowsuper.core.spec.template import expand
+from lowsuper.process.variables import expand_arguments
 from tests.support.config_world import load_text
 from tests.support.effort import times
 
@@ -215,12 +216,6 @@ def test_invalid_supervisord_file_is_refused(text, reason):
         convert_ini(text)
 
 
-def test_line_feed_that_only_honcho_sees_is_named():
-    for env, is_named in (('KEY="a\\nb"\n', True), ("KEY=a\nPATH=C:\\new\n", False)):
-        _, text = convert(procfile.parse, "web: serve\n", "Procfile", env)
-        assert (r"; .env: \n in quotes" in text) == is_named
-
-
 def test_release_of_a_procfile_comes_first():
     daemons, text = convert(
         procfile.parse, "web: serve $PORT\nrelease: migrate\nnot one\n", "Procfile", ""
@@ -267,7 +262,7 @@ def test_services_of_a_compose_file():
     assert web.chdir == f"{HERE}/src/in"
     assert web.envfile == (f"{HERE}/a.env", f"-{HERE}/b.env")
     assert "cgroup_memory_max = 1g\n" in text
-    assert "; user = ${U:-1000}:100: using the variable's default value" in text
+    assert "; user = ${U:-1000}:100: using the variable's current or default value" in text
     assert [(each.name, each.value) for each in web.env] == [("A", "1"), ("D", "010")]
     assert web.ready.target == "sh -c 'curl localhost:$PORT || exit 1'"
     assert daemons["spare"].start == "manual"
@@ -278,11 +273,10 @@ def test_services_of_a_compose_file():
     assert "; healthcheck: timeout = 3s: a health check times out" in text
     assert "; depends_on = db: ignored because the service does not start" in text
 
-    values = {each.name: expand(each.value, {"X": "x y"}) for each in web.env_expand}
-    assert values == {"B": "%(b)s, $5", "C": "x y-it's \""}
-    words = web.command.argv[2].partition("exec ")[2].replace("sh -c", r"printf '%s\0'", 1)
-    done = subprocess.run(["/bin/sh", "-c", words], capture_output=True, check=True, text=True)
-    assert done.stdout.split("\0")[0] in ("one &&\ntwo 80", "one && two 80")
+    values = {each.name: expand(each.value, {"X": "x y"}) for each in web.env_expand if each.value}
+    assert values == {"B": "%(b)s, $5", "C": "x y-it's \"", "E": ""}
+    words = expand_arguments(web.expand_command, web.command.text, {})
+    assert words == ["sh", "-c", "one &&\ntwo 80"]
 
 
 EXTENDED = """
@@ -320,15 +314,6 @@ def test_service_of_a_compose_file_has_what_it_extends():
     assert "; other has no command in this file: the command is in another file" in text
 
 
-def test_variables_that_only_the_dotenv_of_compose_has_are_named(tmp_path):
-    pytest.importorskip("yaml")
-    text = "services: {a: {command: serve, stop_grace_period: $PATIENCE}}"
-    for is_there in (False, True):
-        written = write(compose.parse(text, f"{tmp_path}/compose.yml"), "test", "compose")[0]
-        assert ("$(...) expands: set -a; . " in written) == is_there
-        (tmp_path / ".env").write_text("PATIENCE=5s\n")
-
-
 def make_bomb():
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 12)]
@@ -343,8 +328,7 @@ def make_bomb():
         ("services: &a {b: *a}", "nested too deeply|found undefined alias"),
         ("a: 1\na: 2\n", "line 2: duplicate or non-string key a"),
         ("x" * (yaml_loader.MAX_BYTES + 1), "larger than 256 KiB"),
-        ("services: {a: {command: 'x $'}}", r"service a: x \$: invalid variable reference"),
-        ("services: {a: {command: 'x ${b'}}", r"service a: x \${b: missing closing brace"),
+        ("services: {a: {command: 'x ${b'}}", "line 1: service a: "),
         (
             "services: {a: {extends: b}, b: {extends: a}}",
             "service b: cannot extend a: unknown service or circular reference",

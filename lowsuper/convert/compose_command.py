@@ -1,0 +1,149 @@
+"""Convert the command, environment and health check of a Compose service."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from lowsuper.convert.compose_project import as_list, as_mapping
+from lowsuper.convert.compose_values import as_text, find_variables, locate
+from lowsuper.convert.quoting import join, quote
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.template import expand, split_compose
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.compose_values import ServiceValues
+    from lowsuper.convert.yaml_loader import Value
+
+_HEALTH_KEYS = {
+    "interval": "health_every",
+    "retries": "health_fails",
+    "start_period": "health_grace",
+}
+_DEFAULT_HEALTH_INTERVAL = "30s"
+_HEALTH_REASONS = {
+    "timeout": "a health check times out after health_every or 10 s, whichever is shorter",
+    "start_interval": "readiness is checked at increasing intervals",
+}
+_TYPED_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "timestamp"))
+_REWRITTEN = re.compile(r"-?0[\dxb]|\+|.*_|.*\.(\d*0)?$|-?\.|.*\d[eE]|\d{4}-")
+"""Matches the unquoted numbers and dates that Compose does not pass on as written."""
+
+
+def convert_command(values: ServiceValues, parts: list[Value]) -> str:
+    """Set `command` from the entrypoint and the command; return its text, or "" if empty."""
+    if any(isinstance(part, str) and find_variables(part) for part in parts):
+        text = values.template(" ".join(_as_line(values, part) for part in parts).strip())
+        mode = "compose"
+    else:
+        words = [word for part in parts for word in _as_templates(values, part)]
+        if not words:
+            return ""
+        text, mode = shlex.join(map(values.template, words)), "words"
+        if "${#" not in text and not find_variables(text):
+            plain = join([expand(word, {}) for word in words])
+            if not parse_command(plain).shell:
+                text, mode = plain, ""
+    values.daemon.set("command", text)
+    if mode:
+        values.daemon.set("expand_command", mode)
+    return text
+
+
+def _as_templates(values: ServiceValues, part: Value) -> list[str]:
+    """Return the arguments in a list, or in a string without variables, as templates."""
+    if not isinstance(part, str):
+        return [as_text(word) for word in as_list(part)]
+    locate(values.daemon.config, part)
+    words, is_complete = split_compose(expand(part, {}))
+    if not is_complete:
+        values.daemon.note("As in Compose, the command ends at the first unquoted shell operator.")
+    return [word.replace("$", "$$") for word in words]
+
+
+def _as_line(values: ServiceValues, part: Value) -> str:
+    if isinstance(part, str) and find_variables(part):
+        locate(values.daemon.config, part)
+        return part
+    words = _as_templates(values, part)
+    for word in filter(find_variables, words):
+        locate(values.daemon.config, word)
+        values.report("command", word, "the value of the variable must not contain an apostrophe")
+    return shlex.join(words)
+
+
+def convert_environment(values: ServiceValues, environment: Value) -> None:
+    """Convert `environment` to `env` and `env_expand`."""
+    daemon = values.daemon
+    for name, value in as_mapping(environment).items():
+        locate(daemon.config, name)
+        text = as_text(value)
+        if getattr(value, "tag", "") in _TYPED_TAGS:
+            text = text.lower() if text.lower() in ("true", "false") else text
+            if _REWRITTEN.match(text):
+                values.report(name, None, "kept as written; Compose normalizes this unquoted value")
+        if "$" in name:
+            values.report("environment", name, "a variable name cannot contain a variable")
+        elif value is None:
+            values.needs_dotenv = True
+            daemon.set("env_expand", name)
+        elif find_variables(text):
+            daemon.set("env_expand", f"{name}={values.template(text)}")
+        else:
+            daemon.set("env", f"{name}={expand(text, {})}")
+
+
+def convert_env_files(values: ServiceValues, files: Value) -> None:
+    """Convert `env_file` to `envfile`."""
+    for entry in as_list(files):
+        options: dict[str, Value] = entry if isinstance(entry, dict) else {"path": entry}
+        for key, value in values.items(options):
+            if key not in ("path", "required"):
+                values.report(f"env_file.{key}", value)
+        prefix = "" if values.flag("required", options.get("required", "true")) else "-"
+        values.daemon.set("envfile", prefix + values.path("env_file", options.get("path")))
+    if files:
+        values.needs_dotenv = True
+        values.daemon.set("envfile_syntax", "compose")
+
+
+def _probe_argument(values: ServiceValues, number: int, word: str) -> str:
+    """Quote an argument of a probe, which has no templates but has the daemon's environment."""
+    if not find_variables(word):
+        return quote(expand(word, {}))
+    values.daemon.set("env_expand", f"HEALTHCHECK_ARG{number}={values.template(word)}")
+    return f'"$HEALTHCHECK_ARG{number}"'
+
+
+def convert_healthcheck(values: ServiceValues, value: Value, *, is_restarted: bool) -> None:
+    """Convert `healthcheck` to `ready` and `health` settings.
+
+    `health` is omitted for a service without a restart policy: a failed check would stop the daemon
+    permanently, whereas Compose leaves an unhealthy container running.
+    """
+    daemon, options = values.daemon, as_mapping(value)
+    test = options.get("test")
+    words = ["CMD-SHELL", test] if isinstance(test, str) else [*map(as_text, as_list(test))]
+    if values.flag("disable", options.get("disable")) or words == ["NONE"]:
+        return
+    if words[:1] == ["CMD-SHELL"]:
+        words = ["CMD", "sh", "-c", *words[1:]]
+    if words[:1] != ["CMD"] or len(words) < 2:
+        values.report("healthcheck", value, "the test command is defined by the image")
+        return
+    probe = "exec:" + " ".join(_probe_argument(values, *each) for each in enumerate(words[1:]))
+    daemon.set("ready", probe)
+    if not is_restarted:
+        reason = "used for readiness only, because a failed check would stop the daemon permanently"
+        values.report("healthcheck", value, reason)
+        return
+    values.report("healthcheck", None, "unlike Compose, lowsuper restarts an unhealthy daemon")
+    daemon.set("health", probe)
+    if "interval" not in options:
+        daemon.set("health_every", _DEFAULT_HEALTH_INTERVAL)
+    for key, item in values.items(options):
+        if key in _HEALTH_KEYS:
+            daemon.set(_HEALTH_KEYS[key], values.resolve(key, item))
+        elif key not in ("test", "disable"):
+            values.report(f"healthcheck: {key}", item, _HEALTH_REASONS.get(key, "unknown key"))

@@ -1,0 +1,177 @@
+"""Convert the image, volumes, privileges and resource limits of a Compose service."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from lowsuper.config.daemon.keys import find_key, sanitize_name
+from lowsuper.convert.compose_project import as_list, as_mapping
+from lowsuper.convert.compose_values import as_text, locate
+from lowsuper.convert.quoting import quote
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec.seccomp import CONTAINER_CAPS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.compose_project import Mapping
+    from lowsuper.convert.compose_values import ServiceValues
+    from lowsuper.convert.yaml_loader import Value
+
+LIMIT_KEYS = {
+    "mem_limit": "cgroup_memory_max",
+    "mem_reservation": "cgroup_memory_low",
+    "pids_limit": "cgroup_pids_max",
+    "cpus": "cgroup_cpu_max",
+    "cpuset": "cgroup_cpuset_cpus",
+    "limits.memory": "cgroup_memory_max",
+    "limits.pids": "cgroup_pids_max",
+    "limits.cpus": "cgroup_cpu_max",
+    "reservations.memory": "cgroup_memory_low",
+}
+_CPU_PERIOD = 100_000  # microseconds
+_SIZE = re.compile(r"(\d+\.?\d*) ?([kmgt]?)i?b?", re.IGNORECASE)
+_HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", ""}
+
+
+def image_reference(name: str) -> str:
+    """Return skopeo's reference for an image name. skopeo rejects a tag beside a digest."""
+    name = re.sub(r":[^:/@]+@", "@", name)
+    first, slash, _ = name.partition("/")
+    has_registry = slash and (first == "localhost" or "." in first or ":" in first)
+    if not has_registry and "\0" not in first.partition(":")[0]:
+        name = f"docker.io/{name}" if slash else f"docker.io/library/{name}"
+    return f"docker://{name}"
+
+
+def convert_limit(values: ServiceValues, key: str, value: Value) -> None:
+    """Convert one of `LIMIT_KEYS`. In Compose, 0 and -1 mean no limit."""
+    target = LIMIT_KEYS[key]
+    if target == "cgroup_cpu_max":
+        cpus = values.constant(key, value)
+        if not re.fullmatch(r"\d{0,6}(\.\d*)?", cpus):
+            raise ValueError(f"{key}: expected a number")
+        if quota := round(float(cpus) * _CPU_PERIOD):
+            values.daemon.set(target, f"{quota} {_CPU_PERIOD}")
+        return
+    text = values.resolve(key, value)
+    if "memory" in target and len(text) < 30 and (size := _SIZE.fullmatch(text)):
+        number, unit = size[1], size[2].lower()
+        factor = 1024 ** " kmgt".index(unit)
+        text = str(int(float(number) * factor)) if "." in number else number + unit
+    if key == "cpuset" or text.rstrip("kmgt") not in ("0", "-1"):
+        values.daemon.set(target, text)
+
+
+def convert_ulimits(values: ServiceValues, value: Value) -> None:
+    """Convert `ulimits` to resource limit keys."""
+    for name, limit in values.items(value):
+        if find_key(f"rlimit_{name}") is None:
+            values.report(f"ulimits.{name}", limit)
+            continue
+        pair = (limit.get("soft"), limit.get("hard")) if isinstance(limit, dict) else (limit,)
+        unit = "us" if name == "rttime" else ""
+        numbers = (values.resolve(name, each) for each in pair)
+        texts = ("unlimited" if each == "-1" else each + unit for each in numbers)
+        values.daemon.set(f"rlimit_{name}", ":".join(texts))
+
+
+def convert_security_options(values: ServiceValues, value: Value) -> None:
+    """Convert `security_opt`."""
+    for entry in as_list(value):
+        locate(values.daemon.config, entry)
+        name, _, text = as_text(entry).replace("=", ":", 1).partition(":")
+        if name == "no-new-privileges":
+            values.daemon.set("no_new_privs", str(values.flag(name, text or "true")).lower())
+        elif (name, text) == ("seccomp", "unconfined"):
+            values.daemon.set("seccomp", "off")
+        else:
+            values.report("security_opt", entry)
+
+
+def convert_capabilities(values: ServiceValues, service: Mapping, *, is_root: bool) -> None:
+    """Convert `cap_add` and `cap_drop`. `is_root` means that the user is known to be root.
+
+    `caps` also grants its capabilities to a non-root user, which a container engine does not do.
+    """
+    added, dropped = (
+        {
+            values.constant(key, each).lower().removeprefix("cap_")
+            for each in as_list(service.get(key))
+        }
+        for key in ("cap_add", "cap_drop")
+    )
+    if unknown := (added | dropped) - {"all", *CAPABILITIES}:
+        raise ValueError(f"unknown capability {min(unknown)}")
+    base = set() if "all" in dropped else {CAPABILITIES[number] for number in CONTAINER_CAPS}
+    names = ",".join(
+        sorted(set(CAPABILITIES) - dropped if "all" in added else base - dropped | added)
+    )
+    if names and not is_root:
+        reason = f"no capabilities are granted; if the service runs as root, set caps = {names}"
+        values.report("cap_add" if added else "cap_drop", None, reason)
+    if is_root or dropped:
+        values.daemon.set("caps", names if names and is_root else "none")
+
+
+def find_host_path(values: ServiceValues, volumes: Value, path: str) -> str:
+    """Return the host path that is mounted at a container path, or ""."""
+    mounts = {}
+    for entry in as_list(volumes):
+        source, target, _, is_bind = _parse_volume(values, entry)
+        mounts[target.rstrip("/") + "/"] = source if is_bind else ""
+    target = max((each for each in mounts if f"{path}/".startswith(each)), key=len, default="")
+    source = mounts.get(target, "")
+    return source and os.path.normpath(os.path.join(source, path[len(target) :]))
+
+
+def convert_volumes(values: ServiceValues, volumes: Value) -> None:
+    """Convert `volumes` to `mounts`. A volume becomes a directory in the project directory."""
+    parsed = [(entry, _parse_volume(values, entry)) for entry in as_list(volumes)]
+    by_target = {volume[1]: (entry, volume) for entry, volume in parsed}  # the last entry wins
+    config = values.daemon.config
+    for target in sorted(by_target):  # parents first
+        entry, (source, _, is_read_only, is_bind) = by_target[target]
+        locate(config, next(iter(entry), None) if isinstance(entry, dict) else entry)
+        if isinstance(entry, dict) and (
+            entry.get("type") not in ("bind", "volume")
+            or "subpath" in as_mapping(entry.get("volume"))
+        ):
+            values.report("volumes", target, "only whole volumes and bind mounts are converted")
+            continue
+        if not is_bind:
+            parent = os.path.join(values.directory, ".volumes")
+            name = source or values.daemon.name + target
+            source = os.path.join(parent, name if "\0" in name else sanitize_name(name))
+            reason = f"stored in {source}, which starts empty; copy the data and set its owner"
+            values.report("volumes", target, reason)
+            config.set("exec-as-root", f"mkdir -p -m 700 {quote(parent)}")
+        if not is_bind or (
+            isinstance(entry, str) and "\0" not in source and not os.path.exists(source)
+        ):
+            config.set("exec-as-root", f"test -e {quote(source)} || mkdir -p {quote(source)}")
+        mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
+        values.daemon.set("mounts", mount + ":ro" * is_read_only)
+
+
+def _parse_volume(values: ServiceValues, entry: Value) -> tuple[str, str, bool, bool]:
+    """Return the source and target of a volume, and whether it is read-only and a bind mount."""
+    if isinstance(entry, dict):
+        for key, value in values.items(entry):
+            if key not in ("type", "source", "target", "read_only", "consistency"):
+                values.report(f"volumes.{key}", value)
+        is_bind = entry.get("type") == "bind"
+        source = (values.path if is_bind else values.resolve)("source", entry.get("source"))
+        is_read_only = values.flag("read_only", entry.get("read_only"))
+        return source, values.resolve("target", entry.get("target")), is_read_only, is_bind
+    locate(values.daemon.config, entry)
+    source, colon, rest = values.resolve("volumes", entry).partition(":")
+    if not colon:
+        return "", source, False, False
+    target, _, options = rest.partition(":")
+    modes = set(options.split(","))
+    if modes - _HARMLESS_MODES:
+        values.report("volumes", entry, "only the modes ro and rw are converted")
+    is_bind = source.startswith((".", "/", "~", "\0"))
+    source = values.path("volumes", entry, source) if is_bind else source
+    return source, target, "ro" in modes or "\0" in options, is_bind

@@ -1,0 +1,128 @@
+"""The variables, paths and source locations of the values in a Compose service."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from lowsuper.convert.compose_project import as_mapping
+from lowsuper.convert.model import variable_marker
+from lowsuper.convert.quoting import protect_template
+from lowsuper.convert.yaml_loader import Scalar
+from lowsuper.core.base.units import parse_bool
+from lowsuper.core.spec.template import expand
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from lowsuper.convert.model import ConvertedConfig, DaemonSection
+    from lowsuper.convert.yaml_loader import Value
+
+NO_EQUIVALENT = "no equivalent in lowsuper"
+_MAX_DISPLAY_LENGTH = 200
+_VARIABLE = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)", re.ASCII)
+_CONSTANT = re.compile(
+    r"[-\d.:,]+([kmg]b?|b)?|(\d+(h|ms|m|s))+|true|false|yes|no|on|off|always|unless-stopped|any"
+    r"|on-failure(:\d+)?|none|host|service_\w+|SIG[A-Z12]{3,5}",
+    re.IGNORECASE,
+)
+"""Numbers, booleans and enumerations: the only values that are copied from the environment."""
+
+
+def find_variables(text: str) -> list[str]:
+    """Return the names of the variables that a value refers to."""
+    return [name for name in _VARIABLE.findall(text) if name]
+
+
+def as_text(value: Value) -> str:
+    """Return a YAML scalar as a string; raise ValueError for a list or mapping."""
+    if isinstance(value, list | dict):
+        raise ValueError("expected a single value")  # noqa: TRY004
+    return "" if value is None else value
+
+
+def format_value(value: Value) -> str:
+    """Format a YAML value for a report. Mappings can hold secrets, so only their keys appear."""
+    text = ", ".join(map(format_value, value)) if isinstance(value, list | dict) else value or ""
+    return text if len(text) <= _MAX_DISPLAY_LENGTH else text[:_MAX_DISPLAY_LENGTH] + "..."
+
+
+def locate(config: ConvertedConfig, value: Value) -> None:
+    """Attribute the following settings and reports to the line of a scalar."""
+    if isinstance(value, Scalar):
+        config.at(value.line, value.path)
+
+
+class ServiceValues:
+    """Translates the values of one service and reports those that change their meaning."""
+
+    def __init__(self, daemon: DaemonSection, directory: str, variables: Mapping[str, str]) -> None:
+        self.daemon = daemon
+        self.directory = directory
+        self.needs_dotenv = False
+        self._variables = variables
+
+    def items(self, value: Value) -> Iterator[tuple[str, Value]]:
+        """Iterate over a mapping without its extension keys, updating the location."""
+        for key, item in as_mapping(value).items():
+            locate(self.daemon.config, key)
+            if not key.startswith("x-"):
+                yield key, item
+
+    def report(self, key: str, value: Value, reason: str = NO_EQUIVALENT) -> None:
+        """Report a value that is dropped or changed."""
+        self.daemon.comment_on(key, format_value(value) or None, reason)
+
+    def template(self, text: str) -> str:
+        """Return a value as a template that is expanded at each start, or raise ValueError."""
+        expand(text, None)
+        self.needs_dotenv |= bool(find_variables(text))
+        return protect_template(text)
+
+    def resolve(self, key: str, value: Value) -> str:
+        """Interpolate a value for a key that does not accept templates.
+
+        Defaults and constants are substituted now. Other variables become markers.
+        """
+        text = as_text(value)
+        names = find_variables(text)
+        if not names:
+            return expand(text, {})
+        # A variable without a default stays a reference even if it is not set yet.
+        plain = set(re.findall(r"\$\{(\w+)(?:\}|:?\?)", text) + re.findall(r"\$(\w+)", text))
+        values, deferred = {}, []
+        for name in dict.fromkeys(names):
+            current = self._variables.get(name)
+            if not _CONSTANT.fullmatch(current) if current else name in plain:
+                values[name] = variable_marker("$", name)
+                deferred.append(name)
+            elif current is not None:
+                values[name] = current
+        if deferred:
+            reason = f"export {', '.join(deferred)} for lowsuper; .env and defaults do not apply"
+        else:
+            reason = "using the variable's current or default value"
+        self.report(key, text, reason)
+        return expand(text, values)
+
+    def constant(self, key: str, value: Value) -> str:
+        """Return a value that must be known during the conversion, or raise ValueError."""
+        text = self.resolve(key, value)
+        if "\0" in text:
+            raise ValueError(f"{key}: set the variables in {value} to a valid value")
+        return text
+
+    def flag(self, key: str, value: Value) -> bool:
+        """Return a boolean value, or raise ValueError."""
+        return parse_bool(self.constant(key, value) or "false")
+
+    def path(self, key: str, value: Value, text: str | None = None) -> str:
+        """Return a host path, relative to the file of `value`. `text` is its resolved part."""
+        text = self.resolve(key, value) if text is None else text
+        if text == "~" or text.startswith("~/"):
+            text = variable_marker("$", "HOME") + text[1:]
+        if text.startswith("\0") and self._variables.get(text.split("\0")[1][1:], "/")[:1] == "/":
+            return text
+        base = os.path.dirname(value.path) if isinstance(value, Scalar) else self.directory
+        return os.path.normpath(os.path.join(base, text))

@@ -1,0 +1,152 @@
+"""Compose, Procfile and uWSGI conversion: other files, users, limits and loss reports."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.convert.command import convert_with_losses
+from lowsuper.convert.compose_container import image_reference
+from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
+from tests.support.config_world import load_text
+
+
+@pytest.fixture
+def convert(tmp_path):
+    """Convert the first of some files; return the specification, text and loss locations."""
+
+    def run(files, **options):
+        for name, content in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(content)
+        text, losses = convert_with_losses(str(tmp_path / next(iter(files))), **options)
+        locations = {each.partition(": ")[0].removeprefix(f"{tmp_path}/") for each in losses}
+        return load_text(text), text, locations
+
+    return run
+
+
+def service(*lines):
+    """Return a project with one service, whose given keys start on line 4."""
+    return {"compose.yaml": "\n    ".join(("services:\n  a:", "command: serve", *lines))}
+
+
+def test_override_extends_and_include_are_merged(convert, tmp_path):
+    files = service("extends: {file: base/b.yml, service: b}", "hostname: old")
+    files["compose.yaml"] += "\ninclude: [more/c.yml]"
+    files["base/b.yml"] = "services:\n  b:\n    user: app\n    env_file: e\n    dns: x"
+    files["more/c.yml"] = "services: {c: {command: other}}"
+    files["compose.override.yml"] = "services: {a: {command: new, hostname: !reset null, ipc: x}}"
+    spec, _, losses = convert(files)
+    included, main = spec.daemons
+    assert (main.command.argv, main.user, main.hostname) == (("new",), "app", None)
+    assert (main.envfile, included.chdir) == ((f"{tmp_path}/base/e",), f"{tmp_path}/more")
+    assert losses == {"base/b.yml:5", "compose.override.yml:1"}
+
+
+def test_limits_and_confinement_are_converted_without_loss(convert):
+    files = service(
+        "deploy: {resources: {limits: {cpus: .5, memory: 1.5K}}, restart_policy: {condition: any}}",
+        "ulimits: {nofile: {soft: 10, hard: 20}}",
+        "cap_drop: [ALL]",
+        "cap_add: [CHOWN]",
+        "security_opt: ['no-new-privileges:true']",
+        "network_mode: none",
+    )
+    spec, text, losses = convert(files)
+    [daemon] = spec.daemons
+    assert not losses
+    assert (daemon.caps, daemon.no_new_privs, daemon.namespaces) == ((0,), True, ("net",))
+    assert [each.value for each in daemon.cgroup] == ["50000 100000", "1536"]
+    assert "rlimit_nofile = 10:20\n" in text
+    assert daemon.restart == "always"
+
+
+def test_non_root_service_gains_no_capability(convert):
+    spec, _, losses = convert(service("user: app", "cap_add: [SYS_ADMIN]"))
+    assert not spec.daemons[0].caps
+    assert losses == {"compose.yaml:5"}
+
+
+def test_only_constants_are_copied_from_the_environment(convert):
+    files = service("restart: ${POLICY:-no}", "env_file: ${FILE:-a}", "environment: [A=$FILE]")
+    spec, text, losses = convert(files | {".env": "POLICY=on-failure\nFILE=classified\n"})
+    assert spec.daemons[0].restart == "on-failure"
+    assert "classified" not in text
+    assert losses == {"compose.yaml:4", "compose.yaml:5"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("restart: sometimes", "restart: $NOT_SET", "scale: many", "cpus: inf", "user: [a]"),
+        *("healthcheck: {disable: perhaps}", "depends_on: {a: {condition: x}}", "cap_drop: [X]"),
+        'hostname: "\\0"',
+    ],
+)
+def test_invalid_value_does_not_become_a_default(convert, line):
+    with pytest.raises(ConvertError, match="line 4"):
+        convert(service(line))
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        service("build: .") | {"Dockerfile": "FROM x\nUSER node\n"},
+        service("extends: {file: missing.yml, service: b}"),
+        service("user: ${NOT_SET:-}"),
+        {"vassals/a.ini": "[uwsgi]\nattach-daemon = serve\n"},
+    ],
+)
+def test_unknown_user_must_be_chosen(convert, files):
+    spec, _, losses = convert(files)
+    assert UNDETERMINED_USER in (spec.user, spec.daemons[0].user)
+    assert losses
+
+
+@pytest.mark.parametrize("use", ["{command: *long}", "{extends: a}"])
+def test_repeated_long_value_is_refused(convert, use):
+    text = f"services:\n  a: {{command: &long {'x' * 50_000}}}\n"
+    with pytest.raises(ConvertError, match="MiB"):
+        convert({"compose.yaml": text + "".join(f"  s{n}: {use}\n" for n in range(200))})
+
+
+@pytest.mark.parametrize(
+    ("name", "reference"),
+    [
+        ("redis:7", "docker.io/library/redis:7"),
+        ("team/app:1@sha256:ab", "docker.io/team/app@sha256:ab"),
+        ("localhost:5000/app@sha256:ab", "localhost:5000/app@sha256:ab"),
+    ],
+)
+def test_image_reference(name, reference):
+    assert image_reference(name) == f"docker://{reference}"
+
+
+def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
+    volumes = "volumes: ['./a;b:/data/in:ro,z', 'db:/data', {type: bind, source: /x, target: /y}]"
+    spec, _, losses = convert(service("image: redis", "ports: ['1:2']", volumes), images=True)
+    assert [(each.source, each.target, each.read_only) for each in spec.daemons[0].mounts] == [
+        (f"{tmp_path}/.volumes/db", "/data", False),
+        (f"{tmp_path}/a;b", "/data/in", True),
+        ("/x", "/y", False),
+    ]
+    assert losses == {"compose.yaml:5", "compose.yaml:6"}
+
+
+def test_dotenv_lines_that_honcho_reads_differently_are_reported(convert):
+    _, text, losses = convert({"Procfile": "web: a\n", ".env": "A=1\nexport B=2\nC=top secret\n"})
+    assert losses == {".env:2", ".env:3"}
+    assert "secret" not in text
+
+
+def test_everything_that_uwsgi_would_also_run_is_reported(convert):
+    text = "[uwsgi]\nexec-asap = a\ncron = 1 1 1 1 1 b\nini = :more\n[more]\nhook-asap = exec:c\n"
+    assert convert({"a.ini": text})[2] == {"a.ini:2", "a.ini:3", "a.ini:6"}
+
+
+@pytest.mark.parametrize(
+    ("line", "user"), [("", "www-data"), ("uid = app", "app"), ("immediate-uid = app", "app")]
+)
+def test_debian_application_keeps_its_user(convert, line, user):
+    spec, _, _ = convert({"etc/uwsgi/apps-enabled/a.ini": f"[uwsgi]\nattach-daemon = a\n{line}\n"})
+    assert (spec.user, spec.group) == (user, "www-data")
