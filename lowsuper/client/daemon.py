@@ -60,6 +60,8 @@ class Daemon(_JsonObject):
     next_try: float | None = None  # time of the next restart attempt
     next_run: float | None = None  # Unix time of the next scheduled run
     min_uptime_until: float | None = None  # when the start will count as successful
+    failed_checks: int = 0  # consecutive failed health checks
+    rollout: str | None = None  # in a rolling restart: queued, active, failed or skipped
     smart: bool = False  # has a pidfile and outlives the master
     pidfile: str | None = None
     type: str = "simple"  # simple or oneshot

@@ -287,9 +287,23 @@ class Client:
         wait: bool = True,
         timeout: float | None = None,
         tell: ProgressCallback | None = None,
+        rolling: bool = False,
     ) -> None:
-        """Restart daemons. See `start` for the arguments and exceptions."""
-        self._start("restart", names, wait, timeout, tell)
+        """Restart daemons. See `start` for the other arguments and the exceptions.
+
+        With `rolling`, restart one daemon at a time and stop at the first failure.
+        """
+        if not rolling:
+            self._start("restart", names, wait, timeout, tell)
+            return
+        names = _list(names)
+        # An older master would ignore the field and restart all daemons at once.
+        if not all("rollout" in vars(each) for each in self.status(names).values()):
+            text = "the running master does not support rolling restarts; run lowsuper reexec"
+            raise ClientError("not-possible", text)
+        response = self.request("restart", names=names, rolling=True)
+        if wait:
+            self.await_up(response, None if timeout is None else monotonic() + timeout, tell=tell)
 
     def try_restart(
         self,

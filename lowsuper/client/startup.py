@@ -225,6 +225,12 @@ def _find_pending(
     pending: list[str] = []
     waiting: list[Daemon] = []
     for daemon in _query_daemons(master, names):
+        if daemon.rollout in ("failed", "skipped"):
+            raise _rollout_error(master, daemon)
+        if daemon.rollout:  # the master decides whether this start succeeds
+            pending.append(daemon.name)
+            waiting += [daemon] if daemon.state == "waiting" else []
+            continue
         has_run = daemon.run > runs.get(daemon.name, 0)
         was_replaced = daemon.run > watched.get(daemon.name, daemon.run)
         has_run = has_run or daemon.name in watched
@@ -243,6 +249,16 @@ def _find_pending(
             waiting += [daemon] if daemon.state == "waiting" else []
     _check_dependencies(master, waiting)
     return pending
+
+
+def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
+    """Return the error for a rolling restart that failed at or before this daemon."""
+    daemons = master.status().values()
+    failed = next((each for each in (daemon, *daemons) if each.rollout == "failed"), None)
+    text = "rolling restart failed" if failed is None else _describe_failure(master, failed)
+    if skipped := [each.name for each in daemons if each.rollout == "skipped"]:
+        text += f"; not restarted: {', '.join(skipped)}"
+    return ClientError("failed", text, vars(failed or daemon))
 
 
 def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:

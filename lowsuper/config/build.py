@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from lowsuper.config.read.option import Option, RawConfig
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ConfigOrigin
+    from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 DEFAULT_NAME = "lowsuper"
 _TEXT_KINDS = (options.TEXT, options.TEXTS, options.DIRECTORY, options.ENV, options.ENVDIR)
@@ -68,6 +68,7 @@ class SpecBuilder:
                 self._add_option(option)
         self._apply_daemon_defaults()
         daemons = tuple(map(self._default_stop_signal, self._draft.daemons.finish()))
+        daemons = self._resolve_replicas(daemons)
         lists = {field: tuple(values) for field, values in self._draft.lists.items()}
         spec = MasterSpec(
             name=self._find_name(),
@@ -91,7 +92,7 @@ class SpecBuilder:
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems
         ).validate()
         self._add_summary_warnings(spec)
-        problems = sorted(dict.fromkeys(self._draft.problems), key=lambda problem: problem.is_error)
+        problems = self._list_problems(daemons)
         if any(problem.is_error for problem in problems):
             raise ConfigError(problems, spec)
         return spec.replace(notices=tuple(problems))
@@ -103,6 +104,23 @@ class SpecBuilder:
         for row, option in reversed(self._draft.jail):
             if row.field == "image":
                 self._draft.daemons.use_jail_image(option)
+
+    def _resolve_replicas(self, daemons: tuple[DaemonSpec, ...]) -> tuple[DaemonSpec, ...]:
+        if not any(daemon.replica for daemon in daemons):
+            return daemons
+        from lowsuper.config.daemon import replicas
+
+        self._draft.problems += replicas.find_problems(daemons, self._draft.daemons.find_origin)
+        return replicas.resolve_sets(daemons)
+
+    def _list_problems(self, daemons: tuple[DaemonSpec, ...]) -> list[ConfigProblem]:
+        """Return the warnings and then the errors, without duplicates."""
+        problems = self._draft.problems
+        if any(daemon.replica for daemon in daemons):
+            from lowsuper.config.daemon.replicas import merge_problems
+
+            problems = merge_problems(problems, daemons)
+        return sorted(dict.fromkeys(problems), key=lambda problem: problem.is_error)
 
     def _add_summary_warnings(self, spec: MasterSpec) -> None:
         """Add the warnings that are reported once for the whole configuration."""

@@ -26,6 +26,7 @@ TIME = "time"
 TIME_RANGE = "TIME[..TIME]"
 USER = "user"
 
+MAX_REPLICAS = 1000
 MAX_NAME_LENGTH = 64
 """Maximum length in bytes of a daemon or instance name, which is used as a directory name."""
 

@@ -53,8 +53,15 @@ class CommandHandler:
         runs = {name: describe.run_of(states[name]) for name in names if name in states}
         targets = names
         if request.command == "start":  # a pattern or group does not rerun a finished oneshot
-            targets = [n for n in names if n in request.names or not has_finished(states.get(n))]
-        self._context.post(connection, request.command, *targets)
+            targets = [
+                n
+                for n in names
+                if self._context.is_named(n, request) or not has_finished(states.get(n))
+            ]
+        command = request.command
+        if command == "restart" and request.rolling:
+            command = "rolling-restart"
+        self._context.post(connection, command, *targets)
         yield LATER
         yield success_response(names=names, runs=runs)
 

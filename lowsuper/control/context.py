@@ -13,6 +13,7 @@ from lowsuper.control.protocol import (
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -117,4 +118,9 @@ class RequestContext:
             is_active = not (is_scheduled(specs[name]) or is_inactive(states[name]))
             return starts_with_master(specs[name]) or (is_active and request.command != "start")
 
-        return [name for name in names if name in request.names or runs(name)]
+        return [name for name in names if self.is_named(name, request) or runs(name)]
+
+    def is_named(self, name: str, request: ControlRequest) -> bool:
+        """Return whether a request names a daemon or its replica set explicitly."""
+        spec = self.supervisor.specs[name]
+        return name in request.names or replica_set_of(spec) in request.names

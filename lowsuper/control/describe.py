@@ -17,6 +17,7 @@ from lowsuper.core.daemon import (
     Up,
 )
 from lowsuper.core.report import messages
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class DaemonRuntimeInfo(Record):
     missing: tuple[str, ...] = ()  # dependencies that are not ready
     next_run: Ns | None = None  # next scheduled run, CLOCK_REALTIME
     listens: bool = False  # socket activation is enabled
+    rollout: str | None = None  # the stage in a rolling restart
 
     @property
     def idle_state(self) -> str:
@@ -119,6 +121,8 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
             return f"start failed: {operation}" if operation else "start failed"
         case Up(ready=False, detail=finding):
             return f"up, not ready: {finding}" if finding else "up, not ready"
+        case Up() if state.failed_checks:
+            return f"up, health check failing ({state.failed_checks}x): {state.detail}"
         case Up() if state.confirm_at:
             return "up, waiting for min_uptime"
         case Up(background=True):
@@ -193,6 +197,8 @@ def describe_daemon(
         "exit": describe_exit(last_exit),
         "next_try": seconds(state.until) if isinstance(state, Backoff) and not waits else None,
         "next_run": None if info.next_run is None else seconds(info.next_run),
+        "failed_checks": state.failed_checks if isinstance(state, Up) else 0,
+        "rollout": info.rollout,
         "min_uptime_until": seconds(confirm_at) if confirm_at else None,
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
@@ -220,6 +226,7 @@ def describe_start(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str,
         if ready_at or (started_at and not reports_readiness)
         else None,
         "failure": failure,
+        "autostart": starts_with_master(spec),
     }
 
 

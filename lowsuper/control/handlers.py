@@ -98,6 +98,7 @@ class RequestHandler:
 
     def on_daemon_removed(self, name: str) -> None:
         """Discard a removed daemon's cached status and wake the clients waiting for it."""
+        self._queries.invalidate(name.partition("~")[0])  # inherits the exit of an old instance
         self._queries.invalidate(name)
         self._waiters.on_state_change(name)
 

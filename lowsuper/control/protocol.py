@@ -90,6 +90,8 @@ class ControlRequest(Record):
     kill: bool = False
     wait: bool = False
     watch: bool = False  # report shutdown progress without requesting a shutdown
+    rolling: bool = False  # restart one daemon at a time
+    stderr: bool = False  # read the `log_stderr` file
 
 
 # Requests.
@@ -126,6 +128,8 @@ def parse_request(line: bytes) -> ControlRequest:
         kill=_parse_bool(fields, "kill"),
         wait=_parse_bool(fields, "wait"),
         watch=_parse_bool(fields, "watch"),
+        rolling=_parse_bool(fields, "rolling"),
+        stderr=_parse_bool(fields, "stderr"),
     )
     if command in NEED_NAMES and not request.names:
         raise RequestError(BAD_REQUEST, f"{command}: names: at least one name is required")

@@ -64,6 +64,7 @@ class QueryHandler:
         self._name, self._events, self._waiters = name, events, waiters
         self._output = OutputReader(context.master, workers)
         self._status_cache: dict[str, tuple[Names | None, str]] = {}
+        self._rollout_stages: dict[str, str] = {}
 
     def invalidate(self, name: str) -> None:
         """Discard the cached status of a daemon."""
@@ -110,10 +111,16 @@ class QueryHandler:
         lines, no_lines = yield from self._output.read_last(
             spec, connection, WHY_LINES, WHY_LOG_TIMEOUT
         )
+        if (errors := _with_stderr_log(spec)) is not spec:
+            more, _ = yield from self._output.read_last(
+                errors, connection, WHY_LINES, WHY_LOG_TIMEOUT
+            )
+            lines, no_lines = [*lines, *more], None if more else no_lines
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
         waiting = self._find_waiting().get(name)
+        self._update_rollout_stages()
         history = self._master.histories.get(name)
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
@@ -175,6 +182,7 @@ class QueryHandler:
     def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with a daemon's recent output, and optionally follow it."""
         spec = yield from self._resolve_one(request)
+        spec = _with_stderr_log(spec) if request.stderr else spec
         yield from self._output.respond(spec, request, connection)
 
     def legion(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
@@ -215,6 +223,7 @@ class QueryHandler:
     def _render_daemons(self, names: Iterable[str]) -> ResponseJob:
         """Yield the status of each daemon as comma-separated JSON objects."""
         waiting = self._find_waiting()
+        self._update_rollout_stages()
         rendered = self._status_cache
         parts: list[str] = []
         size = count = 0
@@ -249,9 +258,20 @@ class QueryHandler:
             leaf=runs.leaf_of(name),
             status_text=runs.status_of(name),
             missing=waiting or (),
+            rollout=self._rollout_stages.get(name),
         )
         state = self._supervisor.states[name]
         return describe.describe_daemon(spec, state, self._master.histories.get(name), info)
+
+    def _update_rollout_stages(self) -> None:
+        """Look up the rolling restarts, and discard the cached status that they outdate."""
+        master = self._supervisor.master
+        if master.rollouts or master.failed_rollouts or self._rollout_stages:
+            from lowsuper.core.master.rollout import find_stages
+
+            previous, self._rollout_stages = self._rollout_stages, find_stages(master)
+            for name, _ in previous.items() ^ self._rollout_stages.items():
+                self.invalidate(name)
 
     def _trigger_info(self, name: str, spec: DaemonSpec) -> DaemonRuntimeInfo:
         """Return a daemon's next scheduled run and whether socket activation is enabled."""
@@ -310,6 +330,11 @@ class QueryHandler:
             )
             raise RequestError(BAD_REQUEST, reason)
         return self._supervisor.specs[names[0]]
+
+
+def _with_stderr_log(spec: DaemonSpec) -> DaemonSpec:
+    """Return a specification whose `log` is the destination of standard error."""
+    return spec if spec.log_stderr in (None, spec.log) else spec.replace(log=spec.log_stderr)
 
 
 def format_time(time: Ns | None) -> str:

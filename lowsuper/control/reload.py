@@ -10,8 +10,9 @@ from lowsuper.control.protocol import (
     RequestError,
     success_response,
 )
+from lowsuper.control.server import LATER
 from lowsuper.control.worker import ReloadResult, ReloadWaiters, WorkerPool, preview
-from lowsuper.core.master import ENDED, STOPPING
+from lowsuper.core.master import ENDED, STOPPING, is_inactive
 from lowsuper.core.reload import changes, names
 from lowsuper.core.spec.model import starts_with_master
 
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.master.states import Daemons
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 class ReloadHandler:
@@ -47,6 +49,8 @@ class ReloadHandler:
         result = yield from self._load("apply", connection)
         if result is None or result.changes is None:
             return
+        if not self._supervisor.is_drained:
+            yield LATER  # the next status must show the rolling restarts
         differences = result.changes
         names = [*differences.added, *differences.removed, *differences.restarted]
         description = describe_changes(differences)
@@ -90,7 +94,7 @@ class ReloadHandler:
             if each.name in (*differences.added, *differences.restarted)
             and each.name not in master.manually_stopped
             and each.legion in (None, *master.lord_of)
-            and starts_with_master(each)
+            and (starts_with_master(each) or _is_rolled(each, states))
         )
         self._waiters.notify(ReloadResult(differences, lines, runs))
 
@@ -116,3 +120,8 @@ class ReloadHandler:
             f"{request.command}: the configuration is outside the jail; retry on a new connection"
         )
         raise RequestError(NOT_POSSIBLE, reason)
+
+
+def _is_rolled(daemon: DaemonSpec, states: Daemons) -> bool:
+    """Return whether a changed daemon is an active replica, which `apply` restarts in turn."""
+    return bool(daemon.replica) and daemon.name in states and not is_inactive(states[daemon.name])

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 SUPPORTED_FIELDS = frozenset(
     (
         *("name", "command", "origin", "stem", "groups", "start", "kind", "control", "notify_pid"),
-        *("stop_signal", "reload_signal", "stop_group", "stop_timeout", "touch"),
+        *("stop_signal", "reload_signal", "stop_group", "stop_timeout", "touch", "replica"),
         *("stop_command", "reload_command", "post_stop", "on_failure"),
         *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
         *("quick_restart", "user", "group", "chdir", "env", "clean_env", "tty", "ns_init", "freq"),

@@ -92,7 +92,16 @@ class DaemonHistory:
         )
         return history
 
-    def record(self, event: LogEvent, now: Ns) -> None:  # noqa: C901  # one case per event
+    def merge(self, old: DaemonHistory) -> None:
+        """Take over the failures and exit of an old instance, unless it was just replaced."""
+        self.failures += old.failures
+        last = old.exit
+        if last is not None and (last.age is not None or old.failure is not None):
+            self.events = [*self.events, *old.events[-1:]][-MAX_RECENT_EVENTS:]
+            if self.exit is None or self.exit.at <= last.at:
+                self.exit = last
+
+    def record(self, event: LogEvent, now: Ns) -> None:  # noqa: C901, PLR0912  # one case per event
         """Update the history with a log event that occurred at `now` (CLOCK_MONOTONIC)."""
         self.events = [*self.events[1 - MAX_RECENT_EVENTS :], (now, event)]
         if not self.first_ready_at:
@@ -118,6 +127,8 @@ class DaemonHistory:
                 self.exit = LastExit(status, pid, age, now)
             case DaemonStopped(status=status, pid=pid, retry_delay=retry_delay):
                 self._record_stop(status, pid, now)
+                if self._is_restart_counted():
+                    return
                 # A delay of 0 means a requested restart, unless a fault caused the stop.
                 self._count_restart(
                     retry_delay if isinstance(self.failure, _FAULTS) else retry_delay or None
@@ -148,6 +159,15 @@ class DaemonHistory:
         previous = self.exit
         if previous is None or previous.pid != pid:
             self.exit = LastExit(status, pid, None, now)
+
+    def _is_restart_counted(self) -> bool:
+        """Return whether the run that has just stopped already announced its restart."""
+        for _, event in reversed(self.events[:-1]):
+            if isinstance(event, DaemonDied | PidfileWaitFailed):
+                return event.retry_delay is not None
+            if isinstance(event, DaemonStarted | DaemonAdopted | DaemonStopped):
+                break
+        return False
 
     def _count_restart(self, retry_delay: Ns | None) -> None:
         if retry_delay is not None:

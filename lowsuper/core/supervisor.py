@@ -367,6 +367,10 @@ class Supervisor:
         configured = self._configured.get(name)
         if configured is None or configured is daemon.spec:
             return
+        if configured.replica_sets or daemon.spec.replica_sets:
+            from lowsuper.core.spec.replicas import follow_scaling
+
+            daemon.spec = self._specs[name] = follow_scaling(daemon.spec, configured)
         if master.is_inactive(daemon.state):
             daemon.spec = self._specs[name] = configured
         elif differs_only_in_health(daemon.spec, configured):
@@ -623,6 +627,9 @@ def _import_optional_modules(spec: MasterSpec) -> None:
 
     An import during a step could fail for lack of descriptors, and the event would be lost.
     """
+    if any(daemon.replica for daemon in spec.daemons):
+        import lowsuper.core.master.replicas
+        import lowsuper.core.master.rollout
     if any(daemon.overlap for daemon in spec.daemons):
         import lowsuper.core.master.overlap
     if spec.touch_reload or any(daemon.touch for daemon in spec.daemons):

@@ -32,6 +32,10 @@ def start(call: Invocation) -> int:
 
 def restart(call: Invocation) -> int:
     """Restart daemons."""
+    if call.has("rolling"):
+        from functools import partial
+
+        return _change_state(call, lambda master: partial(master.restart, rolling=True))
     return _change_state(call, lambda master: master.restart)
 
 

@@ -34,7 +34,9 @@ def follow(call: Invocation, master: Client, lines: int | None) -> int:
     with ExitStack() as stack:
         for number, name in enumerate(names):
             stream = stack.enter_context(master.open_another())
-            stream.stream_lines("logs", name=name, lines=lines, follow=True)
+            stream.stream_lines(
+                "logs", name=name, lines=lines, follow=True, stderr=call.has("stderr") or None
+            )
             color = COLORS[number % len(COLORS)] if is_colored else ""
             label = screen.colorize(f"{screen.escape(name):{width}} |", color)
             streams[stream.fileno()] = stream, label

@@ -36,6 +36,13 @@ COLORS = {  # CSS class: (light theme, dark theme)
     "slow": ("#d9730d", "#f0883e"),
     "bad": ("#cf222e", "#f85149"),
 }
+LEGEND = {  # by CSS class
+    "bar": "starting",
+    "slow": "critical path",
+    "bad": "not ready",
+    "wait": "waiting to start",
+    "link": "last dependency to become ready",
+}
 
 
 class StartTiming(Record):
@@ -71,7 +78,8 @@ def arrange(records: Iterable[dict[str, Any]]) -> tuple[list[StartTiming], list[
         records: The result of `Client.starts`.
     """
     by_name = {each["name"]: each for each in records}
-    started = sorted((each for each in by_name.values() if each["began"]), key=lambda x: x["began"])
+    automatic = (each for each in by_name.values() if each.get("autostart", True))
+    started = sorted((each for each in automatic if each["began"]), key=lambda x: x["began"])
     zero = last = started[0]["began"] if started else 0.0
     starts: list[StartTiming] = []
     for each in started:
@@ -128,6 +136,8 @@ def draw(name: str, starts: Sequence[StartTiming], others: Sequence[str]) -> str
         body += _draw_row(
             each, TOP + ROW_HEIGHT * index, left, scale, end=end, is_critical=each.name in chain
         )
+    body += _draw_legend(bottom + 24)
+    bottom += ROW_HEIGHT
     notes = []
     if len(chain) > 1:
         notes.append(f"Critical path (orange): {' → '.join(reversed(chain))}")
@@ -173,6 +183,16 @@ def _draw_axis(left: float, scale: float, end: float, bottom: int) -> list[str]:
         label = format_seconds(number * step) if number else "0"
         lines.append(_text(x, TOP - 12, label, "soft", "middle"))
     return lines
+
+
+def _draw_legend(y: int) -> list[str]:
+    """Return a row that explains the colors and line styles."""
+    lines, x = ['<g class="legend">'], float(MARGIN)
+    for kind, label in LEGEND.items():
+        shape = f"{y - 4}h18" if kind in ("wait", "link") else f"{y - 10}h18v12h-18z"
+        lines += [f'<path class="{kind}" d="M{x:.1f} {shape}"/>', _text(x + 24, y, label, "soft")]
+        x += 48 + len(label) * CHAR_WIDTH
+    return [*lines, "</g>"]
 
 
 def _draw_links(starts: Sequence[StartTiming], left: float, scale: float) -> list[str]:

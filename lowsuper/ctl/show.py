@@ -71,7 +71,9 @@ def why(call: Invocation) -> int:
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
-    screen.write("\n".join(format_why(each, now, color=color) for each in reports))
+    screen.write(
+        "\n".join(format_why(each, now, color=color, width=screen.width()) for each in reports)
+    )
     if not reports:
         count = len(daemons)
         screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
@@ -84,31 +86,49 @@ def _is_healthy(daemon: Daemon) -> bool:
 
     from lowsuper.ctl.table import UNREADY, display_state, is_flapping
 
-    is_up = daemon.is_active and display_state(daemon) != UNREADY
+    is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
     is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
     now = clock_gettime(CLOCK_MONOTONIC)
     return is_inactive or (is_up and not is_flapping(daemon, now))
 
 
-def format_why(reasons: Reasons, now: float, *, color: bool = False) -> str:
-    """Format the `lowsuper why` report of one daemon."""
+def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
+    """Format the `lowsuper why` report of one daemon, wrapped to `width` unless it is 0."""
     from lowsuper.ctl.table import COLORS
 
     state = screen.escape(reasons.state)
     if color:
         state = screen.colorize(state, COLORS.get(reasons.state, screen.YELLOW))
-    lines = [f"{screen.escape(reasons.name)}: {state} ({screen.escape(reasons.words)})"]
-    lines += [f"  {label:<12} {text}" for label, text in _why_rows(reasons, now) if text]
+    heading = f"{screen.escape(reasons.name)}: {screen.escape(reasons.state)} "
+    summary = _wrap(heading, f"({screen.escape(reasons.words)})", width).removeprefix(heading)
+    lines = [f"{screen.escape(reasons.name)}: {state} {summary}"]
+    lines += [
+        _wrap(f"  {label:<12} ", text, width) for label, text in _why_rows(reasons, now) if text
+    ]
     if reasons.history:
         lines += ["", "Recent events"]
         lines += [
-            f"  {_ago(note.get('monotonic'), now):>16}  {screen.escape(str(note.get('line', '')))}"
+            _wrap(
+                f"  {_ago(note.get('monotonic'), now):>16}  ",
+                screen.escape(str(note.get("line", ""))),
+                width,
+            )
             for note in reasons.history
         ]
     if reasons.lines:
         lines += ["", "Recent output"]
-        lines += [f"  {screen.escape_line(line)}" for line in reasons.lines]
+        lines += [_wrap("  ", screen.escape_line(line), width) for line in reasons.lines]
     return "\n".join(lines) + "\n"
+
+
+def _wrap(prefix: str, text: str, width: int) -> str:
+    """Return `prefix` and `text`, wrapped at spaces with a hanging indent."""
+    if not 0 < width - len(prefix) < len(text):
+        return prefix + text
+    from textwrap import wrap
+
+    lines = wrap(text, width - len(prefix), break_long_words=False, break_on_hyphens=False)
+    return prefix + f"\n{' ' * len(prefix)}".join(lines)
 
 
 def _ago(timestamp: float | None, now: float) -> str:
@@ -161,23 +181,25 @@ def logs(call: Invocation) -> int:
         raise UsageError(f"--lines {count}: must be a non-negative integer")
     lines = None if count is None else int(count)
     with call.connect() as master:
+        names, stderr = list(master.status(call.names)), call.has("stderr") or None
+        is_single = len(call.names) == len(names) == 1 and "*" not in call.names[0]
         if call.has("follow"):
-            if len(call.names) != 1 or "*" in call.names[0]:
+            if not is_single:
                 from lowsuper.ctl.follow import follow
 
                 return follow(call, master, lines)
             name = call.names[0]
             for line in master.stream_lines(
-                "logs", end=call.deadline, name=name, lines=lines, follow=True
+                "logs", end=call.deadline, name=name, lines=lines, follow=True, stderr=stderr
             ):
                 _print_lines(call, line, master.parse(line))
             return 0
-        if len(call.names) == 1 and "*" not in call.names[0]:
-            line = master.request_line("logs", name=call.names[0], lines=lines)
+        if is_single:
+            line = master.request_line("logs", name=call.names[0], lines=lines, stderr=stderr)
             _print_lines(call, line, master.parse(line))
             return 0
-        for name in master.status(call.names):
-            line = master.request_line("logs", name=name, lines=lines)
+        for name in names:
+            line = master.request_line("logs", name=name, lines=lines, stderr=stderr)
             if not call.has("json"):
                 screen.write(f"==> {screen.escape(name)} <==\n")
             try:

@@ -49,6 +49,8 @@ SPECIFIC_OPTIONS = (
     OptionSpec("all", "a", "", "select all daemons (reexec: all masters)"),
     OptionSpec("follow", "f", "", "keep printing new output"),
     OptionSpec("lines", "n", "N", "show the last N lines"),
+    OptionSpec("stderr", "", "", "show the log_stderr file"),
+    OptionSpec("rolling", "", "", "restart one daemon at a time; stop at the first failure"),
     OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),
     OptionSpec("running", "", "", "wait until the daemons are running"),
     OptionSpec("ready", "", "", "wait until the daemons are ready (default)"),
@@ -66,7 +68,9 @@ SUBCOMMANDS = {
     ),
     "list": Subcommand("status.names", "list daemon names", ANY),
     "why": Subcommand("show.why", "explain why daemons are in their current state", ANY),
-    "logs": Subcommand("show.logs", "show the output of daemons", ANY, options=("follow", "lines")),
+    "logs": Subcommand(
+        "show.logs", "show the output of daemons", ANY, options=("follow", "lines", "stderr")
+    ),
     "events": Subcommand("show.events", "stream events as JSON lines", ANY),
     "tree": Subcommand("tree.show", "show the process tree of each daemon", ANY),
     "plot": Subcommand("plot.show", "draw the startup timeline: lowsuper plot > start.svg", ANY),
@@ -92,7 +96,9 @@ SUBCOMMANDS = {
     "stop": Subcommand(
         "act.stop", "stop daemons and keep them stopped", ONE_OR_MORE, options=("all",)
     ),
-    "restart": Subcommand("act.restart", "restart daemons", ONE_OR_MORE, options=("all",)),
+    "restart": Subcommand(
+        "act.restart", "restart daemons", ONE_OR_MORE, options=("all", "rolling")
+    ),
     "try-restart": Subcommand(
         "act.try_restart",
         "restart daemons only if they are running",

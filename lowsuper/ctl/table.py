@@ -104,8 +104,10 @@ def describe_note(daemon: Daemon, now: float) -> str:
         return f"next try in {format_short(daemon.next_try - now + 0.999)}"
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
-    if daemon.status_text:
-        return escape(daemon.status_text)
+    health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
+    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
+    if note := health or rollout or daemon.status_text:
+        return escape(note)
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
     if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:

@@ -43,6 +43,8 @@ MODULES = {
         "lowsuper.core.spec.machine",
         "lowsuper.core.supervisor",
         "lowsuper.core.master.overlap",
+        "lowsuper.core.master.replicas",
+        "lowsuper.core.master.rollout",
         "lowsuper.core.master.watched_files",
     ),
     "pidfile": (

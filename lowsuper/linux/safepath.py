@@ -75,6 +75,26 @@ def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> in
     return resolver.fd
 
 
+def resolve_trusted_links(path: str) -> str:
+    """Resolve the symbolic links in an absolute path, if no other user can replace them.
+
+    Shared directories with the sticky bit are accepted. An untrusted or missing path is returned
+    unchanged, so the caller must still open the result safely.
+    """
+    resolver, rest = _PathResolver(sticky=True, create=False), path
+    try:
+        while True:
+            directory, name = os.path.split(rest)
+            resolver.follow(directory)
+            rest = resolver.target_of(name)
+            if not rest:
+                return os.path.join(os.readlink(f"/proc/self/fd/{resolver.fd}"), name)
+    except (OSError, UntrustedPathError):
+        return path
+    finally:
+        os.close(resolver.fd)
+
+
 class _PathResolver:
     """Resolves a path from the root. `fd` is the current directory; the caller closes it."""
 
@@ -104,6 +124,14 @@ class _PathResolver:
                 os.close(fd)
             self.follow("/".join((target, *names[index + 1 :])))
             return
+
+    def target_of(self, name: str) -> str:
+        """Return the target of a trusted link in the current directory, or "" for another file."""
+        fd = self._open(name)
+        try:
+            return self._read_link(fd) if stat.S_ISLNK(os.fstat(fd).st_mode) else ""
+        finally:
+            os.close(fd)
 
     def _open(self, name: str) -> int:
         try:

@@ -141,4 +141,4 @@ class EventReporter:
         entry = self.histories.pop(name, None)
         origin = entry and self.histories.get(entry.origin)
         if entry is not None and origin:
-            origin.failures += entry.failures
+            origin.merge(entry)

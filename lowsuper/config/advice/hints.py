@@ -84,11 +84,10 @@ EQUIVALENT_KEYS = {
 }
 """The closest lowsuper key for each lowercase key of another supervisor."""
 
-_ONE_SECTION_PER_PROCESS = "define one section per process"
 ADVICE = {
     "autostart": "remove it; daemons start automatically unless start = manual is set",
     "wantedby": "remove it; daemons start automatically",
-    **dict.fromkeys(("numprocs", "instances", "replicas", "scale"), _ONE_SECTION_PER_PROCESS),
+    **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),
     "priority": "use `requires` or `after` to set the start order",
     "redirect_stderr": "remove it; `log` captures both stdout and stderr",
     "image": "container images are not supported; specify a command",

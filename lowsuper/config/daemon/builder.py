@@ -36,7 +36,8 @@ _COMMA_ADVICE = "if the comma is part of the command, quote it or escape it with
 class _DaemonDraft:
     """The settings collected so far for one daemon."""
 
-    def __init__(self, origin: ConfigOrigin, name: str = "") -> None:
+    def __init__(self, origin: ConfigOrigin, name: str = "", replica: int = 0) -> None:
+        self.replica = replica  # 0: the daemon has no `replicas`
         self.origin = origin
         self.name = name  # "" until assigned
         self.fields: dict[str, object] = {}
@@ -52,7 +53,7 @@ class DaemonBuilder:
     def __init__(self, problems: list[ConfigProblem]) -> None:
         self._problems = problems
         self._drafts: list[_DaemonDraft] = []
-        self._sections: dict[str, _DaemonDraft] = {}
+        self._sections: dict[tuple[str, int], _DaemonDraft] = {}
         self._suggestions: dict[str, str] = {}  # cached suggestions for unknown keys
         self._by_name: dict[str, _DaemonDraft] = {}  # filled by `finish`
         self._unlimited: list[_DaemonDraft] = []  # cron jobs without an explicit timeout
@@ -128,7 +129,7 @@ class DaemonBuilder:
         """
         from lowsuper.config.read.keyval import parse_items
 
-        draft = _DaemonDraft(option.origin)
+        draft = _DaemonDraft(option.origin, replica=option.replica)
         in_command = False
         blank: list[str] = []
         for item in parse_items(option.value):
@@ -143,10 +144,10 @@ class DaemonBuilder:
 
     def add_key(self, option: Option) -> None:
         """Add a line of a [daemon:NAME] section; an unnamed option is the section header."""
-        draft = self._sections.get(option.daemon)
+        draft = self._sections.get((option.daemon, option.replica))
         if draft is None:
-            draft = _DaemonDraft(option.origin, option.daemon)
-            self._sections[option.daemon] = draft
+            draft = _DaemonDraft(option.origin, option.daemon, option.replica)
+            self._sections[option.daemon, option.replica] = draft
             self._drafts.append(draft)
             self._name_section(draft, option)
         if not option.name:
@@ -254,10 +255,20 @@ class DaemonBuilder:
         except ValueError as error:
             self._error(draft, option.origin, f"invalid name: {error}")
 
+    def _name_replica(self, draft: _DaemonDraft) -> None:
+        """Append the replica's number to its name, and store it in place of the count."""
+        if name := draft.name or draft.fields.get("name"):
+            draft.name, draft.fields["replica"] = f"{name}-{draft.replica}", draft.replica
+        else:
+            draft.fields.pop("replica", None)
+            self._error(draft, draft.origin, "replicas requires a daemon name", "add name=NAME")
+
     def _name_all(self, drafts: list[_DaemonDraft]) -> None:
         """Reject duplicate names, and name each unnamed daemon after its program."""
         by_name: dict[str, _DaemonDraft] = {}
         for draft in drafts:
+            if draft.replica:
+                self._name_replica(draft)
             draft.name = draft.name or str(draft.fields.get("name", ""))
             if draft.name in by_name:
                 first_origin = by_name[draft.name].origin
@@ -268,6 +279,9 @@ class DaemonBuilder:
                         "duplicate daemon name; first defined at "
                         f"{first_origin.file}:{first_origin.line}"
                     ),
+                    f"replicas also creates {draft.name}, so rename one of the daemons"
+                    if draft.replica or by_name[draft.name].replica
+                    else "",
                 )
             elif draft.name:
                 by_name[draft.name] = draft

@@ -326,6 +326,11 @@ def parse_count(text: str) -> int:
     return units.parse_int(text, 1, 1_000_000)
 
 
+def parse_replicas(text: str) -> int:
+    """Parse the number of replicas."""
+    return units.parse_int(text, 1, values.MAX_REPLICAS)
+
+
 def restart_parser(name: str) -> Callable[[str], object]:
     """Return a lazily importing wrapper for `config.daemon.restart.parse_<name>`."""
 
@@ -476,6 +481,7 @@ KEYS = (
     KeyDefinition(("jitter",), parse_timeout, "jitter", values.TIME),
     KeyDefinition(("start",), parse_start, "start", "auto|early|on-demand|manual"),
     KeyDefinition(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
+    KeyDefinition(("replicas",), parse_replicas, "replica", values.INTEGER),
     KeyDefinition(("idle_stop",), parse_timeout, "idle_stop", values.TIME),
     KeyDefinition(("legion",), parse_legion, "legion", "LEGION"),
     KeyDefinition(("namespaces",), parse_namespaces, "namespaces", "NAMESPACE,...", adds=True),

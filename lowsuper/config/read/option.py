@@ -16,6 +16,7 @@ class Option(Record):
     bare: bool = False  # written without "="
     fixed: bool = False  # the value is exempt from expansion
     placeholder: bool = False  # declared as a placeholder, or an unknown environment option
+    replica: int = 0  # the replica that this copy of the option belongs to, or 0
 
 
 class RawConfig(Record):

@@ -129,6 +129,7 @@ class ConfigReader:
             expanded = map(self._custom.expand, self._options)
             self._options = [each for options_ in expanded for each in options_]
             self._used |= self._custom.used
+        self._replicate(self._find_first)  # for inherited files and custom options
 
     # Error reporting and lookups.
 
@@ -524,8 +525,19 @@ class ConfigReader:
             return self._options[position].value
 
         yield from self._find_ports(port_by_name, look_up)
+        if self._replicate(look_up):
+            indexes = self._index_names()
         for index, option in enumerate(self._options):
             self._replace(index, self._expand_placeholders(option, look_up, indexes))
+
+    def _replicate(self, look_up: expand.LookUp) -> bool:
+        """Copy the options of daemons with `replicas`; return whether there may be any."""
+        if not any(each.name == "replicas" or "replicas" in each.value for each in self._options):
+            return False
+        from lowsuper.config.read.replicas import replicate
+
+        self._options = replicate(self._options, look_up, self._budget)
+        return True
 
     def _find_ports(
         self, port_by_name: dict[str, str], look_up: expand.LookUp
@@ -543,7 +555,8 @@ class ConfigReader:
             if port.failure is not None:
                 self._error(option.origin, port.failure.reason, port.failure.advice)
             if port.port:
-                self._replace(index, port.value)
+                if port.value != value:  # otherwise %(replica) may still have to be expanded
+                    self._replace(index, port.value)
                 port_by_name.setdefault(option.daemon, port.port)
                 port_by_name.setdefault(port.value.partition(" ")[2].strip(), port.port)
 
@@ -553,8 +566,11 @@ class ConfigReader:
         """Expand the placeholders in a value and warn about the first undefined placeholder."""
         unknown: list[str] = []
 
+        def look_up_own(name: str) -> str | None:
+            return str(option.replica) if option.replica and name == "replica" else look_up(name)
+
         def find(key: str) -> str | None:
-            value = expand.compute_placeholder(key, look_up)
+            value = expand.compute_placeholder(key, look_up_own)
             if value is None:
                 unknown.append(key)
             return value

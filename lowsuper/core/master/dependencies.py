@@ -36,7 +36,7 @@ from lowsuper.core.spec.model import ON_DEMAND, is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
@@ -112,6 +112,15 @@ def find_non_propagating(spec: MasterSpec, state: MasterState, daemons: Daemons)
     return oneshots.union(find_serving_old_instances(state, daemons))
 
 
+def exclude_covered(spec: MasterSpec, names: Collection[str], daemons: Daemons) -> Collection[str]:
+    """Return the daemons among `names` whose absence no other replica makes up for."""
+    if not any(each.replica_sets for each in spec.daemons):
+        return names
+    from lowsuper.core.master import replicas
+
+    return replicas.exclude_covered(spec, names, daemons)
+
+
 def start(state: MasterState, daemons: Sequence[DaemonSpec]) -> Result:
     """Start inactive daemons in file order; queue those that must wait for other daemons."""
     successors = find_successors(state)
@@ -138,7 +147,10 @@ def start_waiting(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
     eligible = dict.fromkeys(
         name
         for name in state.waiting
-        if name not in successors and _can_start(specs[name], unready, pending)
+        if name not in successors
+        and _can_start(
+            specs[name], _find_required(specs[name], state, pending, daemons), unready, pending
+        )
     )
     # The outcome of the previous run must not be mistaken for that of the pending start.
     stale = [n for n in state.waiting if type(daemons.get(n)) is Finished and n not in eligible]
@@ -197,13 +209,25 @@ def drop_waiting(state: MasterState, names: Names) -> MasterState:
     return state
 
 
-def _can_start(daemon: DaemonSpec, unready: set[str], pending: set[str]) -> bool:
+def _find_required(
+    daemon: DaemonSpec, state: MasterState, pending: set[str], daemons: Daemons
+) -> Names:
+    """Return `requires`, without stopped or broken replicas if their set is available."""
+    if not daemon.replica_sets or state.phase != RUNNING:
+        return daemon.requires
+    from lowsuper.core.master import replicas
+
+    needed = {*replicas.exclude_available(daemon, daemon.requires, daemons), *state.stopping}
+    return tuple(name for name in daemon.requires if name in needed or name in pending)
+
+
+def _can_start(daemon: DaemonSpec, required: Names, unready: set[str], pending: set[str]) -> bool:
     """Return whether a daemon's dependencies allow it to start.
 
     Daemons usually become ready in file order, so checking the last name first is fastest.
     """
     return (
-        unready.isdisjoint(reversed(daemon.requires))
+        unready.isdisjoint(reversed(required))
         and pending.isdisjoint(reversed(daemon.wants))
         and pending.isdisjoint(reversed(daemon.after))
     )
@@ -232,8 +256,9 @@ def _block_unsatisfiable(
     while changed:  # repeat, since an earlier daemon may require one that was just blocked
         changed = False
         for name in candidates:
-            if name not in unavailable and not unavailable.isdisjoint(specs[name].requires):
-                other = next(other for other in specs[name].requires if other in unavailable)
+            required = _find_required(specs[name], state, pending, daemons)
+            if name not in unavailable and not unavailable.isdisjoint(required):
+                other = next(other for other in required if other in unavailable)
                 actions = (*actions, Log(DependencyUnavailable(name, other, started=False)))
                 unavailable.add(name)
                 changed = True
@@ -353,7 +378,7 @@ def stop_with_dependents(
     """
     dependents = tuple(
         name
-        for name in with_dependents(spec, names)
+        for name in with_dependents(spec, exclude_covered(spec, names, daemons))
         if name not in (*names, *state.waiting)
         and (not is_inactive(daemons.get(name, Down())) or name in state.starting)
     )
@@ -395,12 +420,17 @@ def find_unmet_dependencies(daemon: DaemonSpec, daemons: Daemons) -> Names:
     A `requires` dependency must be ready. A `wants` dependency is awaited only while it is
     starting, or is about to restart after a stable run.
     """
-    return tuple(
+    unmet = tuple(
         name
         for names, is_unmet in ((daemon.requires, _is_unready), (daemon.wants, _is_starting))
         for name in names
         if is_unmet(daemons.get(name, Down()))
     )
+    if not daemon.replica_sets:
+        return unmet
+    from lowsuper.core.master import replicas
+
+    return replicas.exclude_available(daemon, unmet, daemons)
 
 
 def _is_unready(state: State) -> bool:

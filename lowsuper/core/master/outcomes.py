@@ -163,7 +163,9 @@ def _on_finished(
     unavailable = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
     dependents = tuple(
         other
-        for other in dependencies.with_dependents(spec, unavailable)
+        for other in dependencies.with_dependents(
+            spec, dependencies.exclude_covered(spec, unavailable, daemons)
+        )
         if other not in (name, *state.waiting)
         and not dependencies.is_inactive(daemons.get(other, Down()))
     )

@@ -107,6 +107,11 @@ def step(
     if awaits_state_changes(state) and not has_dispatch(actions):
         state, more = _run_deferred(spec, state, daemons, now)
         actions = (*actions, *more)
+    if state.rollouts and not has_dispatch(actions) and _may_roll(state, event, daemons):
+        from lowsuper.core.master import rollout
+
+        state, more = rollout.advance(spec, state, daemons, now)
+        actions = (*actions, *more)
     if spec.exit_when_done and dependencies.is_done(spec, state, daemons):
         state = state.replace(code=dependencies.final_exit_code(spec, daemons))
         reason = "all daemons have finished"
@@ -126,6 +131,16 @@ def _run_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons, now: N
     return state, actions
 
 
+def _may_roll(state: MasterState, event: MasterEvent, daemons: Daemons) -> bool:
+    """Return whether rolling restarts may advance.
+
+    During a daemon's notification, other events may be in flight. `DaemonStateChanged` follows.
+    """
+    if isinstance(event, StartOutcome | DaemonDown | DaemonFinished | AwaitDependencies):
+        return False
+    return START not in state.tasks and (state.phase == BOOTING or _may_start_due(state, daemons))
+
+
 def has_dispatch(actions: Actions) -> bool:
     """Return whether the actions send events to daemons.
 
@@ -137,7 +152,13 @@ def has_dispatch(actions: Actions) -> bool:
 
 def awaits_state_changes(state: MasterState) -> bool:
     """Return whether the master has deferred work and needs `DaemonStateChanged` events."""
-    return bool(state.restart_waiting or state.reload_pending or state.apply_pending or state.due)
+    return bool(
+        state.restart_waiting
+        or state.reload_pending
+        or state.apply_pending
+        or state.due
+        or state.rollouts
+    )
 
 
 def _handle_event(  # noqa: C901, PLR0912
@@ -418,6 +439,12 @@ def _on_control_command(
         case _:
             configured = {daemon.name for daemon in spec.daemons}
             names = tuple(name for name in event.names if name in configured)
+            if event.command == "rolling-restart" or state.failed_rollouts:
+                from lowsuper.core.master import rollout
+
+                if event.command == "rolling-restart":
+                    return rollout.request(state, names, daemons), ()
+                state = rollout.forget_failures(state, names)
             state, actions = requests.handle_command(spec, state, event.command, names, daemons)
             # A cancelled start may have been the last one that the current task was waiting for.
             state, more = _advance(spec, state, daemons, now)
@@ -563,6 +590,7 @@ def _shut_down(
         apply_pending=False,
         due=(),
         survivors=(),
+        rollouts=(),
         stop_requested=requested,
     )
     if state.hook is not None or state.active_count:

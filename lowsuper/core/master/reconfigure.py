@@ -80,8 +80,15 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
         *(alias for name, alias in state.old_instances if name in event.removed),
     )
     state, stop_actions = dependencies.stop(spec, state, removed, STOP, daemons)
+    changed = event.changed
+    if state.failed_rollouts or any(each.replica for each in spec.daemons):
+        from lowsuper.core.master import rollout
+
+        state = rollout.forget_failures(state, event.removed)
+        state, changed = rollout.plan_apply(spec, state, changed, daemons)
+        state = rollout.forget_failures(state, changed)
     # A daemon that was removed and added again may still be stopping.
-    updated = (*event.added, *event.changed)
+    updated = (*event.added, *changed)
     active = tuple(name for name in updated if not requests.is_stopped(state, name, daemons))
     renames: Actions = ()
     rest = active
@@ -232,6 +239,8 @@ def reload_all(
         touch_hooks=(),
         restarting=(),
         old_exit_hooks=(),
+        rollouts=(),
+        failed_rollouts=(),
         background_starts=tuple(
             name for name in state.background_starts if is_start_pending(daemons.get(name))
         ),

@@ -227,7 +227,8 @@ def _restart(  # noqa: PLR0917
 def _restart_enabled(  # noqa: PLR0917
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str, others: Names
 ) -> Result:
-    needed = set(names) - dependencies.find_non_propagating(spec, state, daemons)
+    needed = set(dependencies.exclude_covered(spec, names, daemons))
+    needed -= dependencies.find_non_propagating(spec, state, daemons)
     affected = {*names, *dependencies.with_dependents(spec, needed)}
     to_stop = tuple(
         name

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]
     Names = tuple[str, ...]
+    Rollout = tuple[Names, int, Ns]
+    """The remaining daemons, the first one's previous run, and when its new run is proven."""
 
 BOOTING, RUNNING, RELOADING, STOPPING, ENDED = (
     "booting",
@@ -106,6 +108,8 @@ class MasterState(Record):
     survivors: tuple[str, ...] = ()  # processes that the last reload left running
     lord_of: tuple[str, ...] = ()  # legions of which this node is the lord
     apply_pending: bool = False  # an apply was requested and had to be deferred
+    rollouts: tuple[Rollout, ...] = ()  # rolling restarts in progress; see `rollout`
+    failed_rollouts: tuple[tuple[str, Names], ...] = ()  # (failed daemon or "", skipped daemons)
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run

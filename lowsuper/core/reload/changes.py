@@ -119,6 +119,10 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         if name not in previous:
             continue
         old = started.get(name, daemon)
+        if daemon.replica_sets or old.replica_sets:
+            from lowsuper.core.spec.replicas import follow_scaling
+
+            old = follow_scaling(old, daemon)
         fields = _changed_fields(old, daemon)
         values += [
             FieldChange(name, each, getattr(old, each), getattr(daemon, each)) for each in fields
@@ -153,5 +157,6 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     return tuple(
         field
         for field in before.__match_args__
-        if field not in ("origin", "stem") and getattr(before, field) != getattr(after, field)
+        if field not in ("origin", "stem", "replica_sets")
+        and getattr(before, field) != getattr(after, field)
     )

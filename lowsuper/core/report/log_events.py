@@ -446,6 +446,16 @@ class ApplyStarted(Record):
     changed: tuple[str, ...]
 
 
+class RolloutFinished(Record):
+    """A rolling restart has completed, or has stopped at a daemon that failed to start."""
+
+    wire_name = "RolloutFinished"
+
+    last: str  # the last daemon that was restarted
+    succeeded: bool
+    skipped: tuple[str, ...]
+
+
 class ReloadCompleted(Record):
     """A reload has completed: every daemon has had its first start attempt."""
 
@@ -547,6 +557,7 @@ MasterLogEvent = (
     | ShutdownForced
     | ReloadStarted
     | ApplyStarted
+    | RolloutFinished
     | ReloadCompleted
     | LeadershipLost
     | LegionLogLine

@@ -291,6 +291,10 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
             return f"{why}: reloading{description}; restarting all plain daemons"
         case log_events.ApplyStarted():
             return _format_applied(event)
+        case log_events.RolloutFinished(last=last, skipped=skipped):
+            outcome = "completed with" if event.succeeded else "failed at"
+            rest = f"; not restarted: {', '.join(skipped)}" if skipped else ""
+            return f"rolling restart {outcome} {last}{rest}"
         case log_events.ReloadCompleted(elapsed=elapsed):
             return f"reloaded in {format_duration(elapsed)}"
         case log_events.LegionLogLine(legion=legion, text=text):

@@ -132,6 +132,8 @@ class DaemonSpec(Record):
     starts_late: bool = False  # also run if the master starts during a minute that matches `at`
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
+    replica: int = 0  # the number of this replica, from 1; 0: the daemon has no `replicas`
+    replica_sets: tuple[str, ...] = ()  # those among its dependencies; see `core.spec.replicas`
     idle_stop: Ns | None = None  # stop after this long without connections; None: never
     pre_start: tuple[str, ...] = ()  # this and the next four: see `core.spec.lifecycle`
     post_stop: tuple[str, ...] = ()

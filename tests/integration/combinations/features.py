@@ -35,6 +35,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "idle-stop": {"start": "on-demand", "idle_stop": f"{IDLE_STOP}s"},
     "overlap": {"overlap": "true"},
     "min-uptime": {"min_uptime": f"{MIN_UPTIME}s"},
+    "replicas": {"replicas": "1"},  # a subject records one daemon
     "control": {"control": "true"},
     "legion": {"legion": "cluster", "stop_timeout": "1s"},
     "listen-tcp": {"listen": _TCP},
@@ -130,6 +131,7 @@ _REJECTED = (
     ({"manual"}, {*SMART, "control"}),
     ({*ON_DEMAND, "overlap"}, {*SMART, "legion", "stdin", "tty", "control"}),
     ({"overlap"}, {"oneshot"}),
+    ({"replicas"}, ON_DEMAND),
     ({"credential"}, {"root"}),
     ({"namespaces"}, {"netns"}),
     ({"ready-log"}, {"log-stdout", "tty"}),

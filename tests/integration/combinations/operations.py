@@ -136,7 +136,11 @@ def apply_busy_address(bed, checker, targets):
 def restart(bed, checker, targets):
     runs = _runs_to_stop(targets)
     checker.permit_restart(targets, overlap=True)
-    bed.call("restart", *targets)
+    rolled = [each for each in targets if each.has("replicas") and not each.has(*TIMERS)]
+    for subject in rolled:
+        bed.call("restart", subject, rolling=True)
+    if others := [each for each in targets if each not in rolled]:
+        bed.call("restart", *others)
     _expect_stop(bed, runs)
 
 

@@ -27,6 +27,7 @@ NEW_FEATURES = {
     "control-commands",
     "log-stderr",
     "min-uptime",
+    "replicas",
     "start-stop-commands",
 }
 """The features that the release before an upgrade does not have."""

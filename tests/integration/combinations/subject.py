@@ -72,7 +72,9 @@ class Subject:
 
     def __init__(self, base: Path, name: str, features: Iterable[str], port: int):
         self.base, self.name, self.features, self.port = base, name, set(features), port
-        self.home = base / name
+        if self.has("replicas"):
+            self.name += "-1"
+        self.home = base / self.name
         self.keys = keys_of(self.features)
         self.tty = "/dev/tty"
         self.revision = 0
@@ -111,7 +113,8 @@ class Subject:
         }
         words = [f"{self.base}/subject {self.home} port={self.port}", *filter(options.get, options)]
         lines = "".join(f"{key} = {value}\n" for key, value in self.keys.items())
-        return f"[daemon:{self.name}]\n" + lines.format(command=" ".join(words), **vars(self))
+        name = self.name.removesuffix("-1") if "replicas" in self.keys else self.name
+        return f"[daemon:{name}]\n" + lines.format(command=" ".join(words), **vars(self))
 
     def set(self, switch: str) -> None:
         (self.home / switch).touch()

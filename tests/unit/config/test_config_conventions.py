@@ -264,7 +264,7 @@ def test_other_names_are_known_however_many_keys_are_wrong():
     wrong = "".join(f"foo{number} = 1\n" for number in range(50))
     found = problems_of(f"[daemon:a]\ncommand = x\n{wrong}WorkingDirectory = y\nnumprocs = 2\n")
     advice = [each.advice for each in found[-2:]]
-    assert advice == ["did you mean chdir?", "define one section per process"]
+    assert advice == ["did you mean chdir?", "use replicas = N"]
 
 
 def test_option_in_capitals_or_with_a_colon_gets_its_right_name():

@@ -66,8 +66,12 @@ def test_schema_has_the_verbs_the_errors_and_the_fields():
     assert request_["for"]["enum"] == list(protocol.GOALS)
     made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, DaemonRuntimeInfo())
     assert list(made) == list(schema["daemon"]["properties"])
-    # Older masters do not send this field.
-    assert set(made) ^ set(schema["daemon"]["required"]) == {"min_uptime_until"}
+    # Older masters do not send these fields.
+    assert set(made) ^ set(schema["daemon"]["required"]) == {
+        "min_uptime_until",
+        "failed_checks",
+        "rollout",
+    }
     codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_COMMAND, protocol.UNKNOWN_NAME,
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
              protocol.TIMEOUT, protocol.TOO_MANY]  # fmt: skip

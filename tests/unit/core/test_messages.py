@@ -381,6 +381,10 @@ LINES = [
         ApplyStarted(("a", "b"), ("c",), ("d",)),
         "apply: added a, b; removed c; changed d",
     ),
+    (
+        log_events.RolloutFinished("a", False, ("b",)),
+        "rolling restart failed at a; not restarted: b",
+    ),
     (ApplyStarted((), (), ()), "apply: no daemons changed"),
     (ReloadCompleted(3 * SECOND), "reloaded in 3 s"),
     (LeadershipLost("l", "no quorum", 1), "legion l: no quorum: stopping 1 daemon"),

@@ -1,0 +1,79 @@
+"""Resolve and validate the replica sets of a configuration."""
+
+from __future__ import annotations
+
+from lowsuper.config.values import MAX_NAME_LENGTH
+from lowsuper.core.spec.model import ON_DEMAND
+from lowsuper.core.spec.replicas import DEPENDENCY_FIELDS, replica_set_of
+from lowsuper.core.spec.values import ConfigProblem, EnvChange
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+
+VARIABLE = "REPLICA"
+
+
+def resolve_sets(daemons: Sequence[DaemonSpec]) -> tuple[DaemonSpec, ...]:
+    """Give each replica its group and variable, and expand the dependencies on replica sets."""
+    members: dict[str, list[str]] = {}
+    for daemon in daemons:
+        if daemon.replica:
+            members.setdefault(replica_set_of(daemon), []).append(daemon.name)
+    return tuple(_resolve(daemon, members) for daemon in daemons)
+
+
+def _resolve(daemon: DaemonSpec, members: dict[str, list[str]]) -> DaemonSpec:
+    if daemon.replica:
+        daemon = daemon.replace(
+            groups=(*daemon.groups, replica_set_of(daemon)),
+            env=(*daemon.env, EnvChange(VARIABLE, str(daemon.replica))),
+        )
+    fields = {field: getattr(daemon, field) for field in DEPENDENCY_FIELDS}
+    sets = {name for names in fields.values() for name in names if name in members}
+    expanded = {
+        field: tuple(each for name in names for each in members.get(name, (name,)))
+        for field, names in fields.items()
+    }
+    return daemon.replace(replica_sets=tuple(sorted(sets)), **expanded)
+
+
+def find_problems(
+    daemons: Sequence[DaemonSpec], find_origin: Callable[[str, str], ConfigOrigin]
+) -> Iterator[ConfigProblem]:
+    """Yield the name clashes and conflicting keys of replicas, before `resolve_sets`."""
+    taken = {each.name for each in daemons}
+    taken.update(name for each in daemons for name in each.groups if name != replica_set_of(each))
+    for daemon in daemons:
+        if not daemon.replica:
+            continue
+        name = replica_set_of(daemon)
+        if name in taken:
+            reason, advice = f"another daemon or group is named {name}", "rename one of them"
+        elif len(daemon.name) > MAX_NAME_LENGTH:
+            reason = f"replica names would exceed {MAX_NAME_LENGTH} characters"
+            advice = "use a shorter name"
+        elif daemon.start == ON_DEMAND:
+            reason, advice = "conflicts with start = on-demand", "remove one of them"
+        elif any(each.name == VARIABLE for each in daemon.env):
+            reason, advice = f"conflicts with env = {VARIABLE}=...", "rename that variable"
+        else:
+            continue
+        yield ConfigProblem(find_origin(daemon.name, "replicas"), reason, name, advice)
+
+
+def merge_problems(
+    problems: Sequence[ConfigProblem], daemons: Sequence[DaemonSpec]
+) -> list[ConfigProblem]:
+    """Attribute the problems of replicas to their set, so that each is reported once."""
+    sets = {each.name: replica_set_of(each) for each in daemons if each.replica}
+    merged: dict[ConfigProblem, ConfigProblem] = {}
+    for problem in problems:
+        key = renamed = problem.replace(daemon=sets.get(problem.daemon, problem.daemon))
+        if renamed.daemon in sets.values():
+            key = renamed.replace(origin=problem.origin.replace(value=""))
+        merged.setdefault(key, renamed)
+    return list(merged.values())

@@ -1,0 +1,62 @@
+"""Copy the options of a daemon with `replicas`, so that each copy is expanded separately."""
+
+from __future__ import annotations
+
+from lowsuper.config.read import expand
+from lowsuper.config.read.ini import MACHINE
+from lowsuper.config.read.keyval import parse_items, unquote
+from lowsuper.config.values import MAX_REPLICAS
+from lowsuper.core.base.units import parse_int, strip_comment
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from lowsuper.config.read.option import Option
+
+KEY = "replicas"
+
+
+def replicate(
+    options: Sequence[Option], look_up: expand.LookUp, budget: expand.SizeBudget
+) -> list[Option]:
+    """Return the options with one copy per replica. Existing copies are left alone."""
+
+    def substitute(text: str) -> str:
+        return expand.replace_references(
+            text, "%", lambda key: expand.compute_placeholder(key, look_up), budget
+        )
+
+    counts = {
+        option.daemon: _parse_count(option.value, substitute)
+        for option in options
+        if option.name == KEY and option.daemon not in ("", MACHINE)
+    }
+    result: list[Option] = []
+    for option in options:
+        count = counts.get(option.daemon, 0) if option.daemon else _inline_count(option, substitute)
+        if count and not option.replica:
+            budget.charge(count * len(option.value), count)
+            result += (option.replace(replica=number) for number in range(1, count + 1))
+        else:
+            result.append(option)
+    return result
+
+
+def _inline_count(option: Option, substitute: Callable[[str], str]) -> int:
+    """Return the replica count of an `attach-daemon2` option, or 0 if there is none."""
+    if option.name.replace("_", "-") != "attach-daemon2":
+        return 0
+    try:
+        items = parse_items(substitute(option.value))
+        values = [unquote(item.value or "") for item in items if item.key.strip() == KEY]
+    except ValueError:
+        return 0  # the builder reports the error
+    return _parse_count(values[-1], substitute) if values else 0
+
+
+def _parse_count(text: str, substitute: Callable[[str], str]) -> int:
+    try:
+        return parse_int(strip_comment(substitute(text)), 1, MAX_REPLICAS)
+    except ValueError:
+        return 1  # the builder reports the error
