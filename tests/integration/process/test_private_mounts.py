@@ -117,10 +117,11 @@ def test_standard_mounts_create_their_mount_points(masters, tmp_path):
         "from lowsuper.process import private_mounts as m; add = m.add_private_mounts\n"
         "m.add_private_mounts = lambda plan, spec: add(plan, spec.replace(standard_mounts=True))"
     )
-    keys = f"root = {root}\nns_pid = true\nprivate_tmp = true\nmounts = /etc/passwd:/a/b/users:ro"
+    keys = f"root = {root}\nns_pid = true\nprotect_system = strict\nmounts = /etc/passwd:/a/b"
     config = masters.write(f"[uwsgi]\n{DAEMON}{keys}")
     master = masters.adopt(PatchedMaster(patch, str(config), cwd=tmp_path))
     view = Path(f"/proc/{master.wait_started('web')}/root")
     master.wait_output("running$")
-    assert all(is_read_only(view / name) for name in ("sys", "proc/sys", "dev/null", "a/b/users"))
+    assert all(is_read_only(view / name) for name in ("sys", "proc/sys", "dev/null", "a"))
+    assert (view / "a/b").samefile("/etc/passwd")
     assert (view / "etc/resolv.conf").exists() == os.path.exists("/etc/resolv.conf")
