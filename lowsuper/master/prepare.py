@@ -223,19 +223,7 @@ class StartPreparer:
             plan = add_sockets(plan, self._listen_sockets.open(spec), names)
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
-        plan = isolate(plan, spec)
-        caps = spec.caps
-        if caps is None and spec.bounding_caps is not None:
-            caps = spec.bounding_caps
-            plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
-        if has_private_mounts(spec):
-            from lowsuper.process.private_mounts import add_private_mounts
-
-            plan = add_private_mounts(plan, spec)
-        if spec.seccomp is not None:
-            from lowsuper.process.seccomp_filter import add_filter  # rarely needed
-
-            plan = add_filter(plan, spec.seccomp, caps)
+        plan = _confine(plan, spec)
         if spec.credentials:
             runtime_dir = self._get_runtime_dir()
             if not runtime_dir:
@@ -340,3 +328,21 @@ class StartPreparer:
         except SpawnPlanError as error:
             subject = error.problem.origin.value
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None
+
+
+def _confine(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
+    """Return the plan with a daemon's namespaces, mounts, capabilities and seccomp filter."""
+    plan = isolate(plan, spec)
+    caps = spec.caps
+    if caps is None and spec.bounding_caps is not None:
+        caps = spec.bounding_caps
+        plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
+    if has_private_mounts(spec):
+        from lowsuper.process.private_mounts import add_private_mounts
+
+        plan = add_private_mounts(plan, spec)
+    if spec.seccomp is not None:
+        from lowsuper.process.seccomp_filter import add_filter  # rarely needed
+
+        plan = add_filter(plan, spec.seccomp, caps)
+    return plan

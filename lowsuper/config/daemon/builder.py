@@ -361,7 +361,7 @@ def _use_image_command(draft: _DaemonDraft, reference: str) -> None:
     from lowsuper.config.daemon.images import IMAGE_COMMAND, name_after
 
     if "image" in draft.fields or "command" not in draft.fields:
-        draft.image_name = name_after(reference)
+        draft.image_name = keys.sanitize_name(name_after(reference))
     draft.fields.setdefault("command", IMAGE_COMMAND)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.model import EARLY
 from lowsuper.core.spec.values import Command, ConfigProblem
@@ -50,7 +49,7 @@ def parse_entrypoint(text: str) -> tuple[str, ...]:
 def name_after(reference: str) -> str:
     """Derive a daemon name from a reference: docker://example.org/redis:7 becomes redis."""
     name = reference.partition(":")[2].partition("@")[0].rstrip("/").rpartition("/")[2]
-    return sanitize_name(name.partition(":")[0].removesuffix(".tar"))
+    return name.partition(":")[0].removesuffix(".tar")
 
 
 def add_images(

@@ -16,6 +16,7 @@ NEVER_IN_A_JAIL = {
     "master.reexec": "the same",
     "config": "files are read outside",
     "config.read.files": "files are read outside",
+    "image": "images are resolved outside, and a jailed daemon cannot have its own",
     "check.jail": "files are read outside",
     "control.config_reader": "files are read outside",
     "notify.send": "the process outside tells who has started it",
