@@ -78,8 +78,8 @@ def _add_port_offset(text: str, offset: int) -> str:
     if not offset:
         return stripped
     assignment = f"PORT=$((PORT + {offset}))"
-    if command.shell:
-        return f"{assignment}; {command.argv[2]}"
+    if command.compound or "PORT" in stripped:
+        return f"{assignment}; " + (command.argv[2] if command.shell else f"exec {stripped}")
     return f"{assignment} {stripped}"
 
 

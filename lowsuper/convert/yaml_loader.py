@@ -22,7 +22,7 @@ MAX_BYTES = 1 << 18
 """Maximum input size. PyYAML needs about one second to parse a file of this size."""
 MAX_VALUES = 50_000
 """Maximum number of values after alias expansion."""
-MAX_EXPANDED_SIZE = 1 << 22
+MAX_EXPANDED_SIZE = 1 << 20
 """Maximum total length of the strings after alias expansion."""
 _MAX_DEPTH = 50
 

@@ -100,8 +100,6 @@ def split_compose(text: str) -> tuple[list[str], bool]:
         elif char in ";&|<>":
             is_descriptor = char == ">" and (word or "").isdecimal()
             return words if word is None or is_descriptor else [*words, word], False
-        elif char == "#" and word is None:
-            next((each for each in chars if each == "\n"), None)  # skip the comment
         else:
             word = (word or "") + char
     if closer:
