@@ -60,7 +60,11 @@ class Player:
     def avoid_previous_faults(self) -> None:
         """Keep the previous release from violating the invariants before it is upgraded."""
         has_slow_stop = any(plan["state"] == "stopping" for plan in self.plans.values())
+        overlaps = any(plan["state"] in ("replacing", "covering") for plan in self.plans.values())
         for subject, plan in self.plans.items():
+            plan["is_cold"] &= not overlaps  # a restart during the boot would not overlap
+            if "pidfile" in subject.keys and "ready" not in subject.keys:
+                subject.remove("start-timeout", "start_timeout")  # it would be rejected
             subject.keys |= {key: "1h" for key in ("freq", "idle_stop") if key in subject.keys}
             if subject.has("shell") and subject.has("ready-notify", "watchdog"):
                 subject.remove("no-init", "ns_init")  # notifications would be rejected
