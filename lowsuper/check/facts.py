@@ -38,6 +38,7 @@ class HostFacts:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         """Take the search PATH from the environment that daemons and hooks will receive."""
+        self.environ = environ
         self._path = environ.get("PATH", DEFAULT_PATH)
         self.master = read_own_identity()
 

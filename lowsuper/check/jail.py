@@ -79,6 +79,7 @@ class JailFacts:
     def __init__(self, environ: Mapping[str, str], jail: JailSpec) -> None:
         """Take the search PATH from the environment that daemons and hooks will receive."""
         assert jail.root is not None
+        self.environ = environ
         self._path = environ.get("PATH", DEFAULT_PATH)
         self._jail, self._root = jail, jail.root
         self._master = read_own_identity()

@@ -16,7 +16,7 @@ from lowsuper.process.user import check_switchable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from typing import Protocol
 
     from lowsuper.core.spec.hook import Hook
@@ -52,7 +52,13 @@ if TYPE_CHECKING:
         def check_credential(self, path: str, identity: UserIdentity | None) -> str:
             """Return an error message if the file cannot be used as a credential, else ""."""
 
-        def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
+        @property
+        def environ(self) -> Mapping[str, str]:
+            """The environment that daemons inherit."""
+
+        def read_envfile(
+            self, path: str, identity: UserIdentity | None, syntax: str = "sh"
+        ) -> EnvFile:
             """Parse an `envfile`; return its variables and its problems."""
 
         def supplementary_groups(self, number: str) -> str:
@@ -325,10 +331,37 @@ class _ConfigChecker:
                 origin = daemon.origin.replace(key="credential", value=value)
                 self._report(origin, reason, daemon.name, is_error=self._missing_is_error)
         path = DEFAULT_PATH if daemon.clean_env else ""
-        for change in (*changes, *daemon.env):
+        for change in self._check_templates(daemon, identity, [*changes, *daemon.env]):
             if change.name == "PATH":
                 path = change.value or DEFAULT_PATH
         return path
+
+    def _check_templates(
+        self, daemon: DaemonSpec, identity: UserIdentity | None, changes: list[EnvChange]
+    ) -> list[EnvChange]:
+        """Check a daemon's templates; return `changes` with their results."""
+        if not (daemon.env_default or daemon.env_expand or daemon.expand_command):
+            return changes
+        from lowsuper.check.templates import check_templates
+
+        variables: dict[str, str] = {}
+        for file in daemon.expand_file:
+            found, problems = self._facts.read_envfile(file, identity, "compose")
+            variables |= {each.name: each.value or "" for each in found}
+            origin = daemon.origin.replace(key="expand_file", value=file)
+            for reason, advice, is_error in problems:
+                self._report(
+                    origin,
+                    reason,
+                    daemon.name,
+                    advice,
+                    is_error=is_error and self._missing_is_error,
+                )
+
+        def warn(reason: str) -> None:  # the master may be started with another environment
+            self._report(daemon.origin, reason, daemon.name, is_error=False)
+
+        return check_templates(daemon, changes, {**variables, **self._facts.environ}, warn)
 
     def _check_isolation(self, daemon: DaemonSpec) -> None:
         """Check that the host paths in a daemon's root, netns and mounts settings exist."""

@@ -45,7 +45,13 @@ _HEADERS = (
     ("compose", re.compile(r"^services[ \t]*:[ \t]*(#.*)?$", re.MULTILINE)),
     ("procfile", re.compile(r"^[A-Za-z0-9_-]+:[ \t]*\S", re.MULTILINE)),
 )
-_EXTENSIONS = {".service": "systemd", ".timer": "systemd", ".yml": "compose", ".yaml": "compose"}
+_EXTENSIONS = {
+    ".service": "systemd",
+    ".timer": "systemd",
+    ".socket": "systemd",
+    ".yml": "compose",
+    ".yaml": "compose",
+}
 
 
 def main(args: Sequence[str]) -> int:

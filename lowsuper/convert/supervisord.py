@@ -1,17 +1,15 @@
 """Converter for supervisord configuration files.
 
-The file is parsed with configparser, as supervisord does. `%(name)s` expressions are expanded
-during conversion, except `%(ENV_X)s`, which becomes a variable that lowsuper expands at startup. In
-a command the shell expands the variable, so its value is never interpreted as shell syntax.
+`%(name)s` expressions are expanded during conversion, except `%(ENV_X)s`, which becomes a variable
+that lowsuper expands at startup.
 """
 
 from __future__ import annotations
 
-import configparser
 import os
 import re
-import shlex
 
+from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert.model import (
     REFERENCE,
     ConvertedConfig,
@@ -19,21 +17,18 @@ from lowsuper.convert.model import (
     display_text,
     variable_marker,
 )
-from lowsuper.convert.quoting import keep_or_join, split
+from lowsuper.convert.quoting import join_templates, keep_or_join, split, template
+from lowsuper.convert.supervisord_file import BOOLEANS, Parser, parse_environment, resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable
 
     from lowsuper.convert.model import DaemonSection
+    from lowsuper.convert.supervisord_file import Section
 
     GlobReader = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
 
-_FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ ]{0,3}\d{0,3})([sd]))")
-_VARIABLE = re.compile("\0\\$([A-Za-z_][A-Za-z_0-9]*)\0")
-_COMMAND_PART = re.compile(rf"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|{_VARIABLE.pattern}""", re.DOTALL)
-_USER_VARIABLES = ("HOME", "USER", "LOGNAME")
-"""Variables that lowsuper sets for the daemon's user but supervisord leaves unchanged."""
 _SCRIPT_OPTION = re.compile("-[a-z]*c")
 _MAX_RETRIES = 10
 """A `startretries` value above this limit is treated as unlimited."""
@@ -41,19 +36,16 @@ _STABLE_UPTIME = 3
 """Uptime in seconds after which lowsuper restarts a daemon without a delay."""
 _DEFAULT_PRIORITY = 999
 
+_CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
 _SECTION_REASONS = {
-    "unix_http_server": "not needed; lowsuper creates its own control socket",
     "inet_http_server": "not supported; lowsuper is controlled through a Unix socket",
     "rpcinterface": "plugins are not supported; see lowsuper-control(7) for the protocol",
-    "supervisorctl": "not needed; lowsuper subcommands find the master automatically",
 }
 _LISTENER_REASON = (
     "event listeners are not supported; use lowsuper events to follow events, or control "
     "= true or on_give_up = exit to stop lowsuper when a daemon exits or fails"
 )
 _REASONS = {
-    "startsecs": "a daemon is ready as soon as it starts; use ready = ... for a readiness check",
-    "killasgroup": "stopping a daemon always stops all of its processes",
     "serverurl": "lowsuper has no XML-RPC server",
     "stdout_capture_maxbytes": "capture mode is not supported",
     "stderr_capture_maxbytes": "capture mode is not supported",
@@ -61,10 +53,6 @@ _REASONS = {
     "stderr_events_enabled": "output events are not supported",
     "stdout_syslog": "not converted; append | logger to the command to log to syslog",
     "stderr_syslog": "not converted; append | logger to the command to log to syslog",
-    "stderr_logfile": "stderr is logged with stdout; add 2>>FILE to the command to separate them",
-    "stderr_logfile_maxbytes": "stderr is logged with stdout",
-    "stderr_logfile_backups": "stderr is logged with stdout",
-    "minfds": "not needed; the default open file limit is high enough",
     "minprocs": "set rlimit_nproc for each daemon instead",
     "loglevel": "log levels are not supported",
     "childlogdir": "output without a log file is kept in memory (log = ring)",
@@ -76,16 +64,21 @@ _REASONS = {
     "dependent_startup_wait_for": "use after = NAMES to wait for other daemons",
     "depends_on": "unknown supervisord key; use requires = NAMES for dependencies",
     "socket_owner": "the socket file is always owned by the daemon's user",
-    "socket_mode": "use chmod-socket, which applies to all sockets in the configuration",
     "socket_backlog": "the backlog is always the system maximum",
 }
-_EQUIVALENT_KEYS = {
-    "directory": "chdir",
-    "umask": "umask",
-    "stopsignal": "stopsignal",
-    "pidfile": "pidfile",
+_SWITCHES = ("_enabled", "_syslog", "_capture_maxbytes", "strip_ansi", "nocleanup", "silent")
+"""Suffixes of the unsupported keys that have no effect if they are false or 0."""
+_DEFAULT_VALUES = {"serverurl": "auto", "loglevel": "info", "minprocs": "200"}
+_STREAMS = {
+    **dict.fromkeys(("/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "/proc/1/fd/1"), "stdout"),
+    **dict.fromkeys(("/dev/stderr", "/dev/fd/2", "/proc/self/fd/2", "/proc/1/fd/2"), "stderr"),
+    "/dev/null": "null",
+    "none": "null",
+    "off": "null",
+    "": "null",
+    "auto": "ring",
+    "syslog": "stdout",
 }
-_UNKNOWN_KEY = "unknown supervisord key"
 
 
 def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
@@ -99,91 +92,34 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
     Raises:
         ConvertError: The configuration is invalid.
     """
-    base_dir = os.path.dirname(path)
-    sections = _read(text, path)
-    included = sections.get("include", {}).get("files", "")
+    parser, config = Parser(), ConvertedConfig()
+    parser.add_file(text, path)
+    include = parser.section("include", config)
+    include.names["host_node_name"] = os.uname().nodename
     missing: list[str] = []
-    for pattern in _expand(included, {"here": base_dir}).split():
-        full_pattern = os.path.join(base_dir, pattern)
-        files = read_matching(full_pattern)
+    for pattern in dict.fromkeys(include.text("files").split()):
+        full_pattern = os.path.join(os.path.dirname(path), pattern)
+        if REFERENCE.search(pattern):
+            include.report("files", "the files were selected with the current environment")
+        files = read_matching(os.path.join(os.path.dirname(path), resolve(pattern)))
         if not files:
             missing.append(display_text(full_pattern))
+            config.comment_on("[include] files", full_pattern, "no file matches this pattern")
         for name, content in files:
-            for section, keys in _read(content, name).items():
-                sections.setdefault(section, {}).update(keys)
-    config = _SupervisordConverter(sections, base_dir).convert()
+            config.count_size(len(content))
+            parser.add_file(content, os.path.abspath(name))
+    try:
+        _SupervisordConverter(parser, config).convert()
+    except ConvertError as error:
+        raise ConvertError(f"{config.location}: {error}") from None
     if missing and not config.daemons:
         raise ConvertError(f"no daemons found; no file matches the [include] pattern {missing[0]}")
-    for full_pattern in missing:
-        config.comment_on("[include] files", full_pattern, "no file matches this pattern")
     return config
 
 
-def _read(text: str, path: str) -> dict[str, dict[str, str]]:
-    parser = configparser.RawConfigParser(inline_comment_prefixes=(";", "#"), strict=False)
-    try:
-        parser.read_string(text, path)
-    except configparser.Error as error:
-        raise ConvertError(str(error).replace("\n", " ")) from None
-    return {name: dict(parser.items(name)) for name in parser.sections()}
-
-
-def _expand(text: str, names: Mapping[str, str | int]) -> str:
-    """Expand `%(name)s` expressions; an unknown `ENV_*` name becomes a variable marker."""
-
-    def replace(match: re.Match[str]) -> str:
-        name, flags, kind = match.groups()
-        if name is None:
-            return "%"
-        if name.startswith("ENV_") and name not in names:
-            return variable_marker("$", name[4:])
-        if name not in names:
-            raise ConvertError(f"unknown supervisord variable %({name}){kind}")
-        try:
-            return f"%{flags}{kind}" % names[name]
-        except TypeError:
-            raise ConvertError(f"%({name}){kind}: the value is not a number") from None
-
-    return _FORMAT.sub(replace, text)
-
-
-def parse_environment(text: str) -> dict[str, str]:
-    """Parse an `environment` value of the form `KEY="value",KEY2=value`.
-
-    Raises:
-        ConvertError: The syntax is invalid.
-    """
-    lexer = shlex.shlex(text)
-    lexer.wordchars += "/.+-():\0$%"
-    try:
-        tokens = list(lexer)
-    except ValueError as error:
-        raise ConvertError(f"environment: {error}") from None
-    variables: dict[str, str] = {}
-    for index in range(0, len(tokens), 4):
-        name, equals, value = (*tokens[index : index + 3], "", "")[:3]
-        if equals != "=" or not value:
-            raise ConvertError(f"environment: expected =VALUE after {name}")
-        variables[name] = value.strip("'\"")
-    return variables
-
-
-def defer_variables_to_shell(text: str, excluded: Sequence[str] = ()) -> str:
-    """Mark the variables in a command for expansion by the shell instead of by lowsuper.
-
-    Unquoted variables undergo word splitting. lowsuper still expands the variables in `excluded`,
-    because they have a different value in the daemon's environment.
-    """
-
-    def replace(match: re.Match[str]) -> str:
-        if match[1]:
-            return match[0] if match[1] in excluded else variable_marker("~", match[1])
-        return _VARIABLE.sub(
-            lambda found: found[0] if found[1] in excluded else variable_marker("{", found[1]),
-            match[0],
-        )
-
-    return _COMMAND_PART.sub(replace, text)
+def _require_variables(text: str) -> str:
+    """Make an unset variable an error at startup, as it is in supervisord."""
+    return REFERENCE.sub(lambda match: variable_marker("{", f"{match[2]}?"), text)
 
 
 def _split(text: str) -> list[str]:
@@ -200,156 +136,181 @@ def _split(text: str) -> list[str]:
     return words
 
 
-def _is_true(text: str) -> bool:
-    return text.strip().lower() in ("true", "yes", "on", "1", "t", "y")
-
-
-def _parse_number(key: str, text: str) -> int:
-    """Parse a non-negative integer, expanding variables from the current environment."""
-    digits = REFERENCE.sub(lambda match: os.environ.get(match[2], ""), text).strip()
-    if not digits.isdecimal() or len(digits) > 9:
-        names = " ".join(f"{match[2]}=NUMBER" for match in REFERENCE.finditer(text))
-        advice = f"; run {names} lowsuper convert ..." if names else ""
-        raise ConvertError(f"{key} = {display_text(text)}: expected a number{advice}")
-    return int(digits)
-
-
 class _SupervisordConverter:
     """Single-use converter for one supervisord configuration."""
 
-    def __init__(self, sections: dict[str, dict[str, str]], base_dir: str) -> None:
-        self._sections = sections
-        self._base_dir = base_dir
-        self._config = ConvertedConfig()
-        self._groups: dict[str, str] = {}  # program -> group
+    def __init__(self, parser: Parser, config: ConvertedConfig) -> None:
+        self._parser, self._config = parser, config
+        self._groups: dict[str, dict[str, int]] = {}  # program -> its groups and their priorities
         self._priorities: dict[str, tuple[int, int]] = {}  # daemon -> (group, program) priority
-        self._nofile_limit = ""
-        self._global_variables: dict[str, str] = {}  # ENV_* variables set in [supervisord]
+        self._nofile_limit = 0
+        self._names: dict[str, str | int] = {"host_node_name": os.uname().nodename}
         self._has_log = False  # daemons without a log also write to the master's log
+        self._socket_mode: int | None = None
 
-    def convert(self) -> ConvertedConfig:
+    def convert(self) -> None:
         self._config.set("reload-mercy", "10")
-        self._convert_master(dict(self._sections.get("supervisord", {})))
-        priorities: dict[str, int] = {}
-        for section, keys in self._sections.items():
-            kind, _, name = section.partition(":")
-            if kind == "group":
-                for program in keys.get("programs", "").replace(",", " ").split():
-                    self._groups[program] = name.strip()
-                priorities[name.strip()] = _parse_number("priority", keys.get("priority", "999"))
-        for section, keys in self._sections.items():
-            kind, _, name = section.partition(":")
-            if kind in ("program", "fcgi-program"):
-                try:
-                    self._convert_program(name.strip(), keys, priorities)
-                except ConvertError as error:
-                    raise ConvertError(f"[{section}]: {error}") from None
-            elif kind == "eventlistener":
-                self._config.comment_on(
-                    f"[{section}] command", keys.get("command", ""), _LISTENER_REASON
-                )
-            elif kind in _SECTION_REASONS:
-                self._config.comment_on(f"[{section}]", None, _SECTION_REASONS[kind])
-            elif kind not in ("supervisord", "include", "group"):
-                self._config.comment_on(f"[{section}]", None, "unknown supervisord section")
+        self._convert_master()
+        for title in sorted(
+            self._parser.sections(), key=lambda each: not each.startswith("group:")
+        ):
+            try:
+                self._convert_section(title)
+            except ConvertError as error:
+                raise ConvertError(f"[{title}]: {error}") from None
+        if self._socket_mode is not None:
+            self._config.set("chmod-socket", f"{self._socket_mode:03o}")
         self._convert_priorities()
-        return self._config
 
-    # The [supervisord] section.
+    def _open(self, title: str) -> Section:
+        section = self._parser.section(title, self._config)
+        section.names |= self._names
+        self._config.count_size(len(section.entries) + len(self._names))
+        return section
 
-    def _convert_master(self, keys: dict[str, str]) -> None:
-        names = {"here": self._base_dir}
-        foreground = _is_true(keys.pop("nodaemon", "false")) or any(
-            _STREAMS.get(section.get("stdout_logfile", "").strip()) == "stdout"
-            for section in self._sections.values()
+    def _convert_section(self, title: str) -> None:
+        kind, _, name = title.partition(":")
+        name, section = name.strip(), self._open(title)
+        if kind == "group":
+            self._convert_group(name, section)
+        elif kind in ("program", "fcgi-program"):
+            for group in self._groups.get(name, ("",)):  # each group runs its own processes
+                self._convert_program(title, name, group)
+        elif kind == "eventlistener":
+            self._config.comment_on(f"[{title}] command", section.raw("command"), _LISTENER_REASON)
+        elif title in _CONTROL_SECTIONS:
+            self._config.add_comment(f"[{title}]: not needed; lowsuper has its own control socket")
+            for key in ("chown", "chmod", "username"):
+                if section.raw(key).lstrip("0") not in ("", "700"):
+                    section.report(key, "see lowsuper-control(7) for access by other users")
+        elif title not in ("supervisord", "include"):
+            reason = _SECTION_REASONS.get(kind, "unknown supervisord section")
+            self._config.comment_on(f"[{title}]", None, reason)
+
+    def _convert_group(self, name: str, section: Section) -> None:
+        priority = section.number("priority", _DEFAULT_PRIORITY)
+        programs = section.text("programs")
+        if REFERENCE.search(programs):
+            section.report("programs", "the members were selected with the current environment")
+        for program in resolve(programs).replace(",", " ").split():
+            self._groups.setdefault(program, {})[name] = priority
+        _report_unread(section)
+
+    def _convert_master(self) -> None:
+        uses_stdout = any(
+            _STREAMS.get(self._open(title).raw("stdout_logfile")) == "stdout"
+            for title in self._parser.sections()
         )
-        if keys and not foreground:
-            reason = "lowsuper runs in the foreground; use daemonize = FILE to detach"
-            self._config.comment_on("nodaemon", "false", reason)
-        for key, raw in keys.items():
-            value = _expand(raw, names)
-            if key == "environment":
-                for name, text in parse_environment(value).items():
-                    self._config.set("env", f"{name}={text}")
-                    self._global_variables[f"ENV_{name}"] = text
-            elif key == "user":
-                self._config.set("uid", value)
-            elif key in _EQUIVALENT_KEYS:
-                self._config.set(_EQUIVALENT_KEYS[key], value)
-            elif key == "minfds" and _parse_number(key, value) > 1024:
-                self._nofile_limit = value
-            elif key.startswith("logfile"):
-                self._convert_master_log(key, value, foreground=foreground)
-            else:
-                self._config.comment_on(key, value, _REASONS.get(key, _UNKNOWN_KEY))
+        config, section = self._config, self._open("supervisord")
+        nodaemon = section.flag("nodaemon")
+        if section.entries and not (nodaemon or uses_stdout):
+            config.add_comment("lowsuper runs in the foreground; use daemonize = FILE to detach.")
+        for name, text in parse_environment(section.text("environment")).items():
+            config.set("env", f"{name}={_require_variables(text)}")
+            self._names[f"ENV_{name}"] = text
+        options = {"user": "uid", "pidfile": "pidfile", "directory": "chdir", "umask": "umask"}
+        for key, option in options.items():
+            value = section.text(key)
+            if value and nodaemon and key in ("directory", "umask"):
+                config.add_comment(f"{key}: has no effect in supervisord with nodaemon = true")
+            elif key in section.entries:
+                config.set(option, _expand_home(value))
+        if (limit := section.number("minfds", 0)) > 1024:
+            self._nofile_limit = limit
+        self._convert_master_log(section, foreground=nodaemon or uses_stdout)
+        _report_unread(section)
 
-    def _convert_master_log(self, key: str, value: str, *, foreground: bool) -> None:
-        option = {"logfile": "logto", "logfile_backups": "log-backups"}.get(key, "log-maxsize")
+    def _convert_master_log(self, section: Section, *, foreground: bool) -> None:
+        size = section.size("logfile_maxbytes", "50MB")
+        backups = section.number("logfile_backups", 10)
+        file = section.text("logfile")
+        if file in _STREAMS:
+            return
         if foreground:
             # logto would also redirect daemons that write to the master's standard output.
-            self._config.comment_on(
-                key, value, f"lowsuper logs to standard error; use {option} = ... for a log file"
-            )
-        elif key == "logfile_maxbytes":
-            if (size := _convert_size(value)) != "0":
-                self._config.set(option, size)
-        else:
-            self._has_log = True
-            self._config.set(option, value)
+            section.report("logfile", "lowsuper logs to standard error; use logto for a log file")
+            return
+        self._has_log = True
+        self._config.set("logto", _expand_home(file))
+        if size != "0":
+            self._config.set("log-maxsize", size)
+            self._config.set("log-backups", str(backups))
 
-    # The [program:NAME] sections.
-
-    def _convert_program(self, name: str, keys: dict[str, str], priorities: dict[str, int]) -> None:
-        names: dict[str, str | int] = {
-            "here": self._base_dir,
-            "program_name": name,
-            "host_node_name": os.uname().nodename,
-            "group_name": self._groups.get(name, name),
-            **self._global_variables,
-        }
-        count = _parse_number("numprocs", _expand(keys.get("numprocs", "1"), names))
-        first = _parse_number("numprocs_start", _expand(keys.get("numprocs_start", "0"), names))
-        if count > 1 and "%(process_num)" not in keys.get("process_name", ""):
-            raise ConvertError("process_name must contain %(process_num) if numprocs is above 1")
-        if "command" not in keys:
+    def _convert_program(self, title: str, name: str, group: str) -> None:
+        section = self._open(title)
+        names = {"program_name": name, "group_name": group or name}
+        section.names |= names
+        if "command" not in section.entries:
             raise ConvertError("missing command")
-        size = sum(map(len, keys.values()))
+        count, first = section.number("numprocs", 1), section.number("numprocs_start", 0)
+        priority = section.number("priority", _DEFAULT_PRIORITY)
+        if count > 1 and "%(process_num)" not in section.raw("process_name"):
+            raise ConvertError("process_name must contain %(process_num) if numprocs is above 1")
+        size = sum(len(key) + len(value) for key, (value, _) in section.entries.items())
+        self._config.count_size(size * max(0, count))
         for number in range(first, first + count):
-            names |= {"process_num": number, "numprocs": count}
-            env = parse_environment(_expand(keys.get("environment", ""), names))
-            all_names = {**names, **{f"ENV_{variable}": value for variable, value in env.items()}}
-            daemon = self._config.add_daemon(
-                _expand(keys.get("process_name", "%(program_name)s"), all_names), size
+            section.names = {**self._names, **names, "process_num": number, "numprocs": count}
+            daemon = self._convert_process(section)
+            if title.startswith("fcgi"):
+                self._convert_socket(daemon, section)
+            if group or count > 1:
+                daemon.set("groups", sanitize_name(group or name))
+            if count > 1 and number == first:
+                daemon.note(f"numprocs: one section with replicas = {count} can replace these.")
+            _report_unread(section)
+            self._priorities[daemon.name] = (
+                self._groups[name][group] if group else priority,
+                priority,
             )
-            values = {
-                key: _expand(raw, all_names) for key, raw in keys.items() if key != "environment"
-            }
-            group = self._groups.get(name, name if count > 1 else "")
-            self._convert_process(daemon, values, env, group)
-            priority = _parse_number("priority", values.get("priority", str(_DEFAULT_PRIORITY)))
-            self._priorities[daemon.name] = (priorities.get(group, priority), priority)
 
-    def _convert_process(
-        self, daemon: DaemonSection, values: dict[str, str], env: dict[str, str], group: str
-    ) -> None:
-        has_user = "user" in values or "user" in self._sections.get("supervisord", {})
-        _convert_command(daemon, values, has_user=has_user)
-        for name, value in env.items():
-            daemon.set("env", f"{name}={value}")
-        if group:
-            daemon.set("groups", group)
-        if not _is_true(values.get("stopasgroup", "false")):
+    def _convert_process(self, section: Section) -> DaemonSection:
+        env = parse_environment(section.text("environment"))
+        section.names |= {f"ENV_{variable}": value for variable, value in env.items()}
+        name = section.text("process_name", "%(program_name)s")
+        section.target = daemon = self._config.add_daemon(name, len(section.names))
+        if daemon.name != name:
+            daemon.comment_on("process_name", name, f"renamed to {daemon.name}")
+        _convert_command(daemon, section)
+        section.raw("environment")
+        identity = {
+            "SUPERVISOR_PROCESS_NAME": name,
+            "SUPERVISOR_GROUP_NAME": str(section.names["group_name"]),
+        }
+        for variable, value in (identity | env).items():
+            self._config.count_size(len(value))
+            daemon.set("env", f"{variable}={_require_variables(value)}")
+        keys = {"user": "uid", "directory": "chdir", "umask": "umask", "stopsignal": "stopsignal"}
+        for key, new_key in keys.items():
+            if key in section.entries:
+                daemon.set(new_key, section.text(key))
+        if not section.flag("autostart", "true"):
+            daemon.set("start", "manual")
+        if "stopwaitsecs" in section.entries:
+            daemon.set("stop_timeout", f"{max(0, section.number('stopwaitsecs', 10))}s")
+        if not section.flag("stopasgroup"):
             daemon.set("stop_group", "false")
-        _convert_restart(daemon, values)
-        inherits_streams = not self._has_log and _log_destinations(values) == ("stdout", "stderr")
-        if not inherits_streams:
-            _convert_log(daemon, values)
-        for key, value in values.items():
-            is_same = inherits_streams or value == values.get(key.replace("stderr", "stdout"))
-            if not key.startswith("stderr_logfile") or not is_same:
-                _convert_key(daemon, key, value)
+        if not section.flag("killasgroup", "true"):
+            section.report("killasgroup", "stopping a daemon always stops all of its processes")
+        _convert_restart(daemon, section)
+        _convert_logs(daemon, section, can_inherit=not self._has_log)
         if self._nofile_limit:
-            daemon.set("rlimit_nofile", self._nofile_limit)
+            daemon.set("rlimit_nofile", str(self._nofile_limit))
+        return daemon
+
+    def _convert_socket(self, daemon: DaemonSection, section: Section) -> None:
+        socket = section.text("socket")
+        daemon.set("listen", re.sub("^(unix|tcp)://", "", socket))
+        if not socket.startswith("unix://"):
+            return
+        text = section.text("socket_mode", "0700")
+        if not re.fullmatch("0?[0-7]{3}", text):
+            raise ConvertError(f"socket_mode = {display_text(text)}: expected an octal mode")
+        mode = int(text, 8)
+        if self._socket_mode not in (None, mode):
+            section.report(
+                "socket_mode", "all sockets share one mode; using the common permissions"
+            )
+        self._socket_mode = mode if self._socket_mode is None else mode & self._socket_mode
 
     def _convert_priorities(self) -> None:
         """Order each daemon `after` the daemons with the next lower priority number."""
@@ -370,141 +331,118 @@ class _SupervisordConverter:
                 daemon.set("after", " ".join(before[daemon.name]))
 
 
-_HANDLED_KEYS = frozenset(
-    (
-        *("command", "process_name", "numprocs", "numprocs_start", "priority"),
-        *("stopasgroup", "autorestart", "exitcodes", "startretries", "redirect_stderr", "socket"),
-        *("stdout_logfile", "stdout_logfile_maxbytes", "stdout_logfile_backups"),
-    )
-)
+def _report_unread(section: Section) -> None:
+    for key in list(section.unread):
+        value = section.raw(key).lower()
+        is_off = key in _REASONS and key.endswith(_SWITCHES) and BOOLEANS.get(value) == "false"
+        if not is_off and value != _DEFAULT_VALUES.get(key):
+            section.report(key, _REASONS.get(key, "unknown supervisord key"))
 
 
-def _convert_command(daemon: DaemonSection, values: dict[str, str], *, has_user: bool) -> None:
+def _convert_command(daemon: DaemonSection, section: Section) -> None:
     """Convert `command`; a FastCGI program receives its socket as standard input."""
-    text = values["command"]
-    text = defer_variables_to_shell(text, _USER_VARIABLES if has_user and "\n" not in text else ())
+    text = section.text("command")
+    daemon.config.count_size(len(text))
     try:
         words = _split(text)
     except ValueError as error:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
-    command = keep_or_join(text, words)
-    if any(word.endswith("\n") for word in words):
-        daemon.comment_on("command", None, "trailing newline removed from an argument")
-    if socket := values.get("socket", ""):
-        command += " <&3"  # `listen` passes its socket as descriptor 3
-        daemon.set("listen", re.sub("^(unix|tcp)://", "", socket))
-    daemon.set("command", command)
+    if not words:
+        raise ConvertError("missing command")
+    redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
+    wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
+    if REFERENCE.search(text):
+        if split(line := text.replace("\n", " ")) == split(text):
+            text = line
+        daemon.set("command", wrapper + template(_require_variables(text.strip())))
+        daemon.set("expand_command", "line")
+    elif all(word.isprintable() for word in words):
+        daemon.set("command", keep_or_join(text, words) + redirection)
+    else:
+        daemon.set("command", wrapper + join_templates(words))
+        daemon.set("expand_command", "words")
 
 
-def _convert_key(daemon: DaemonSection, key: str, value: str) -> None:
-    """Convert a program key that does not depend on other keys."""
-    if key == "user":
-        daemon.set("uid", value)
-    elif key in _EQUIVALENT_KEYS:
-        daemon.set(_EQUIVALENT_KEYS[key], value)
-    elif key == "stopwaitsecs":
-        daemon.set("stop_timeout", f"{value}s")
-    elif key == "autostart":
-        if REFERENCE.search(value):
-            daemon.comment_on(
-                key, value, "variables are not supported here; the daemon always starts"
-            )
-        elif not _is_true(value):
-            daemon.set("start", "manual")
-    elif key not in _HANDLED_KEYS:
-        daemon.comment_on(key, value, _REASONS.get(key, _UNKNOWN_KEY))
-
-
-def _convert_restart(daemon: DaemonSection, values: dict[str, str]) -> None:
-    policy = values.get("autorestart", "unexpected").strip().lower()
-    if policy == "unexpected":
+def _convert_restart(daemon: DaemonSection, section: Section) -> None:
+    startsecs = max(0, section.number("startsecs", 1))
+    if startsecs:
+        daemon.set("min_uptime", f"{startsecs}s")
+    retries = max(0, section.number("startretries", 3))
+    policy = section.choice("autorestart", "unexpected", BOOLEANS | {"unexpected": "unexpected"})
+    codes = section.text("exitcodes", "0").strip()
+    if policy == "unexpected" and codes:
         daemon.set("restart", "on-failure")
-        codes = values.get("exitcodes", "0")
-        if codes.strip() != "0":
+        if codes != "0":
             daemon.set("success_codes", codes)
         if "0" not in codes.replace(",", " ").split():
-            daemon.comment_on(
-                "exitcodes",
-                codes,
-                "exit code 0 always counts as success; use restart = always to restart after "
-                "every exit",
-            )
-    elif "exitcodes" in values:
-        daemon.comment_on("exitcodes", values["exitcodes"], f"ignored with autorestart = {policy}")
-    startsecs = _parse_number("startsecs", values.get("startsecs", "1"))
-    if policy != "unexpected" and not _is_true(policy):
-        daemon.set("restart", "never")
-        if startsecs:
-            daemon.comment_on(
-                "autorestart", policy, "no restart, even after an exit within startsecs"
-            )
-    else:
-        _convert_retries(daemon, values, startsecs)
+            section.report("exitcodes", "exit code 0 always counts as success")
+    if policy != "false":
+        _convert_retries(daemon, section, retries, startsecs)
+        return
+    daemon.set("restart", "never")
+    if startsecs and retries:
+        section.report("autorestart", "no restart, even after an exit within startsecs")
 
 
-def _convert_retries(daemon: DaemonSection, values: dict[str, str], startsecs: int) -> None:
+def _convert_retries(daemon: DaemonSection, section: Section, retries: int, startsecs: int) -> None:
     """Convert `startretries` to a restart limit that only repeated early exits can reach.
 
     supervisord waits 1, 2, 3, ... seconds after an exit within `startsecs`, and otherwise restarts
     immediately. The converted daemon has a delay of at most one second, and one retry for each
     second that supervisord would wait.
     """
-    text = values.get("startretries", "3")
-    retries = _parse_number("startretries", text)
     if startsecs and retries > _MAX_RETRIES:
         reason = "treated as unlimited, with backoff; use max_restarts = N/TIME to set a limit"
-        daemon.comment_on("startretries", text, reason)
+        section.report("startretries", reason)
         return
     daemon.set("max_throttle", "1s")
     if startsecs:
         count = max(1, retries * (retries + 1) // 2)
         max_cycle_seconds = startsecs if startsecs >= _STABLE_UPTIME else startsecs + 1
         daemon.set("max_restarts", f"{count}/{count * max_cycle_seconds}s")
-    elif "startretries" in values:
-        daemon.comment_on("startretries", text, "retries are unlimited with startsecs = 0")
+        if count != retries and "startretries" in section.entries:
+            section.report(
+                "startretries", f"replaced by retries one second apart, {count} in total"
+            )
 
 
-_STREAMS = {
-    **dict.fromkeys(("/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "/proc/1/fd/1"), "stdout"),
-    **dict.fromkeys(("/dev/stderr", "/dev/fd/2", "/proc/self/fd/2", "/proc/1/fd/2"), "stderr"),
-    "/dev/null": "null",
-    "none": "null",
-    "auto": "ring",
-    "syslog": "stdout",
-}
+def _expand_home(path: str) -> str:
+    """Expand a leading tilde, leaving HOME to be read at startup."""
+    if path == "~" or path.startswith("~/"):
+        return variable_marker("$", "HOME") + path[1:]
+    return os.path.expanduser(path)
 
 
-def _log_destinations(values: dict[str, str]) -> tuple[str, str]:
-    """Return the destinations of standard output and standard error as `log` values."""
-    files = [values.get(f"{name}_logfile", "auto").strip() for name in ("stdout", "stderr")]
-    first, second = (_STREAMS.get(file.lower(), file) for file in files)
-    return first, first if _is_true(values.get("redirect_stderr", "false")) else second
-
-
-def _convert_log(daemon: DaemonSection, values: dict[str, str]) -> None:
-    """Convert the `stdout_logfile` settings; `AUTO` becomes an in-memory ring buffer."""
-    file = values.get("stdout_logfile", "auto").strip()
-    destination = _STREAMS.get(file.lower(), file)
+def _read_log(section: Section, stream: str) -> tuple[str, tuple[str, int] | None]:
+    """Return the `log` value of a stream and, for a file, its maximum size and backups."""
+    key = f"{stream}_logfile"
+    rotation = section.size(f"{key}_maxbytes", "50MB"), section.number(f"{key}_backups", 10)
+    file = section.text(key, "auto").strip()
     if file.lower() == "syslog":
-        daemon.comment_on("stdout_logfile", file, _REASONS["stdout_syslog"])
-    daemon.set(
-        "log",
-        destination
-        if destination in _STREAMS.values() or "/" in destination
-        else f"./{destination}",
-    )
-    if destination in _STREAMS.values():
-        for key in ("stdout_logfile_maxbytes", "stdout_logfile_backups"):
-            if destination == "ring" and key in values:
-                daemon.comment_on(key, values[key], "use log = ring:SIZE to set the buffer size")
+        section.report(key, _REASONS["stdout_syslog"])
+    if file.lower() not in _STREAMS:
+        return _expand_home(file) if "/" in file or file[0] == "\0" else f"./{file}", rotation
+    for name in (f"{key}_maxbytes", f"{key}_backups"):
+        if file.lower() == "auto" and name in section.entries:
+            section.report(name, "use log = ring:SIZE to set the buffer size")
+    return _STREAMS[file.lower()], None
+
+
+def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool) -> None:
+    """Convert the log settings; `AUTO` becomes an in-memory ring buffer."""
+    output, rotation = _read_log(section, "stdout")
+    errors, error_rotation = _read_log(section, "stderr")
+    if section.flag("redirect_stderr"):
+        errors, error_rotation = output, rotation
+    if can_inherit and (output, errors) == ("stdout", "stderr"):
         return
-    size = _convert_size(values.get("stdout_logfile_maxbytes", "50MB"))
+    daemon.set("log", output)
+    if errors != output:
+        # Only `log` can be a ring buffer, so the master's output replaces the temporary file.
+        daemon.set("log_stderr", "stderr" if errors == "ring" else errors)
+    if rotation and error_rotation and rotation != error_rotation:
+        section.report("stderr_logfile", "rotated with the settings of stdout_logfile")
+    size, backups = rotation or error_rotation or ("0", 0)
     if size != "0":
         daemon.set("log_maxsize", size)
-        daemon.set("log_backups", values.get("stdout_logfile_backups", "10"))
-
-
-def _convert_size(text: str) -> str:
-    """Convert a size to lowsuper's syntax, such as `50MB` to `50M`."""
-    size = text.strip().upper()
-    return size[:-1] if size[-2:] in ("KB", "MB", "GB") else size
+        daemon.set("log_backups", str(backups))

@@ -2,44 +2,64 @@
 
 from __future__ import annotations
 
+import os
+import re
+
+from lowsuper.convert.model import ConvertError, Setting
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.convert.model import DaemonSection
+    from lowsuper.convert.systemd_unit import Unit
 
 _REASONS = {
     "ListenDatagram": "only stream sockets are supported",
     "ListenSequentialPacket": "only stream sockets are supported",
     "ListenFIFO": "only stream sockets are supported",
-    "Accept": "not supported; the daemon must accept connections on the listening socket itself",
-    "SocketMode": "use chmod-socket, which applies to all sockets in the configuration",
     "SocketUser": "the socket file is always owned by the daemon's user",
 }
-_HANDLED_KEYS = ("ListenStream", "FileDescriptorName", "Description", "Service")
 
 
-def apply(
-    daemon: DaemonSection, lines: Sequence[tuple[str, str, str]], *, is_enabled: bool
-) -> None:
-    """Add a `listen` setting to a daemon for each stream socket of a socket unit.
+def apply(unit: Unit, *, is_enabled: bool) -> None:
+    """Add a `listen` setting to the daemon for each stream socket of a socket unit.
 
     Args:
-        daemon: The converted service.
-        lines: The section, key and value of each setting in the socket unit.
-        is_enabled: Whether the service starts at boot rather than on the first connection.
+        unit: The socket unit.
+        is_enabled: Whether the service starts by itself rather than on the first connection.
     """
-    names = [value for _, key, value in lines if key == "FileDescriptorName"]
-    endpoints = [value for _, key, value in lines if key == "ListenStream" and value]
-    for endpoint in endpoints:
-        if endpoint.startswith("vsock:"):
-            daemon.comment_on("ListenStream", endpoint, "vsock addresses are not supported")
+    daemon, name = unit.daemon, unit.text("FileDescriptorName") or unit.expand("%n")
+    addresses: list[str] = []
+    for value in unit.values("ListenStream"):
+        endpoint = unit.expand(value)
+        if endpoint.startswith("vsock") or " " in endpoint:
+            daemon.comment_on("ListenStream", endpoint, "unsupported address")
             continue
-        address = f":{endpoint}" if endpoint.isdecimal() else endpoint
-        daemon.set("listen", " ".join((address, *names[-1:])))
-    for section, key, value in lines:
-        is_default = value.lower() in ("no", "false", "off", "0")
-        if section == "Socket" and key not in _HANDLED_KEYS and not is_default:
-            daemon.comment_on(key, value, _REASONS.get(key, "no equivalent in lowsuper"))
-    if not is_enabled and any(getattr(line, "key", "") == "listen" for line in daemon.lines):
+        if endpoint.isdecimal():
+            daemon.comment_on("ListenStream", endpoint, "listening on IPv4 only")
+        addresses.append(f":{endpoint}" if endpoint.isdecimal() else endpoint)
+        daemon.set("listen", f"{addresses[-1]} {name}")
+    if any(map(os.path.isabs, addresses)):
+        _convert_mode(unit)
+    if unit.flag("Accept"):
+        daemon.location = daemon.config.location
+        daemon.disabled_reason = "Accept: the daemon must accept connections itself"
+    for key in ("BindToDevice", "IPAddressDeny"):
+        if unit.raw(key):
+            daemon.location = daemon.config.location
+            daemon.disabled_reason = f"{key}: not supported; restrict the listen address instead"
+    unit.report_unread(_REASONS)
+    if addresses and not is_enabled:
         daemon.set("start", "on-demand")
+
+
+def _convert_mode(unit: Unit) -> None:
+    text = unit.raw("SocketMode") or "666"
+    if not re.fullmatch("0*[0-7]{1,3}", text):
+        raise ConvertError(f"SocketMode={text}: expected an octal mode")
+    mode = int(text, 8)
+    settings = {line.key: line.value for line in unit.daemon.lines if isinstance(line, Setting)}
+    group = unit.text("SocketGroup") or "root"
+    if group != settings.get("gid", settings.get("uid", "root")) and mode >> 3 & ~mode & 0o7:
+        key = "SocketGroup" if unit.raw("SocketGroup") else "SocketMode"
+        unit.report(key, "the socket has the daemon's group, so group access is removed")
+        mode &= 0o707 | mode << 3
+    unit.daemon.config.set("chmod-socket", f"{mode:03o}")

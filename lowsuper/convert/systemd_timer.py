@@ -5,12 +5,15 @@ from __future__ import annotations
 import re
 
 from lowsuper.convert.model import ConvertError, Setting, setting_comment
+from lowsuper.convert.systemd_syntax import convert_time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Sequence
 
     from lowsuper.convert.model import DaemonSection
+    from lowsuper.convert.systemd_syntax import UnitSetting
+    from lowsuper.convert.systemd_unit import Unit
 
 _SHORTHANDS = {
     "minutely": "* * * * *",
@@ -31,101 +34,58 @@ _RANGES = {"minute": (0, 59), "hour": (0, 23), "day": (1, 31), "month": (1, 12)}
 _STARTUP_KEYS = ("OnBootSec", "OnStartupSec", "OnActiveSec")
 _INTERVAL_KEYS = ("OnUnitActiveSec", "OnUnitInactiveSec")
 _SCHEDULE_KEYS = ("OnCalendar", *_STARTUP_KEYS, *_INTERVAL_KEYS)
-_JITTER = "RandomizedDelaySec"
-_HANDLED_KEYS = ("Unit", _JITTER)
-_DEFAULT_VALUES = {"Persistent": "false", "WakeSystem": "false", "RemainAfterElapse": "true"}
-"""Values that match lowsuper's behaviour and therefore need no comment."""
 _REASONS = {
-    "AccuracySec": "not needed; runs start at the exact scheduled time",
     "FixedRandomDelay": "not supported; jitter picks a new random delay for each run",
     "Persistent": "not supported; runs missed while lowsuper is stopped are skipped",
     "OnClockChange": "not supported; use lowsuper start NAME to trigger a run",
     "OnTimezoneChange": "not supported; use lowsuper start NAME to trigger a run",
 }
-_NO_EQUIVALENT = "no equivalent in lowsuper"
+_HAS_SCHEDULE = "ignored because the daemon already has a schedule"
 _LONG_RUNNING_KEYS = ("pidfile", "ready", "watchdog", "health", "notify_access")
 
 
-def apply(
-    daemon: DaemonSection,
-    lines: Sequence[tuple[str, str, str]],
-    convert_time: Callable[[str], str],
-) -> None:
-    """Add the schedule of a timer unit to a daemon.
-
-    Args:
-        daemon: The converted service.
-        lines: The section, key and value of each setting in the timer unit.
-        convert_time: Converts a systemd time span to a duration, or to "" for `infinity`.
-    """
-    schedules: dict[str, list[str]] = {}
-    for section, key, value in lines:
-        if section == "Timer" and key in _SCHEDULE_KEYS:
-            if not value:
-                schedules.clear()
-            schedules.setdefault(key, []).append(value)
-        elif section != "Timer" or (
-            key not in _HANDLED_KEYS and _normalize_boolean(value) != _DEFAULT_VALUES.get(key)
-        ):
-            _comment_on_unsupported(daemon, section, key, value)
-    has_schedule = _set_calendar(daemon, [*filter(None, schedules.get("OnCalendar", []))])
-    has_schedule |= _set_interval(daemon, schedules, convert_time, has_schedule=has_schedule)
-    at_start = [(key, value) for key in _STARTUP_KEYS for value in schedules.get(key, []) if value]
-    for key, value in at_start:
-        reason = "ignored because the daemon already has a schedule"
-        if not schedules.get("OnCalendar"):
-            reason = "the first run starts when lowsuper starts"
-        daemon.comment_on(key, value, reason)
+def apply(unit: Unit) -> None:
+    """Add the schedule of a timer unit to its daemon."""
+    daemon = unit.daemon
+    assignments = {each for key in _SCHEDULE_KEYS for each in unit.assignments(key)}
+    schedules: list[UnitSetting] = []
+    for each in filter(assignments.__contains__, unit.settings):
+        daemon.config.location = each.location
+        schedules.append(each.replace(value=unit.expand(each.value)))
+        if not each.value:
+            schedules.clear()
+    jitter = convert_time(unit.raw("RandomizedDelaySec") or "0")
+    unit.raw("AccuracySec")  # the exact time satisfies any accuracy
+    unit.report_unread(_REASONS)
+    has_calendar = _set_calendar(daemon, [each for each in schedules if each.key == "OnCalendar"])
+    has_schedule, runs_at_start = has_calendar, False
+    for each in schedules:
+        daemon.config.location = each.location
+        if each.key in _INTERVAL_KEYS:
+            has_schedule |= _set_interval(daemon, each, has_schedule=has_schedule)
+        elif each.key in _STARTUP_KEYS:
+            runs_at_start = True
+            reason = _HAS_SCHEDULE if has_calendar else "the first run starts when lowsuper starts"
+            daemon.comment_on(each.key, each.value, reason)
     if has_schedule:
-        jitter = convert_time({key: value for _, key, value in lines}.get(_JITTER) or "0")
-        if jitter.strip("0.mushd"):
+        if jitter not in ("", "0"):
             daemon.set("jitter", jitter)
         _comment_out(daemon, _LONG_RUNNING_KEYS)
-    elif not at_start:
+    elif not runs_at_start:
         daemon.set("start", "manual")
 
 
-def _comment_on_unsupported(daemon: DaemonSection, section: str, key: str, value: str) -> None:
-    """Add a comment for a timer unit setting that is not converted."""
-    if section == "Timer":
-        daemon.comment_on(key, value, _REASONS.get(key, _NO_EQUIVALENT))
-    elif key != "Description" and (key, value) != ("WantedBy", "timers.target"):
-        daemon.comment_on(key, value, "set this in the unit that starts lowsuper")
-
-
-def _set_interval(
-    daemon: DaemonSection,
-    schedules: Mapping[str, list[str]],
-    convert_time: Callable[[str], str],
-    *,
-    has_schedule: bool,
-) -> bool:
+def _set_interval(daemon: DaemonSection, setting: UnitSetting, *, has_schedule: bool) -> bool:
     """Set `every` unless the daemon already has a schedule; return whether it was set."""
-    is_set = False
-    for key in _INTERVAL_KEYS:
-        for value in filter(None, schedules.get(key, [])):
-            time = convert_time(value)
-            if has_schedule or is_set or not time:
-                reason = (
-                    "ignored because the daemon already has a schedule"
-                    if time
-                    else "infinite interval ignored"
-                )
-                daemon.comment_on(key, value, reason)
-                continue
-            daemon.set("every", time)
-            is_set = True
-            if key == "OnUnitInactiveSec":
-                daemon.comment_on(key, value, "the interval is measured from one start to the next")
-    return is_set
-
-
-def _normalize_boolean(value: str) -> str:
-    """Normalize a systemd boolean to "true" or "false"; lowercase any other value."""
-    word = value.lower()
-    if word in ("yes", "y", "on", "1", "t"):
-        return "true"
-    return "false" if word in ("no", "n", "off", "0", "f") else word
+    key, value = setting.key, setting.value
+    time = convert_time(value)
+    if has_schedule or not time:
+        daemon.comment_on(key, value, _HAS_SCHEDULE if time else "infinite interval ignored")
+        return False
+    daemon.set("every", time)
+    if key == "OnUnitInactiveSec":
+        daemon.comment_on(key, value, "the interval is measured from one start to the next")
+    return True
 
 
 def _comment_out(daemon: DaemonSection, keys: Sequence[str]) -> None:
@@ -133,14 +93,15 @@ def _comment_out(daemon: DaemonSection, keys: Sequence[str]) -> None:
     for index, line in enumerate(daemon.lines):
         if isinstance(line, Setting) and line.key in keys:
             reason = "not applicable to a scheduled job"
-            daemon.lines[index] = setting_comment(line.key, line.value, reason)
+            daemon.lines[index] = setting_comment(line.key, line.value, reason, line.location)
 
 
-def _set_calendar(daemon: DaemonSection, expressions: Sequence[str]) -> bool:
+def _set_calendar(daemon: DaemonSection, settings: Sequence[UnitSetting]) -> bool:
     """Add an `at` setting for each `OnCalendar` value; return whether any was added."""
     zones: list[str] = []
     has_schedule = False
-    for text in expressions:
+    for setting in settings:
+        text, daemon.config.location = setting.value, setting.location
         try:
             fields, zone, warning = convert_calendar(text)
         except ConvertError as error:

@@ -10,7 +10,7 @@ from errno import EINVAL
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.template import expand, split_compose, split_value
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.process import envfile
+from lowsuper.process import envfile, systemd_envfile
 from lowsuper.process.plan import Environment, encode
 
 TYPE_CHECKING = False
@@ -97,9 +97,12 @@ def parse_honcho(text: str, path: str) -> dict[str, str]:
 def parse_foreign(
     data: bytes, path: str, syntax: str, variables: Mapping[str, str] | None
 ) -> list[EnvChange]:
-    """Parse an `envfile` in the syntax of Compose or Honcho, or raise KernelError."""
+    """Parse an `envfile` in the syntax of another program, or raise KernelError."""
     text, path = data.decode("utf-8", "surrogateescape"), path.removeprefix("-")
-    values = parse_honcho(text, path) if syntax == "honcho" else parse_dotenv(text, path, variables)
+    if syntax == "compose":
+        values = parse_dotenv(text, path, variables)
+    else:
+        values = parse_honcho(text, path) if syntax == "honcho" else systemd_envfile.parse(text)
     return [EnvChange(name, value) for name, value in values.items()]
 
 

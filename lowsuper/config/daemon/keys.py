@@ -124,8 +124,8 @@ def parse_env_template(text: str) -> tuple[EnvChange, ...]:
 
 def parse_envfile_syntax(text: str) -> str:
     """Validate the value of `envfile_syntax`."""
-    if text not in ("sh", "compose", "honcho"):
-        raise ValueError("expected sh, compose or honcho")
+    if text not in ("sh", "compose", "honcho", "systemd"):
+        raise ValueError("expected sh, compose, honcho or systemd")
     return text
 
 
@@ -443,7 +443,9 @@ KEYS = (
     KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
     KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
     KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
-    KeyDefinition(("envfile_syntax",), parse_envfile_syntax, "envfile_syntax", "sh|compose|honcho"),
+    KeyDefinition(
+        ("envfile_syntax",), parse_envfile_syntax, "envfile_syntax", "sh|compose|honcho|systemd"
+    ),
     KeyDefinition(("env_default",), parse_env_template, "env_default", "NAME=TEMPLATE", adds=True),
     KeyDefinition(("env_expand",), parse_env_template, "env_expand", "NAME=TEMPLATE", adds=True),
     KeyDefinition(("expand_file",), parse_envfile, "expand_file", "[-]PATH", adds=True),

@@ -44,8 +44,13 @@ def parse_max_restarts(text: str) -> tuple[int, Ns]:
 
 
 def parse_codes(text: str) -> tuple[int, ...]:
-    """Parse the list of successful exit codes; 0 is always included."""
+    """Parse the list of successful exit codes and ranges; 0 is always included."""
     words = text.replace(",", " ").replace(";", " ").split()
     if not words:
         raise ValueError("must not be empty")
-    return tuple(sorted({0, *(parse_int(word, 0, 255) for word in words)}))
+    codes = {0}
+    for word in words:
+        first, last = word.split("-", 1) if "-" in word[1:] else (word, word)
+        start = parse_int(first, 0, 255)
+        codes.update(range(start, parse_int(last, start, 255) + 1))
+    return tuple(sorted(codes))

@@ -115,7 +115,7 @@ class DaemonSpec(Record):
     cgroup: tuple[CgroupSetting, ...] = ()  # for the daemon's cgroup; the last entry per file wins
     env: tuple[EnvChange, ...] = ()  # applied after all other environment changes
     envfile: tuple[str, ...] = ()  # read at each start; a leading - marks an optional file
-    envfile_syntax: str = "sh"  # or "compose" or "honcho"
+    envfile_syntax: str = "sh"  # or "compose", "honcho" or "systemd"
     env_default: tuple[EnvChange, ...] = ()  # templates, applied before `envfile`
     env_expand: tuple[EnvChange, ...] = ()  # templates, applied after `env`
     expand_file: tuple[str, ...] = ()  # .env files with more variables for the templates

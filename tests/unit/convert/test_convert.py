@@ -89,8 +89,10 @@ def test_variables_of_supervisord_stay_variables():
         lambda _: [],
     )
     spec, text = read_back(form, environ={"X": "one two", "PATH": "/bin"})
-    assert spec.daemons[0].command.argv[2] == 'exec run $X "${X}"'
-    assert [(each.name, each.value) for each in spec.daemons[0].env] == [("PATH", "/opt:/bin")]
+    [daemon] = spec.daemons
+    words = expand_arguments(daemon.expand_command, daemon.command.text, {"X": "a *"})
+    assert words == ["run", "a", "*", "a *"]
+    assert expand(daemon.env_expand[0].value, {"PATH": "/bin"}) == "/opt:/bin"
     assert "one two" not in text
 
 
@@ -369,19 +371,14 @@ ProtectSystem=full
 def test_service_of_systemd():
     daemons, text = convert(systemd.parse, UNIT, "web.service")
     web = daemons["web"]
-    assert web.command.argv[:2] == ("/bin/sh", "-c")
-    script = "set -- $OPTS;" + web.command.argv[2]
     wanted = ["--name", "web.service", "--log", "l g", "-a", "-b", "a;b", "100%", "$HOME", "x$OPTS"]
-    done = subprocess.run(
-        ["/bin/sh", "-c", script.replace("/srv/web", r"/usr/bin/printf '%s\0'")],
-        env={"LOG": "l g", "OPTS": "-a -b"}, capture_output=True, check=True, text=True,
-    )  # fmt: skip
-    assert done.stdout.split("\0")[:-1] == wanted
+    variables = {"LOG": "l g", "OPTS": "-a -b"}
+    assert expand_arguments(web.expand_command, web.command.text, variables)[1:] == wanted
     assert not web.command.compound, "a shell would stay"
     assert (web.restart, web.backoff, web.user) == ("on-failure", (90 * 10**9,) * 2, "www-data")
-    assert "exec-as-root = install -d -o www-data -m 0750 /run/web\n" in text
+    assert "exec-as-root = install -d -o www-data -g `id -g www-data` -m 0750 /run/web\n" in text
     assert "RuntimeDirectoryMode" not in text
-    assert "; ProtectSystem = full: no equivalent in lowsuper" in text
+    assert web.protect_system == "full"
     assert "; After = network.target" in text
     with pytest.raises(ConvertError, match="only services"):
         systemd.parse("[Timer]\nOnCalendar=daily\n", "a.service")
@@ -647,7 +644,9 @@ def test_socket_beside_a_service_is_open_before_it():
         spec, text = read_back(form)
         assert spec.daemons[0].start == start
         assert len(spec.daemons[0].listen) == 2
-        assert "\nlisten = :80\nlisten = /run/x.sock\n; ListenDatagram = 81: only stream" in text
+        assert (
+            "\nlisten = :80 a.socket\nlisten = /run/x.sock a.socket\n; ListenDatagram = 81" in text
+        )
 
 
 def test_time_out_of_0_is_none():

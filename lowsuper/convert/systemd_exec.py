@@ -1,0 +1,314 @@
+"""Converts the settings of systemd.exec(5) and systemd.resource-control(5)."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+
+from lowsuper.config.daemon.keys import NAMES
+from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
+from lowsuper.convert.quoting import join, quote, template
+from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
+from lowsuper.convert.systemd_unit import INSTANCE
+from lowsuper.core.base.units import CAPABILITIES
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.systemd_unit import Unit
+
+_EQUIVALENT_KEYS = {"Nice": "nice", "OOMScoreAdjust": "oom_score"}
+_CGROUP_KEYS = {
+    "MemoryMax": "memory_max",
+    "MemoryHigh": "memory_high",
+    "MemoryLow": "memory_low",
+    "MemoryMin": "memory_min",
+    "MemorySwapMax": "memory_swap_max",
+    "TasksMax": "pids_max",
+    "CPUQuota": "cpu_max",
+    "CPUWeight": "cpu_weight",
+    "IOWeight": "io_weight",
+    "AllowedCPUs": "cpuset_cpus",
+    "AllowedMemoryNodes": "cpuset_mems",
+}
+_DIRECTORIES = {
+    "RuntimeDirectory": "/run",
+    "StateDirectory": "/var/lib",
+    "CacheDirectory": "/var/cache",
+    "LogsDirectory": "/var/log",
+    "ConfigurationDirectory": "/etc",
+}
+_PROTECTIONS = {  # lowsuper's key, the non-boolean values, and the minimum with DynamicUser
+    "NoNewPrivileges": ("no_new_privs", (), "true"),
+    "PrivateTmp": ("private_tmp", ("disconnected",), "true"),
+    "PrivateDevices": ("private_devices", (), "false"),
+    "ProtectSystem": ("protect_system", ("full", "strict"), "strict"),
+    "ProtectHome": ("protect_home", ("read-only", "tmpfs"), "read-only"),
+}
+_NAMESPACES = {"PrivateNetwork": "net", "PrivateIPC": "ipc", "PrivateMounts": "mount"}
+_ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
+
+
+def apply(unit: Unit, bypass: str) -> None:
+    """Convert the execution settings; `bypass` is a `+` or `!` prefix that all commands have."""
+    daemon = unit.daemon
+    user = _convert_user(unit, is_bypassed=bool(bypass))
+    _convert_working_directory(unit, user)
+    daemon.set("umask", unit.raw("UMask") or "022")
+    for key, new_key in _EQUIVALENT_KEYS.items():
+        if value := unit.raw(key):
+            daemon.set(new_key, value)
+    directories = {key: _convert_directories(unit, key, user) for key in _DIRECTORIES}
+    _convert_environment(unit, directories)
+    _convert_credentials(unit)
+    _convert_streams(unit)
+    _convert_limits(unit)
+    if bypass != "+":
+        del directories["ConfigurationDirectory"]
+        _convert_sandbox(unit, [path for paths in directories.values() for path in paths])
+        _convert_capabilities(unit, is_root=bool(bypass) or user in ("", "root", "0"))
+
+
+def _find_home(user: str) -> str | None:
+    try:
+        return (pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)).pw_dir
+    except (KeyError, ValueError):
+        return None
+
+
+def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
+    """Set the user and group; return the user, or "" if the unit has none."""
+    daemon = unit.daemon
+    if (group := unit.text("Group")) and not is_bypassed:
+        daemon.set("gid", group)
+    user = unit.text("User")
+    if unit.is_user_unit:
+        daemon.require_user("User", None, "a user unit runs as the owner of its service manager")
+    elif INSTANCE in user:
+        daemon.require_user("User", unit.raw("User"), "the user depends on the instance")
+    elif unit.flag("DynamicUser") and (user in ("root", "0") or _find_home(user) is None):
+        daemon.require_user("DynamicUser", "yes", "lowsuper does not allocate users")
+    else:
+        if user and not is_bypassed:
+            daemon.set("uid", user)
+        return user
+    return UNDETERMINED_USER
+
+
+def _convert_working_directory(unit: Unit, user: str) -> None:
+    value = unit.text("WorkingDirectory") or ("~" if unit.is_user_unit else "/")
+    directory = value.removeprefix("-")
+    if directory == "~":
+        directory = _find_home(user or "root") or "~"
+    if not directory.startswith("/"):
+        unit.report("WorkingDirectory", "cannot resolve the directory; use an absolute path")
+    elif value.startswith("-"):
+        unit.report("WorkingDirectory", "the directory must exist")
+    unit.daemon.set("chdir", directory)
+
+
+def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
+    """Convert a key such as `StateDirectory` to a hook; return the directories."""
+    mode, group = unit.raw(f"{key}Mode") or "0755", unit.text("Group")
+    if not re.fullmatch("[0-7]{1,5}", mode):
+        raise ConvertError(f"{key}Mode={unit.raw(f'{key}Mode')}: expected an octal mode")
+    paths: list[str] = []
+    for word in unit.words(key):
+        name, _, link = word.partition(":")
+        if unit.is_user_unit or {"", ".", ".."} & {*name.rstrip("/").split("/")}:
+            unit.daemon.comment_on(key, word, f"ignored; not a path below {_DIRECTORIES[key]}")
+            continue
+        if link:
+            unit.daemon.comment_on(key, word, "symbolic links and flags are not supported")
+        paths.append(f"{_DIRECTORIES[key]}/{name.rstrip('/')}")
+    if not paths:
+        return []
+    owner = quote(user or "root")
+    command = f"install -d -o {owner} -g {quote(group) if group else f'`id -g {owner}`'}"
+    if key == "ConfigurationDirectory":
+        command = "mkdir -p"  # stays with root, and keeps its mode if it exists
+    unit.daemon.config.set("exec-as-root", f"{command} -m {mode} {join(paths)}")
+    if key == "RuntimeDirectory" and (
+        unit.choice(f"{key}Preserve", "false", ("true", "false", "restart")) != "true"
+    ):
+        unit.report(key, "the directory is not removed when the daemon stops")
+    return paths
+
+
+def _read_environment(unit: Unit) -> dict[str, str]:
+    variables: dict[str, str] = {}
+    for value in unit.values("Environment"):
+        try:
+            for word in split_words(value):
+                if assignment := _ASSIGNMENT.fullmatch(unit.expand(unquote(word, strict=True))):
+                    variables[assignment[1]] = assignment[2]
+                else:
+                    unit.daemon.comment_on("Environment", None, "invalid assignment ignored")
+        except ConvertError as error:
+            unit.daemon.comment_on("Environment", None, f"{error}; the rest of the line is ignored")
+    return variables
+
+
+def _convert_environment(unit: Unit, directories: dict[str, list[str]]) -> None:
+    daemon = unit.daemon
+    daemon.set("clean_env", "true")
+    daemon.set("env_default", "LANG=${LANG:-C.UTF-8}")
+    for name in unit.words("PassEnvironment"):
+        daemon.set("env_default", name)
+    variables = {
+        key.replace("Directory", "_DIRECTORY").upper(): ":".join(paths)
+        for key, paths in directories.items()
+        if paths
+    }
+    variables |= _read_environment(unit)
+    has_files = bool(unit.raw("EnvironmentFile"))
+    unset = set(unit.words("UnsetEnvironment"))
+    if unset and (has_files or unset - variables.keys()):
+        unit.report("UnsetEnvironment", "applied only to the variables of Environment=")
+    for name, value in variables.items():
+        text = f"{name}={value}"
+        if unset.isdisjoint((name, text)):
+            daemon.set(*(("env_default", template(text)) if has_files else ("env", text)))
+    for value in unit.values("EnvironmentFile"):
+        path = unit.expand(value)
+        if not path.startswith(("/", "-/", "%", "-%")):
+            daemon.comment_on("EnvironmentFile", value, "ignored; the path must be absolute")
+            continue
+        if re.search(r"[*?[]", path):
+            daemon.comment_on(
+                "EnvironmentFile", value, "no wildcards; add an envfile for each file"
+            )
+        daemon.set("envfile", path)
+    if has_files:
+        daemon.set("envfile_syntax", "systemd")
+
+
+def _convert_credentials(unit: Unit) -> None:
+    for value in unit.values("LoadCredential"):
+        text = unit.expand(value)
+        if text.partition(":")[2].startswith("/"):
+            unit.daemon.set("credential", text)
+        else:
+            reason = "inherited credentials are not supported; use an absolute path"
+            unit.daemon.comment_on("LoadCredential", value, reason)
+
+
+def _convert_streams(unit: Unit) -> None:
+    daemon, source = unit.daemon, unit.raw("StandardInput") or "null"
+    if source in ("tty", "tty-force", "tty-fail"):
+        daemon.set("tty", unit.text("TTYPath") or "/dev/console")
+        for key in ("StandardOutput", "StandardError"):
+            if unit.raw(key) not in ("", "inherit", "tty"):
+                unit.report(key, "all output goes to the terminal")
+        return
+    if source != "null":
+        unit.report("StandardInput", "standard input is /dev/null")
+    output = _read_output(unit, "StandardOutput", "journal", inherited="null")
+    if output:
+        daemon.set("log", output)
+    errors = _read_output(unit, "StandardError", "inherit", inherited=output)
+    if errors != output:
+        daemon.set("log_stderr", errors or "stderr")
+
+
+def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
+    """Return the `log` value for a stream, or "" for the master's output."""
+    kind, _, file = (unit.text(key) or default).partition(":")
+    if kind in ("file", "append", "truncate") and file.startswith("/"):
+        if kind != "append":
+            unit.report(key, "output is appended to the file")
+        return file
+    if kind not in ("journal", "syslog", "inherit", "null"):
+        unit.report(key, "the daemon writes to lowsuper's output")
+    return {"inherit": inherited, "null": "null"}.get(kind, "")
+
+
+def _convert_limits(unit: Unit) -> None:
+    for key, name in _CGROUP_KEYS.items():
+        value = unit.raw(key)
+        if value == "idle" and key == "CPUWeight":
+            unit.daemon.set("cgroup_cpu_idle", "true")
+        elif value and not (value == "infinity" and key.endswith(("Max", "High"))):
+            value = ",".join(value.replace(",", " ").split()) if "cpuset" in name else value
+            unit.daemon.set(f"cgroup_{name}", value.replace("infinity", "max"))
+    for name in (each for each in NAMES if each.startswith("rlimit_")):
+        if value := unit.raw("Limit" + name.removeprefix("rlimit_").upper()):
+            parts = value.split(":")
+            if name == "rlimit_rttime":
+                parts = [f"{part}us" if part.isdecimal() else part for part in parts]
+            if name in ("rlimit_rttime", "rlimit_cpu"):
+                parts = [convert_time(part) or "infinity" for part in parts]
+            unit.daemon.set(name, ":".join(parts).replace("infinity", "unlimited"))
+
+
+def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
+    daemon, is_dynamic = unit.daemon, unit.flag("DynamicUser")
+    for key, (new_key, choices, implied) in _PROTECTIONS.items():
+        value = unit.choice(key, "false", ("true", "false", *choices))
+        if is_dynamic and (value == "false" or implied == "strict"):
+            value = implied
+        if value != "false":
+            daemon.set(new_key, value.replace("disconnected", "true"))
+    for key, namespace in _NAMESPACES.items():
+        if unit.flag(key) and not (namespace == "net" and unit.raw("NetworkNamespacePath")):
+            daemon.set("namespaces", namespace)
+    for key, new_key in (("NetworkNamespacePath", "netns"), ("RootDirectory", "root")):
+        if value := unit.text(key):
+            daemon.set(new_key, value)
+    if unit.raw("RootImage"):
+        daemon.location = daemon.config.location
+        daemon.disabled_reason = "RootImage: disk images are not supported; mount it and set root"
+    is_read_only = is_dynamic or unit.raw("ProtectSystem") == "strict" or unit.raw("ReadOnlyPaths")
+    _convert_mounts(unit, writable if is_read_only or unit.raw("RootDirectory") else [])
+
+
+def _convert_mounts(unit: Unit, writable: list[str]) -> None:
+    daemon, root = unit.daemon, unit.text("RootDirectory").rstrip("/")
+    mounts = {path: f"{path}:{path}" for path in writable}
+    for key in ("ReadWritePaths", "BindPaths", "ReadOnlyPaths", "BindReadOnlyPaths"):
+        for word in unit.words(key):
+            source, *rest = word.lstrip("-+").split(":")
+            target = rest[0] if rest else source
+            if key.startswith("Read") and root:
+                target = target if "+" in word[:2] else target.removeprefix(root)
+                source = root + target
+            if target == "/" and key == "ReadOnlyPaths":
+                daemon.set("protect_system", "strict")
+            elif ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
+                daemon.comment_on(key, word, "unsupported path or option; add it to mounts by hand")
+            elif word.startswith("-") and not os.path.exists(source):
+                daemon.comment_on(key, word, "skipped because the path does not exist now")
+            else:
+                mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
+    for target in sorted(mounts):  # parents first
+        daemon.set("mounts", mounts[target])
+
+
+def _read_capabilities(unit: Unit, key: str) -> set[str] | None:
+    result: set[str] | None = None
+    for each in unit.assignments(key):
+        words = each.value.removeprefix("~").lower().split()
+        names = {unquote(word).removeprefix("cap_") for word in words}
+        if unknown := names.difference(CAPABILITIES):
+            unit.daemon.config.location = each.location
+            raise ConvertError(f"{key}: unknown capability {min(unknown)}")
+        if each.value.startswith("~"):
+            result = (set(CAPABILITIES) if result is None or not names else result) - names
+        else:
+            result = (
+                names | result if result and names and len(result) < len(CAPABILITIES) else names
+            )
+    return result
+
+
+def _convert_capabilities(unit: Unit, *, is_root: bool) -> None:
+    """Set `caps`, which both limits and grants capabilities."""
+    ambient = _read_capabilities(unit, "AmbientCapabilities") or set()
+    bounding = _read_capabilities(unit, "CapabilityBoundingSet")
+    if bounding is None and (is_root or not ambient):
+        return
+    caps = ambient if bounding is None else bounding if is_root else bounding & ambient
+    unit.daemon.set("caps", ",".join(sorted(caps)) or "none")
+    if caps != bounding and not unit.flag("NoNewPrivileges"):
+        key = "AmbientCapabilities" if bounding is None else "CapabilityBoundingSet"
+        unit.report(key, "set-user-ID programs and file capabilities are also limited to caps")

@@ -1,0 +1,258 @@
+"""A systemd unit with its drop-in files and specifiers; see systemd.unit(5)."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from lowsuper.convert.model import ConvertError, variable_marker
+from lowsuper.convert.systemd_syntax import BOOLEANS, read_lines, split_words, unquote
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+    from lowsuper.convert.model import DaemonSection
+    from lowsuper.convert.systemd_syntax import UnitSetting
+
+INSTANCE = "INSTANCE"
+_SYSTEM_PATH = (
+    *("/etc/systemd/system.control", "/run/systemd/system.control", "/etc/systemd/system"),
+    *("/run/systemd/system", "/run/systemd/generator", "/usr/local/lib/systemd/system"),
+    *("/lib/systemd/system", "/usr/lib/systemd/system"),
+)
+_SPECIFIER = re.compile("%([%A-Za-z0-9])")
+_SYSTEM_SPECIFIERS = {
+    "t": "/run",
+    "S": "/var/lib",
+    "C": "/var/cache",
+    "L": "/var/log",
+    "E": "/etc",
+    "D": "/usr/share",
+    "u": "root",
+    "U": "0",
+    "g": "root",
+    "G": "0",
+    "h": "/root",
+    "s": "/bin/sh",
+}
+_RELEASE_SPECIFIERS = {
+    "o": "ID",
+    "w": "VERSION_ID",
+    "W": "VARIANT_ID",
+    "B": "BUILD_ID",
+    "M": "IMAGE_ID",
+    "A": "IMAGE_VERSION",
+}
+_ALIASES = {
+    "TimeoutSec": ("TimeoutStartSec", "TimeoutStopSec"),
+    "StartLimitInterval": ("StartLimitIntervalSec",),
+    "ReadWriteDirectories": ("ReadWritePaths",),
+    "ReadOnlyDirectories": ("ReadOnlyPaths",),
+    "MemoryLimit": ("MemoryMax",),
+}
+_UNIT_KEYS = ("Description", "StartLimitBurst", "StartLimitInterval", "StartLimitIntervalSec")
+_BOOT_TARGETS = ("multi-user.target", "default.target", "timers.target", "sockets.target")
+_OFF_BY_DEFAULT = (
+    *("Protect", "Private", "Restrict", "Lock", "MemoryDeny", "RemoveIPC", "Delegate", "TTY"),
+    *("SendSIGHUP", "NonBlocking", "Persistent", "WakeSystem", "FixedRandomDelay", "NoDelay"),
+    *("KeepAlive", "ReusePort", "FreeBind", "Pass", "OnClockChange", "OnTimezoneChange"),
+)
+_ON_IN_LOWSUPER = ("SendSIGKILL", "RemainAfterElapse", "RemoveOnStop", "DefaultDependencies")
+
+
+def _search_path(directory: str) -> tuple[str, ...]:
+    """Return the directories that affect a unit in `directory`, highest priority first."""
+    return _SYSTEM_PATH if os.path.realpath(directory) in _SYSTEM_PATH else (directory,)
+
+
+def _template_name(name: str) -> str:
+    return re.sub("@.*(?=[.])", "@", name)
+
+
+def find_unit(directory: str, name: str, read: Callable[[str], str]) -> tuple[str, str]:
+    """Return the content and path of a unit or its template, or two empty strings."""
+    for file in (name, _template_name(name)):
+        for parent in _search_path(directory):
+            if text := read(path := os.path.join(parent, file)):
+                return text, path
+    return "", ""
+
+
+def _find_drop_ins(directory: str, name: str) -> list[str]:
+    """Return the paths of a unit's drop-in files, in the order in which they apply."""
+    kind = name.rpartition(".")[2]
+    dashes = re.finditer("-", name.partition("@")[0])
+    prefixes = [f"{name[: dash.end()]}.{kind}" for dash in dashes]
+    names = [name, _template_name(name), *reversed(prefixes)]
+    parents = _search_path(directory)
+    places = [os.path.join(parent, f"{each}.d") for parent in parents for each in names]
+    files: dict[str, str] = {}
+    for place in (*places, *(os.path.join(parent, f"{kind}.d") for parent in parents)):
+        try:
+            entries = os.listdir(place)
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        except OSError as error:
+            raise ConvertError(f"{place}: {error.strerror}") from None
+        for entry in entries:
+            if entry.endswith(".conf") and not entry.startswith("."):
+                files.setdefault(entry, os.path.join(place, entry))
+    return [files[entry] for entry in sorted(files)]
+
+
+def _unescape_name(text: str) -> str:
+    """Undo systemd-escape(1)."""
+    return unquote(text.replace("-", "/"))
+
+
+def _name_specifiers(name: str, path: str) -> dict[str, str]:
+    stem = name.rpartition(".")[0] or name
+    prefix, at, instance = stem.partition("@")
+    instance = instance or (INSTANCE if at else "")
+    escaped = {"p": prefix, "i": instance, "j": prefix.rpartition("-")[2]}
+    host = os.uname().nodename
+    return {
+        **escaped,
+        **{letter.upper(): _unescape_name(text) for letter, text in escaped.items()},
+        "n": name,
+        "N": stem,
+        "f": "/" + _unescape_name(instance or prefix).lstrip("/"),
+        "y": path,
+        "Y": os.path.dirname(path),
+        "H": host,
+        "l": host.partition(".")[0],
+        "%": "%",
+        "T": "/tmp",  # noqa: S108  # nothing is created there
+        "V": "/var/tmp",  # noqa: S108  # nothing is created there
+        "d": variable_marker("{", "CREDENTIALS_DIRECTORY"),
+    }
+
+
+def _host_specifier(letter: str, read: Callable[[str], str]) -> str | None:
+    """Return the current value of a specifier that describes the host."""
+    if letter in _RELEASE_SPECIFIERS:
+        pattern = f"^{_RELEASE_SPECIFIERS[letter]}=(.*)"
+        found = re.search(pattern, read("/etc/os-release"), re.MULTILINE)
+        return unquote(found[1]) if found else ""
+    if letter == "m":
+        return read("/etc/machine-id").strip() or None
+    host = os.uname()
+    architecture = {"x86_64": "x86-64", "aarch64": "arm64"}.get(host.machine)
+    return {"v": host.release, "a": architecture}.get(letter)
+
+
+class Unit:
+    """Typed access to a unit's settings, which tracks the ones that were never read.
+
+    Reading a setting makes it the current input location.
+    """
+
+    def __init__(
+        self, daemon: DaemonSection, name: str, text: str, path: str, read: Callable[[str], str]
+    ) -> None:
+        self.daemon, self.path, self._read = daemon, path, read
+        self.is_user_unit = os.path.dirname(path).endswith("/systemd/user")
+        self.settings = list(read_lines(text, path))
+        for file in _find_drop_ins(os.path.dirname(path), name):
+            daemon.config.count_size(len(content := read(file)))
+            self.settings += read_lines(content, file)
+        self._specifiers = _name_specifiers(name, path)
+        self._specifiers |= {} if self.is_user_unit else _SYSTEM_SPECIFIERS
+        self._section = {"timer": "Timer", "socket": "Socket"}.get(
+            name.rpartition(".")[2], "Service"
+        )
+        self._by_key: dict[str, list[UnitSetting]] = {}
+        self._unread = dict.fromkeys(self.settings)
+        for each in self.settings:
+            if each.section == self._section or (each.section == "Unit" and each.key in _UNIT_KEYS):
+                for key in _ALIASES.get(each.key, (each.key,)):
+                    self._by_key.setdefault(key, []).append(each)
+
+    def assignments(self, key: str) -> list[UnitSetting]:
+        """Return all assignments to a key, including empty ones."""
+        settings = self._by_key.get(key, [])
+        for each in settings:
+            self._unread.pop(each, None)
+        self.daemon.config.location = settings[-1].location if settings else f"{self.path}:1"
+        return settings
+
+    def values(self, key: str) -> Iterator[str]:
+        """Yield the unexpanded values of a list, which an empty assignment resets."""
+        settings = self.assignments(key)
+        start = max((index for index, each in enumerate(settings, 1) if not each.value), default=0)
+        for each in settings[start:]:
+            self.daemon.config.location = each.location
+            yield each.value
+
+    def words(self, key: str) -> Iterator[str]:
+        """Yield the expanded words of a list."""
+        for value in self.values(key):
+            yield from (self.expand(unquote(word)) for word in split_words(value))
+
+    def raw(self, key: str) -> str:
+        """Return the last value of a key without expansion, or ""."""
+        settings = self.assignments(key)
+        return settings[-1].value if settings else ""
+
+    def text(self, key: str) -> str:
+        """Return the last value of a key, or ""."""
+        return self.expand(self.raw(key))
+
+    def choice(self, key: str, default: str, choices: Collection[str]) -> str:
+        """Return an enumerated value; booleans are "true" and "false" if those are choices."""
+        value = self.raw(key) or default
+        if "true" in choices:
+            value = BOOLEANS.get(value.lower(), value)
+        if value not in choices:
+            raise ConvertError(f"{key}={value}: expected one of {', '.join(choices)}")
+        return value
+
+    def flag(self, key: str) -> bool:
+        """Return a boolean that is false by default."""
+        return self.choice(key, "false", ("true", "false")) == "true"
+
+    def expand(self, text: str) -> str:
+        """Expand the `%` specifiers in a value."""
+        return _SPECIFIER.sub(self._expand_specifier, text)
+
+    def _expand_specifier(self, found: re.Match[str]) -> str:
+        value = self._specifiers.get(found[1])
+        if value is None:
+            value = _host_specifier(found[1], self._read)
+            reason = "specifier fixed at its current value"
+            if value is None:
+                value, reason = found[0], "cannot resolve this specifier; replace it by hand"
+            self.daemon.comment_on(found[0], None, reason)
+            self.daemon.config.count_size(1000)  # bounds the number of reports and file reads
+        self.daemon.config.count_size(len(value))
+        return value
+
+    def report(self, key: str, reason: str) -> None:
+        """Report that the last assignment to a key is not converted exactly."""
+        self.daemon.comment_on(key, self.raw(key), reason)
+
+    def report_unread(self, reasons: Mapping[str, str]) -> None:
+        """Report every setting that has an effect and was not read."""
+        for each in self._unread:
+            self.daemon.config.location = each.location
+            if _has_no_effect(each):
+                continue
+            if each.section == self._section:
+                reason = reasons.get(each.key, "no equivalent in lowsuper")
+            elif each.section in ("Unit", "Install"):
+                reason = "set this in the unit that starts lowsuper"
+            else:
+                reason = f"ignored outside the [{self._section}] section"
+            self.daemon.comment_on(each.key, each.value, reason)
+
+
+def _has_no_effect(setting: UnitSetting) -> bool:
+    key, flag = setting.key, BOOLEANS.get(setting.value.lower())
+    return (
+        key in ("Description", "Documentation")
+        or "X-" in (key[:2], setting.section[:2])
+        or (key == "WantedBy" and setting.value in _BOOT_TARGETS)
+        or (flag == "false" and key.startswith(_OFF_BY_DEFAULT))
+        or (flag == "true" and key in _ON_IN_LOWSUPER)
+    )

@@ -1,0 +1,69 @@
+"""Compares generated programs under supervisord and under the converted configuration."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+
+import pytest
+
+from lowsuper.convert.command import convert
+from tests.support.convert_inputs import (
+    ENVIRONMENT,
+    RECORDER,
+    count_finished,
+    parse_records,
+    supervisord_program,
+)
+from tests.support.effort import times
+from tests.support.masters import DEADLINE, IS_ROOT, wait_text
+
+
+@pytest.mark.parametrize("seed", range(times(1)))
+def test_generated_programs_run_as_under_supervisord(open_masters, seed):
+    directory, rng = open_masters.directory, random.Random(seed)
+    user = "nobody" if IS_ROOT else os.getuid()
+    programs = {f"p{n}": supervisord_program(rng, f"p{n}", directory, user) for n in range(25)}
+    (directory / "record").write_text(RECORDER)
+    (directory / "record").chmod(0o755)
+    (directory / "conf.d").mkdir()
+    (directory / "conf.d/a.conf").write_text("".join(text for text, _ in programs.values()))
+    file = directory / "main.conf"
+    file.write_text(
+        "[supervisord]\nnodaemon=true\nchildlogdir=%(here)s\n[include]\nfiles=conf.d/*.conf\n"
+    )
+
+    def take_records():
+        records = {name: parse_records((directory / name).read_text()) for name in programs}
+        for name in programs:
+            (directory / name).unlink()
+        return records
+
+    with subprocess.Popen(
+        (sys.executable, "-m", "supervisor.supervisord", "-c", file),
+        cwd=directory,
+        env=os.environ | ENVIRONMENT,
+        stdout=subprocess.DEVNULL,
+    ) as process:
+        try:
+            for name, (_, runs) in programs.items():
+                event = "exited" if runs == 1 else "gave up"
+                wait_text(directory / "supervisord.log", f"{event}: {name} ")
+        finally:
+            process.terminate()
+            process.wait(DEADLINE)
+    expected = take_records()
+    text = convert(str(file))
+    assert "y z" not in text
+    master = open_masters.start(text + "[daemon:idle]\ncommand = sleep 1000\n", env=ENVIRONMENT)
+    for name, runs in expected.items():
+        wait_text(directory / name, f"(.+\n){{{len(runs)}}}")
+    wait = open_masters.launch("wait", "-n", str(directory / "test.ini"), "--stopped", "p*")
+    assert wait.wait() == 0
+    status = open_masters.launch("status", "-n", str(directory / "test.ini"), "--json")
+    status.wait()
+    assert count_finished(status.text) == len(programs)
+    assert master.stop() == 0
+    assert take_records() == expected
