@@ -29,7 +29,8 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
         return error.spec or spec, list(error.problems)
     problems = list(resolved.notices[len(spec.notices) :])
     for daemon in resolved.daemons:
-        if daemon.image is not None and daemon.root != IMAGE_ROOT and not daemon.envfile:
+        is_static = not (daemon.envfile or daemon.env_expand or daemon.expand_command)
+        if daemon.image is not None and daemon.root != IMAGE_ROOT and is_static:
             problems += _check_program(daemon)
     return resolved, problems
 

@@ -92,7 +92,7 @@ def _required_capabilities(  # noqa: C901  # one branch per setting
     for key, value in (
         ("namespaces", " ".join(daemon.namespaces)),
         ("netns", daemon.netns),
-        ("root", daemon.root),
+        ("image", daemon.image) if daemon.image else ("root", daemon.root),
         ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
         *((key, str(getattr(daemon, key) or "").lower()) for key in PROTECTION_KEYS),
     ):

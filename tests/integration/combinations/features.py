@@ -79,6 +79,11 @@ FEATURES: dict[str, dict[str, str]] = {
     "namespaces": {"namespaces": "mount,net,ipc,uts", "hostname": "{name}"},
     "netns": {"netns": "{base}/netns"},
     "root": {"root": "{base}/root", "mounts": "{base}:{base};/usr:/usr:ro"},
+    "image": {
+        "image": "oci-archive:{base}/image.tar",
+        "entrypoint": "none",
+        "mounts": "{base}:{base};/usr:/usr:ro",
+    },
     "sandbox": {"seccomp": "default", "no_new_privs": "true", "caps": "none"},
     "protected": {
         "private_tmp": "true",
@@ -108,7 +113,6 @@ _CGROUP_FILES = (
 )
 PASSIVE_KEYS = {
     *("env_default", "env_expand", "expand_file", "expand_command", "envfile_syntax"),
-    *("image", "entrypoint"),
     *("name", "groups", "umask", "nice", "oom_score"),
     *(f"rlimit_{name}" for name in _RLIMITS.split()),
     *(f"cgroup_{name}" for name in _CGROUP_FILES.split()),
@@ -133,6 +137,7 @@ _REJECTED = (
     ({"overlap"}, {"oneshot"}),
     ({"replicas"}, ON_DEMAND),
     ({"credential"}, {"root"}),
+    ({"image"}, {*SMART, "root", "credential"}),
     ({"namespaces"}, {"netns"}),
     ({"ready-log"}, {"log-stdout", "tty"}),
 )
@@ -144,7 +149,7 @@ UNTESTABLE = {frozenset(("oneshot", "control")), frozenset(("forking", "no-init"
 
 _UNWORKABLE = (
     # Neither a notification socket with a path nor an abstract one is reachable.
-    ({"root", "protected"}, {"namespaces", "netns"}, {"ready-notify", "watchdog"}),
+    ({"root", "image", "protected"}, {"namespaces", "netns"}, {"ready-notify", "watchdog"}),
     # Only the shell gets the stop signal. It ignores SIGINT while it waits, and all as process 1.
     ({"shell"}, {"no-stop-group"}, {"no-init", "signals"}),
 )

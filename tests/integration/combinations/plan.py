@@ -24,6 +24,7 @@ STEPS = 3
 NEW_FEATURES = {
     "protected",
     "alert",
+    "image",
     "control-commands",
     "log-stderr",
     "min-uptime",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import io
 import json
 import os
 import select
@@ -15,12 +16,14 @@ import shutil
 import socket
 import struct
 import subprocess
+import tarfile
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from tests.integration.combinations.subject import Subject
+from tests.support.images import write_archive
 
 TIMEOUT = 45.0
 """The limit for anything that must happen. It is only reached if there is a violation."""
@@ -103,6 +106,12 @@ def create_files(base: Path) -> None:
         (base / "root" / name).mkdir(parents=True)
     for name in ("bin", "lib", "lib64"):
         (base / "root" / name).symlink_to(f"usr/{name}")
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as archive:
+        archive.add(base / "root", ".")
+        for path in ("/etc/passwd", "/etc/group"):
+            archive.add(path)
+    write_archive(base / "image.tar", layer.getvalue(), {})
     (base / "netns").touch()
     for name in ("env", "key"):
         (base / "secrets" / name).touch(0o600)
@@ -122,6 +131,8 @@ class Testbed:
         self.base, self.program, self.subjects = base, program, subjects
         self.options = {"log-format": "json", "state-dir": f"{base}/state"}
         self.options |= {key: value.format(base=base) for key, value in options.items()}
+        if any("image" in subject.keys for subject in subjects):
+            self.options["image-dir"] = f"{base}/images"
         self.config, self.socket = base / "test.ini", base / "run/test.sock"
         self.master: subprocess.Popen | None = None
         self.phase = ""
