@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import (
     ConfigError,
     LowsuperError,
     SpawnPlanError,
+    escape_controls,
 )
 
 TYPE_CHECKING = False
@@ -78,9 +79,28 @@ def _install_importer() -> None:
     importer.install()
 
 
+def _undo_locale_coercion() -> None:
+    """Remove the LC_CTYPE that Python sets in the C locale (PEP 538); daemons would inherit it."""
+    if os.environ.get("LC_CTYPE") not in ("C.UTF-8", "C.utf8", "UTF-8"):
+        return
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            original = file.read()
+    except OSError:
+        if not sys.flags.utf8_mode:  # which the C locale also turns on
+            return
+        original = b""
+    _, was_set, rest = (b"\0" + original).partition(b"\0LC_CTYPE=")
+    if was_set:
+        os.environb[b"LC_CTYPE"] = rest.partition(b"\0")[0]
+    else:
+        del os.environ["LC_CTYPE"]
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run lowsuper with `arguments` (default: sys.argv) and return the exit code."""
     _install_importer()
+    _undo_locale_coercion()
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
         return _run_reporting_errors(_resume)
     args = list(sys.argv[1:] if arguments is None else arguments)
@@ -100,7 +120,7 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
             _print_error(line)
         return error.exit_code
     except LowsuperError as error:
-        _print_error(str(error))
+        _print_error(escape_controls(str(error)))
         return error.exit_code
     except BrokenPipeError:
         return EXIT_INTERNAL_ERROR

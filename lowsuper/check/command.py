@@ -153,7 +153,7 @@ def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
     found = [missing_caps_problem(spec, missing)] if missing else []
     for daemon in spec.daemons:
         if daemon.caps and daemon.caps != spec.caps and (missing := find_unavailable(daemon.caps)):
-            origin = daemon.origin.replace(key="caps", value="")
+            origin = daemon.origin.of_key("caps", "")
             reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
             found.append(ConfigProblem(origin, reason, daemon.name, "remove them from caps"))
     return found

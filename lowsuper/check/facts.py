@@ -71,14 +71,18 @@ class HostFacts:
         """Return whether the path exists."""
         return os.path.exists(path)
 
-    def find_program(self, program: str, directory: str, path: str = "") -> str:
+    def find_program(
+        self, program: str, directory: str, path: str = "", identity: UserIdentity | None = None
+    ) -> str:
         """Return the path of a program, or "" if it is not found.
 
         Args:
             program: A path, or a name to search for in PATH.
             directory: The base directory for relative paths.
             path: The daemon's PATH, or "" for the master's.
+            identity: As in execvp(3), the search skips files that this user cannot execute.
         """
+        account = identity or self.master
         if "/" in program:
             full = os.path.join(directory, program)
             return full if os.path.exists(full) else ""
@@ -86,7 +90,9 @@ class HostFacts:
         for prefix in (path or self._path).split(":"):
             full = os.path.join(directory, prefix, program)
             if os.path.isfile(full):
-                if os.stat(full).st_mode & 0o111:
+                if may_execute(os.stat(full), account) and not _find_unsearchable_parent(
+                    full, account
+                ):
                     return full
                 found = found or full
         return found

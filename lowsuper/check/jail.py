@@ -150,16 +150,21 @@ class JailFacts:
         """Return whether the path exists in the jail."""
         return self._is_provided(path) or os.path.exists(self.host_path(path))
 
-    def find_program(self, program: str, directory: str, path: str = "") -> str:
+    def find_program(
+        self, program: str, directory: str, path: str = "", identity: UserIdentity | None = None
+    ) -> str:
         """Return the path of a program in the jail, or "" if it is not found."""
         if "/" in program:
             full = os.path.join(directory, program)
             return full if os.path.exists(self.host_path(full)) else ""
+        first = ""
         for prefix in (path or self._path).split(":"):
             full = os.path.join(directory, prefix, program)
             if os.path.isfile(self.host_path(full)):
-                return full
-        return ""
+                if not self.check_program(full, identity, by_shell=True):
+                    return full
+                first = first or full
+        return first
 
     def check_credential(self, path: str, identity: UserIdentity | None) -> str:
         """Skip the check: the configuration parser already rejects credentials in a jail."""
@@ -307,7 +312,7 @@ def find_jail_problems(
         found += _warn_visible_mounts(jail, origins[jail.way], mounts)
     for daemon in spec.daemons:
         if daemon.pidfile is not None and "pid" in jail.namespaces:
-            origin = daemon.origin.replace(key="pidfile", value=daemon.pidfile)
+            origin = daemon.origin.of_key("pidfile", daemon.pidfile)
             reason = "a smart daemon cannot outlive the master in a jail with a pid namespace"
             found.append(ConfigProblem(origin, reason, daemon.name, is_error=False))
     return found

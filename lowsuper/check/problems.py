@@ -46,7 +46,9 @@ if TYPE_CHECKING:
         def exists(self, path: str) -> bool:
             """Return whether the path exists."""
 
-        def find_program(self, program: str, directory: str, path: str = "") -> str:
+        def find_program(
+            self, program: str, directory: str, path: str = "", identity: UserIdentity | None = None
+        ) -> str:
             """Return the path of a program, or "" if not found. `path` overrides PATH."""
 
         def check_credential(self, path: str, identity: UserIdentity | None) -> str:
@@ -277,7 +279,7 @@ class _ConfigChecker:
         if daemon.chdir is not None and daemon.root is None:
             directory = join_path(directory, daemon.chdir)
             if not self._facts.is_directory(directory):
-                origin = daemon.origin.replace(key="chdir", value=daemon.chdir)
+                origin = daemon.origin.of_key("chdir", daemon.chdir)
                 self._report_missing(origin, "not a directory", daemon.name)
                 return
         self._check_touch(daemon)
@@ -289,7 +291,7 @@ class _ConfigChecker:
             return  # symlinks inside the daemon's root would resolve differently on the host
         path = self._check_environment(daemon, identity)
         problem = self._check_command(daemon.command, directory, identity, path)
-        origin = daemon.origin.replace(key="command", value=daemon.command.text)
+        origin = daemon.origin.of_key("command", daemon.command.text)
         is_relative = not directory.startswith("/") and "/" in find_program(daemon.command)
         if is_relative and not find_program(daemon.command).startswith("/"):
             reason = "the path is relative to the directory in which lowsuper is started"
@@ -306,7 +308,7 @@ class _ConfigChecker:
         """Warn if a numeric uid causes the daemon to lose its supplementary groups."""
         groups = self._facts.supplementary_groups(daemon.user or "")
         if groups:
-            origin = daemon.origin.replace(key="uid", value=daemon.user or "")
+            origin = daemon.origin.of_key("uid", daemon.user or "")
             reason = f"a numeric uid does not set the user's supplementary groups ({groups})"
             self._report(origin, reason, daemon.name, "use the user name instead", is_error=False)
 
@@ -316,7 +318,7 @@ class _ConfigChecker:
         for file in daemon.envfile:
             found, problems = self._facts.read_envfile(file, identity, daemon.envfile_syntax)
             changes += found
-            origin = daemon.origin.replace(key="envfile", value=file)
+            origin = daemon.origin.of_key("envfile", file)
             for reason, advice, is_error in problems:
                 self._report(
                     origin,
@@ -328,7 +330,7 @@ class _ConfigChecker:
         for credential in daemon.credentials:
             if reason := self._facts.check_credential(credential.path, identity):
                 value = f"{credential.name}:{credential.path}"
-                origin = daemon.origin.replace(key="credential", value=value)
+                origin = daemon.origin.of_key("credential", value)
                 self._report(origin, reason, daemon.name, is_error=self._missing_is_error)
         path = DEFAULT_PATH if daemon.clean_env else ""
         for change in self._check_templates(daemon, identity, [*changes, *daemon.env]):
@@ -348,7 +350,7 @@ class _ConfigChecker:
         for file in daemon.expand_file:
             found, problems = self._facts.read_envfile(file, identity, "compose")
             variables |= {each.name: each.value or "" for each in found}
-            origin = daemon.origin.replace(key="expand_file", value=file)
+            origin = daemon.origin.of_key("expand_file", file)
             for reason, advice, is_error in problems:
                 self._report(
                     origin,
@@ -366,17 +368,17 @@ class _ConfigChecker:
     def _check_isolation(self, daemon: DaemonSpec) -> None:
         """Check that the host paths in a daemon's root, netns and mounts settings exist."""
         if daemon.root and not daemon.image and not self._facts.is_directory(daemon.root):
-            origin = daemon.origin.replace(key="root", value=daemon.root)
+            origin = daemon.origin.of_key("root", daemon.root)
             self._report_missing(origin, "not a directory", daemon.name)
         if daemon.netns is not None and not self._facts.exists(daemon.netns):
-            origin = daemon.origin.replace(key="netns", value=daemon.netns)
+            origin = daemon.origin.of_key("netns", daemon.netns)
             self._report_missing(origin, "no such file or directory", daemon.name)
         paths = [bind_mount.source for bind_mount in daemon.mounts]
         if daemon.root is None:
             paths += [each.target for each in daemon.mounts if not hides(daemon, each.target)]
         for path in dict.fromkeys(paths):
             if not self._facts.exists(path):
-                origin = daemon.origin.replace(key="mounts", value=path)
+                origin = daemon.origin.of_key("mounts", path)
                 self._report_missing(origin, "no such file or directory", daemon.name)
 
     def _check_limits(self, daemon: DaemonSpec) -> None:
@@ -386,21 +388,21 @@ class _ConfigChecker:
             if reason:
                 key = f"cgroup_{file.replace('.', '_')}"
                 value = next(each.value for each in daemon.cgroup if each.file == file)
-                origin = daemon.origin.replace(key=key, value=value)
+                origin = daemon.origin.of_key(key, value)
                 self._report(origin, reason, daemon.name, is_error=True)
 
     def _check_touch(self, daemon: DaemonSpec) -> None:
         for path in daemon.touch:
             parent = join_path(self._spec.chdir or "", path).rpartition("/")[0] or "/"
             if not self._facts.is_directory(parent):
-                origin = daemon.origin.replace(key="touch", value=path)
+                origin = daemon.origin.of_key("touch", path)
                 reason = f"directory {parent} does not exist"
                 self._report(origin, reason, daemon.name, _WATCH_ADVICE, is_error=False)
 
     def _check_log(self, daemon: DaemonSpec) -> None:
         """Check a daemon's terminal device and the directory of its log file."""
         if daemon.tty is not None and not self._facts.exists(daemon.tty):
-            origin = daemon.origin.replace(key="tty", value=daemon.tty)
+            origin = daemon.origin.of_key("tty", daemon.tty)
             self._report(origin, f"file {daemon.tty} does not exist", daemon.name, is_error=False)
         for key, output in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if output is not None and output.kind == "file":
@@ -409,7 +411,7 @@ class _ConfigChecker:
     def _check_log_path(self, daemon: DaemonSpec, key: str, value: str) -> None:
         path = join_path(self._spec.chdir or "", value)
         parent = path.rpartition("/")[0] or "/"
-        origin = daemon.origin.replace(key=key, value=value)
+        origin = daemon.origin.of_key(key, value)
         if self._facts.is_directory(path):
             self._report(
                 origin, "path is a directory", daemon.name, "specify a file", is_error=True
@@ -422,7 +424,7 @@ class _ConfigChecker:
             return
         problem = self._facts.check_timezone(daemon.timezone)
         if problem:
-            origin = daemon.origin.replace(key="timezone", value=daemon.timezone)
+            origin = daemon.origin.of_key("timezone", daemon.timezone)
             advice = "see /usr/share/zoneinfo (package tzdata)"
             self._report(origin, problem, daemon.name, advice, is_error=True)
 
@@ -434,7 +436,7 @@ class _ConfigChecker:
         if daemon.daemonize:
             reason += ", and the pidfile will contain the shell's pid"
             advice = "use a single command"
-        origin = daemon.origin.replace(key="command", value=daemon.command.text)
+        origin = daemon.origin.of_key("command", daemon.command.text)
         self._report(origin, reason, daemon.name, advice, is_error=False)
 
     def _check_pidfile(
@@ -448,7 +450,7 @@ class _ConfigChecker:
         """
         if daemon.pidfile is None:
             return
-        origin = daemon.origin.replace(key="pidfile", value=daemon.pidfile)
+        origin = daemon.origin.of_key("pidfile", daemon.pidfile)
         path = join_path(self._spec.chdir or "", daemon.pidfile)
         error = self._check_pidfile_type(path)
         if error is not None:
@@ -529,7 +531,7 @@ class _ConfigChecker:
         program = find_program(command)
         if not program:
             return None
-        path = self._facts.find_program(program, directory, search_path)
+        path = self._facts.find_program(program, directory, search_path, identity)
         if not path:
             if "/" in program:
                 return f"file {join_path(directory, program)} does not exist", ""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from lowsuper.config.daemon import keys
-from lowsuper.config.daemon.builder import NEED_PIDFILE
+from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
 from lowsuper.config.read.blocks import is_block_line
@@ -210,6 +210,8 @@ class SpecBuilder:
             self._origins.append(option.origin.replace(key=row.names[0]))
             if options.needs_compat_warning(row, option.name):
                 self._draft.get_compat().announce(option)
+            if row.kind == options.ENV:
+                self._draft.problems += check_env_list(option)
             self._apply(row, option)
 
     def _apply(self, row: OptionDefinition, option: Option) -> None:

@@ -270,7 +270,8 @@ def instances(call: Invocation) -> int:
             phase = _query_phase(each.socket, each.name, call.response_deadline)
         except ClientError as error:
             phase = error.code
-        rows.append((each.name, str(each.pid or "-"), phase, each.file or "-"))
+        cells = (each.name, str(each.pid or "-"), phase, each.file or "-")
+        rows.append(tuple(map(screen.escape, cells)))
     if rows:
         screen.write(format_table(rows, ("NAME", "PID", "PHASE", "FILE")))
     return 0

@@ -14,7 +14,7 @@ import time
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, escape_controls
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class NonBlockingWriter:
 
     def __init__(self, fd: int = 2, format_line: Callable[[str], str] | None = None) -> None:
         """Write to `fd`, which the caller owns. `format_line` formats reports of lost lines."""
-        self._format_line = format_line or (lambda line: PREFIX + line)
+        self._format_line = format_line or (lambda line: PREFIX + escape_controls(line))
         self._loop: EventLoop | None = None
         self._waiting = False
         self._is_blocked = False  # the reader was not ready at the last write
@@ -289,9 +289,9 @@ class MasterLog:
                 }
             )
         elif self.date_format is not None:
-            line = f"{time.strftime(self.date_format)} - {PREFIX}{line}"
+            line = f"{time.strftime(self.date_format)} - {PREFIX}{escape_controls(line)}"
         else:
-            line = PREFIX + line
+            line = PREFIX + escape_controls(line)
         return line
 
     def hold(self, *, is_held: bool) -> None:

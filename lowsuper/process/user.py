@@ -62,7 +62,7 @@ def check_switchable(
     reason = "cannot switch user or group after the master has dropped its privileges"
     return [
         ConfigProblem(
-            daemon.origin.replace(key=key, value=text),
+            daemon.origin.of_key(key, text),
             reason,
             daemon.name,
             "set master-as-root = true",
@@ -207,9 +207,7 @@ def resolve_identity(
     key, value = ("uid", user) if user is not None else ("gid", group or "")
     reason = f"cannot switch user: lowsuper is running as uid {master.uid}"
     advice = f"start lowsuper as root, or remove {key}"
-    raise SpawnPlanError(
-        ConfigProblem(origin.replace(key=key, value=value), reason, daemon, advice)
-    )
+    raise SpawnPlanError(ConfigProblem(origin.of_key(key, value), reason, daemon, advice))
 
 
 def _list_unknown(
@@ -223,7 +221,7 @@ def _list_unknown(
         except _UnknownIdError as other:
             errors.insert(0, other)
     return [
-        ConfigProblem(origin.replace(key=key, value=value), reason, daemon, advice)
+        ConfigProblem(origin.of_key(key, value), reason, daemon, advice)
         for key, value, reason, advice in (each.args for each in errors)
     ]
 

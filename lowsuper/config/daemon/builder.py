@@ -43,6 +43,7 @@ class _DaemonDraft:
         self.fields: dict[str, object] = {}
         self.origins: dict[str, ConfigOrigin] = {}  # by field, including invalid values
         self.image_name = ""  # the default name of a daemon that runs an image
+        self.settings: list[ConfigOrigin] = []  # see `ConfigOrigin.settings`
         self.broken = False  # an error has been reported
         self.unknown = False  # a value depends on a command that was not run
 
@@ -168,7 +169,20 @@ class DaemonBuilder:
         elif key.field == "name" and option.value != draft.name:
             self._error(draft, option.origin, "conflicts with the name in the section header")
         else:
+            self._warn_if_lost(draft, key, option)
+            if key.field != "env":  # often numerous, and never the subject of a later error
+                draft.settings.append(option.origin.replace(key=key.names[0]))
             self._set(draft, key, option.value, option.origin)
+
+    def _warn_if_lost(self, draft: _DaemonDraft, key: KeyDefinition, option: Option) -> None:
+        """Warn about a line that replaces a command or sets fewer variables than it seems to."""
+        earlier = draft.origins.get(key.field)
+        if key.field == "command" and earlier is not None and earlier.value != option.value:
+            reason = f"overrides the command at {earlier.file}:{earlier.line}"
+            advice = "to run both commands, use two sections with different names"
+            self._problems.append(ConfigProblem(option.origin, reason, draft.name, advice, False))
+        elif key.field == "env":
+            self._problems += check_env_list(option)
 
     def find_origin(self, name: str, key: str) -> ConfigOrigin:
         """Return the source location of a daemon's key, or of the daemon if the key is unset.
@@ -195,6 +209,8 @@ class DaemonBuilder:
                 _use_image_command(draft, str(draft.fields["image"]))
             if "command" not in draft.fields and not draft.broken and not draft.unknown:
                 self._error(draft, draft.origin, "missing command", "add command = ...")
+            if draft.settings:
+                draft.origin = draft.origin.replace(settings=tuple(draft.settings))
             self._merge_namespaces(draft)
             self._check_terminal(draft)
             self._check_schedule(draft)
@@ -350,6 +366,19 @@ class DaemonBuilder:
     ) -> None:
         draft.broken = True
         self._problems.append(ConfigProblem(origin, reason, _label(draft), advice))
+
+
+def check_env_list(option: Option) -> list[ConfigProblem]:
+    """Warn about `env = A=1,B=2`, which sets A to "1,B=2"."""
+    variable = option.value.partition("=")[0]
+    for item in option.value.split(",")[1:]:
+        name, equals, _ = item.strip().partition("=")
+        if equals and name.isidentifier() and name.isupper() == variable.isupper():
+            origin = option.origin.replace(value=f"{variable}=...")  # the value may be a secret
+            reason = f"only {variable} is set, and {name}=... becomes part of its value"
+            advice = "use one env line for each variable"
+            return [ConfigProblem(origin, reason, option.daemon, advice, is_error=False)]
+    return []
 
 
 def _build_daemon(draft: _DaemonDraft) -> DaemonSpec:

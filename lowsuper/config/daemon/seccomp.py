@@ -54,7 +54,7 @@ def _read_files(spec: MasterSpec) -> RequestGenerator[tuple[MasterSpec, list[Con
     daemons = []
     for daemon in spec.daemons:
         if daemon.seccomp is not None:
-            origin = daemon.origin.replace(key="seccomp", value=daemon.seccomp[0])
+            origin = daemon.origin.of_key("seccomp", daemon.seccomp[0])
             policy = yield from _read_policy(daemon.seccomp, origin, daemon.name, cache, problems)
             daemons.append(daemon.replace(seccomp=policy))
         else:

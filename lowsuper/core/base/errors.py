@@ -96,3 +96,15 @@ class AdoptionError(LowsuperError):
 def assert_never(value: Never) -> Never:
     """Mark code as unreachable for mypy, and raise AssertionError if it is reached."""
     raise AssertionError(f"not handled: {value!r}")
+
+
+def escape_controls(message: str) -> str:
+    """Escape the characters of a message that could control a terminal; keep tabs and newlines."""
+    if message.isprintable():
+        return message
+    return "".join(
+        repr(char)[1:-1]
+        if (char < " " and char not in "\t\n") or "\x7f" <= char <= "\x9f"
+        else char
+        for char in message
+    )

@@ -161,14 +161,14 @@ def format_duration(time: Ns) -> str:
 
 
 def parse_size(text: str) -> int:
-    """Parse `4096`, `64k`, `10M` or `1G` into bytes. Units are powers of 1024.
+    """Parse `4096`, `64k`, `10MB` or `1G` into bytes. Units are powers of 1024.
 
     Raises:
         ValueError: The size is invalid.
     """
     pairs = _split_units(text)
     number, unit = pairs[0]
-    unit = unit.removesuffix("ib") or unit
+    unit = (unit.removesuffix("ib") or unit) if unit.endswith("ib") else unit.removesuffix("b")
     if len(pairs) > 1 or not number.isdigit() or unit not in _SIZE_UNITS:
         raise ValueError("invalid size; expected a value such as 4096, 64k, 10M or 1G")
     return int(number) * _SIZE_UNITS[unit]

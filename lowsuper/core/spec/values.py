@@ -14,6 +14,13 @@ class ConfigOrigin(Record):
     line: int  # 1-based; 0 if the source has no lines
     key: str
     value: str
+    settings: tuple[ConfigOrigin, ...] = ()  # of a section: its lines, with canonical key names
+
+    def of_key(self, key: str, value: str) -> ConfigOrigin:
+        """Return the location of a section's key, or this location if the key has no line."""
+        lines = [each for each in self.settings if each.key == key] or [self]
+        line = next((each for each in reversed(lines) if value in each.value), lines[-1])
+        return ConfigOrigin(line.file, line.line, key, value)
 
 
 class ConfigProblem(Record):

@@ -46,7 +46,7 @@ class World:
     def supplementary_groups(self, number):
         return "4, 33" if number == "33" else ""
 
-    def find_program(self, program, directory, path=""):
+    def find_program(self, program, directory, path="", identity=None):
         self.searched.append(path)
         path = join_path(directory, program) if "/" in program else f"/bin/{program}"
         return path.replace("/./", "/") if path.replace("/./", "/") in self.programs else ""

@@ -147,7 +147,7 @@ def test_variable_without_a_value_is_taken_away_as_in_uwsgi():
     assert (change.name, change.value) == ("FOO", None)
 
 
-@pytest.mark.parametrize("size", ["1024*1024*1024", "100MB", "1000"])
+@pytest.mark.parametrize("size", ["1024*1024*1024", "100 megs", "1000"])
 def test_invalid_log_size_does_not_prevent_startup(size):
     spec = load_lines("logto = /log", f"log-maxsize = {size}")
     assert spec.log_maxsize is None

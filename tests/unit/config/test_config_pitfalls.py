@@ -1,0 +1,81 @@
+"""Warnings about settings that would silently change meaning, and the size limits."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.units import parse_size
+from tests.support.config_world import MAIN, FakeEnvironment, load_text
+
+DAEMON = "[daemon:a]\ncommand = sleep 9\n"
+
+
+def load(extension, text):
+    return FakeEnvironment({MAIN.replace(".ini", extension): text}).load(f"main{extension}")
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        ("[deamon:b]\ncommand = x", [3]),
+        ("[daemon b]\ncommand = x", [3]),
+        ("[program:b]\ncommand = x", [3]),
+        ("[Daemon:a]\nnice = 1", [3]),
+        ("[app:main]\nuse = egg:x", []),
+        ("[daemon:a]\ncommand = x", [4]),
+        ("[daemon:a]\nnice = 1", []),
+        ("env = A=1,B=2", [3]),
+        ("[uwsgi]\nenv = A=1, B=2", [4]),
+        ("env = BASE=dc=example,dc=org", []),
+        ("[daemon:b]\ncommand = date +%%Y-%d", [4]),
+        ("[daemon:b]\ncommand = date '+%%Y %d'", [4]),
+        ("[daemon:b]\ncommand = date +%%d >%dout", []),
+    ],
+)
+def test_warning_names_the_line(text, lines):
+    assert [each.origin.line for each in load_text(DAEMON + text).notices] == lines
+
+
+def test_json_null_is_unset_except_under_uwsgi():
+    spec = load(".json", '{"daemon:a": {"command": "x", "uid": null},\n"uwsgi": {"umask": null}}')
+    assert (spec.daemons[0].user, spec.umask) == (None, 0)
+    assert [each.origin.line for each in spec.notices] == [2]
+
+
+@pytest.mark.parametrize("text", ["10M", "10MB", "10mb", "10MiB", "10240kB", "10485760B"])
+def test_size_units(text):
+    assert parse_size(text) == 10 << 20
+
+
+def test_daemon_remembers_the_line_of_each_key():
+    origin = load_text(DAEMON + "user = x\nenvfile = /a\nenvfile = /b").daemons[0].origin
+    settings = [("uid", "x"), ("envfile", "/a"), ("envfile", "/b"), ("chdir", "/")]
+    assert [origin.of_key(*each).line for each in settings] == [3, 4, 5, 1]
+
+
+def chain(length):
+    links = "".join(f"a{number} = %(a{number + 1})\n" for number in range(length))
+    return f"{DAEMON}env = A=%(a0)\n[uwsgi]\n{links}a{length} = end"
+
+
+def test_deep_placeholder_chain_loads():
+    assert load_text(chain(300)).daemons[0].env[0].value == "end"
+
+
+DOUBLING = "".join(f"declare-option = o{n}=o{n + 1}=1;o{n + 1}=1\n" for n in range(40))
+OVERSIZED = {
+    "chain": (".ini", chain(2000)),
+    "loop": (".ini", f"[uwsgi]\nfor = {'x' * 90_000}\na = {'%(_)' * 90_000}\nendfor ="),
+    "copies": (".ini", f"[uwsgi]\na = {'x' * 90_000}\n" + "b = %(a)\n" * 9000),
+    "declare-option": (".ini", f"[uwsgi]\n{DOUBLING}o0 = 1"),
+    "aliases": (".yaml", f"x: &a [{'A=b,' * 5000}]\nuwsgi:\n" + "  env: *a\n" * 5000),
+    "nesting": (".yaml", "[" * 90_000),
+}
+
+
+@pytest.mark.parametrize("name", OVERSIZED)
+def test_oversized_configuration_is_refused(name):
+    with pytest.raises(ConfigError) as caught:
+        load(*OVERSIZED[name])
+    assert len(caught.value.problems) < 10
