@@ -29,6 +29,12 @@ _INHERITED_FIELDS = (
 
 _IGNORED_FIELDS = ("name", "files", "empty", "daemons", "notices", "origins")
 
+_IMAGE_FIELDS = (
+    *("command", "stop_signal", "user", "group", "chdir", "root", "namespaces"),
+    *("seccomp", "quick_restart", "standard_mounts", "bounding_caps", "image_env", "image_ids"),
+)
+"""Daemon fields that are unknown in a preview if the image is not cached."""
+
 
 def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
     """Return the new configuration, unless one of its files has become empty.
@@ -154,9 +160,10 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     """Return the names of the fields that differ, ignoring `origin` and `stem`."""
     if before is after or before.replace(origin=after.origin, stem=after.stem) == after:
         return ()  # fast path: most daemons are unchanged
+    unknown = _IMAGE_FIELDS if after.image and not after.image_ids else ()
     return tuple(
         field
         for field in before.__match_args__
-        if field not in ("origin", "stem", "replica_sets")
+        if field not in ("origin", "stem", "replica_sets", *unknown)
         and getattr(before, field) != getattr(after, field)
     )

@@ -68,7 +68,7 @@ class Host(Shell):
     def run_once(self, text: str) -> str:
         """Run the last daemon of a configuration to completion, and return its output."""
         self.write(f"logto = log\n{text}\ncontrol = true")
-        self.output("rm -f log; lowsuper app.ini")
+        self.output("rm -f log /run/out/result; lowsuper app.ini")
         return " ".join(self.output("cat /run/out/result").split())
 
     def images(self) -> list[tuple[int, bool]]:
@@ -114,6 +114,8 @@ def test_keys_override_the_image(host):
     assert host.run_once(f"{layout}entrypoint = /show") == "77 / red"
     keys = "command = --c\nuid = root\nchdir = /etc\nenv = COLOR=blue"
     assert host.run_once(layout + keys) == "a --c 0 /etc blue"
+    keys = "command = --${COLOR}\nexpand_command = systemd"
+    assert host.run_once(layout + keys) == "a --red 77 / red"
     assert host.run_once(f"{LAYOUTS['jail']}command = /show d") == "d 77 / red"
 
 
@@ -190,6 +192,9 @@ def test_failed_fetch_changes_nothing(host):
     assert "no space left" in host.output(f"lowsuper image pull {IMAGE}", 1).splitlines()[-1]
     host.output("truncate -s 100000 app.tar; cp app.tar corrupt.tar")
     host.output(f"lowsuper image pull {IMAGE}", 1)
+    host.write(LAYOUTS["daemon"].replace("app.tar", "corrupt.tar"))
+    (change,) = host.run("lowsuper diff")[1].splitlines()
+    assert "corrupt.tar" in change
     for reference in ("oci-archive:corrupt.tar", "oci-archive:missing.tar", "no-transport"):
         host.write(LAYOUTS["daemon"].replace(IMAGE, reference))
         status, text = host.run("lowsuper reload")
