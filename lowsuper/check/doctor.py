@@ -78,6 +78,8 @@ def _jail_features(jail: JailSpec) -> set[str]:
     needs |= {f"namespace {kind}" for kind in jail.namespaces}
     if jail.net:
         needs.add("namespace net")
+    if jail.published:
+        needs |= {"program pasta", *_capability_features("net_admin")}
     if jail.links:
         needs |= {"module pyroute2", *_capability_features("net_admin")}
     if jail.users is not None:
@@ -246,4 +248,12 @@ def _run_probes(root: str) -> list[ReportRow]:
     namespaces = [*spaces.probe_namespaces()]
     mounts = [*spaces.probe_mounts(namespaces), spaces.probe_idmapped_mounts(root)]
     domains = [*probes.probe_domains(namespaces)]
-    return [*host.check_host(), *images.check_tools(), *calls, *domains, *namespaces, *mounts]
+    return [
+        *host.check_host(),
+        *images.check_tools(),
+        host.check_pasta(),
+        *calls,
+        *domains,
+        *namespaces,
+        *mounts,
+    ]

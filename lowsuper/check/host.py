@@ -10,8 +10,10 @@ import os
 from lowsuper.check.facts import HostFacts
 from lowsuper.check.probes import DEGRADED, MISSING, OK, ReportRow, read_number
 from lowsuper.control.discovery import find_directory
+from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES
 from lowsuper.linux import proc
+from lowsuper.network.pasta_command import find_pasta
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -291,6 +293,15 @@ def _check_tiocsti() -> ReportRow:
     if legacy_tiocsti == 1:
         advice = "sysctl dev.tty.legacy_tiocsti=0"
     return ReportRow(name, DEGRADED, observed, effect, advice)
+
+
+def check_pasta() -> ReportRow:
+    """Check for the program that `namespace-publish` requires."""
+    try:
+        return ReportRow("program pasta", OK, find_pasta())
+    except UnsupportedError as error:
+        observed, _, advice = str(error).partition("; ")
+        return ReportRow("program pasta", DEGRADED, observed, "a jail cannot publish ports", advice)
 
 
 def _check_runtime_directory() -> ReportRow:

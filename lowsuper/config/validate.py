@@ -65,16 +65,12 @@ class SpecValidator:
 
     def _check_output(self) -> None:
         """Reject `ready = log:` when the daemon's output is not captured."""
-        if self._spec.jail is not None:
-            context = "in a jail"
-        elif self._spec.daemons_honour_stdin:
-            context = "with daemons-honour-stdin"
-        else:
+        if not self._spec.daemons_honour_stdin:
             return
         for daemon in self._spec.daemons:
             if daemon.ready is not None and daemon.ready.kind == "log" and daemon.log is None:
                 origin = self._daemons.find_origin(daemon.name, "ready")
-                reason = f"daemon output is not captured {context}"
+                reason = "daemon output is not captured with daemons-honour-stdin"
                 self._problems.append(ConfigProblem(origin, reason, daemon.name, "add log = FILE"))
 
     def _check_hidden_pidfiles(self) -> None:
@@ -120,10 +116,11 @@ class SpecValidator:
 
     def _require_cgroups(self) -> None:
         """Reject cgroup limits when daemons do not run in separate cgroups."""
-        if self._spec.jail is not None and not self._spec.jail.has_cgroups:
+        jail = self._spec.jail
+        if jail is not None and not jail.has_cgroups and "pid" not in jail.namespaces:
             reason, advice = (
-                "per-daemon cgroups are unavailable in a jail",
-                "use cgroup and cgroup-opt",
+                "per-daemon cgroups are unavailable in a jail without a PID namespace",
+                "add unshare = pid",
             )
         elif self._spec.kill_domain == "shim":
             reason, advice = (

@@ -59,12 +59,24 @@ def _read(fd: int) -> bytes:
 class InnerChannel:
     """The jailed master's connection to the outer process. EOF terminates the master."""
 
-    __slots__ = ("_channel", "_daemons", "_may_start", "fd", "name", "pid", "server")
+    __slots__ = (
+        "_channel",
+        "_daemons",
+        "_may_start",
+        "cgroup_fd",
+        "fd",
+        "name",
+        "on_redirect",
+        "pid",
+        "server",
+    )
 
     def __init__(self, channel: _socket.socket, name: str, pid: int) -> None:
         """Wrap the socket. `name` is the instance name and `pid` the outer process's host PID."""
         self._channel, self.fd, self.name, self.pid = channel, channel.fileno(), name, pid
         self.server: Callable[[], ControlServer] | None = None  # returns the control server
+        self.on_redirect: Callable[[], None] = lambda: None  # called after the log is replaced
+        self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
         self._may_start, self._daemons = False, b""
 
     def send(self, *fields: str, fds: tuple[int, ...] = ()) -> None:
@@ -89,6 +101,7 @@ class InnerChannel:
                 os.dup2(fds[0], 1)
                 os.dup2(fds[0], 2)
                 os.close(fds[0])
+                self.on_redirect()
             case ["client", pid, uid, subcommands]:
                 self._adopt_client(int(pid), int(uid), subcommands, *fds)
             case ["daemons"]:

@@ -15,8 +15,8 @@ from time import monotonic_ns
 import lowsuper
 from lowsuper.control import config_reader
 from lowsuper.control.difference import describe_changes
-from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, RequestError, success_response
-from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
+from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, TIMEOUT, RequestError, success_response
+from lowsuper.control.server import FORWARD, LATER, PARK, TIMER_PREFIX, timestamp_fields
 from lowsuper.control.worker import (
     ReloadResult,
     ReloadWaiters,
@@ -24,7 +24,7 @@ from lowsuper.control.worker import (
     preview,
     timeout_message,
 )
-from lowsuper.core.base.units import SIGHUP, SIGINT
+from lowsuper.core.base.units import SECOND, SIGHUP, SIGINT
 from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
@@ -72,9 +72,15 @@ if TYPE_CHECKING:
 
 
 def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
-    """Return whether new daemons need modules, ports or log files that the jail lacks."""
+    """Return whether new daemons need modules, ports, cgroups or log files that the jail lacks."""
     is_sealed = before.jail is not None and before.jail.has_separate_root
     if is_sealed and set(list_modules(after)) - set(list_modules(before)):
+        return True
+    if (
+        before.jail is not None
+        and not before.jail.has_cgroups
+        and _cgroup_types(after) - _cgroup_types(before)
+    ):
         return True
     if before.jail is not None and before.jail.users is not None and not before.jail.net:
         from lowsuper.process.listen import list_low_ports
@@ -82,6 +88,10 @@ def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
         if list_low_ports(after.daemons) - list_low_ports(before.daemons):
             return True
     return any(each.log is not None and each.log.fd >= 0 for each in after.daemons)
+
+
+def _cgroup_types(spec: MasterSpec) -> set[str]:
+    return {each.file.partition(".")[0] for daemon in spec.daemons for each in daemon.cgroup}
 
 
 def _compare(
@@ -119,7 +129,8 @@ class OuterRequestHandler:
 
     def __init__(self, loop: EventLoop, outer: OuterProcessView, name: str) -> None:
         """Create the handler for the instance `name`."""
-        self._outer, self._name = outer, name
+        self._loop, self._outer, self._name = loop, outer, name
+        self._waiters: set[ClientConnection] = set()  # waiting for the jail to be created
         self._workers = WorkerPool(loop)
         self._reload_waiters = ReloadWaiters()
 
@@ -128,7 +139,7 @@ class OuterRequestHandler:
         """Always true: the outer process handles all queued events in each loop iteration."""
         return True
 
-    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:  # noqa: PLR0911
         """Return a job that responds to a request or forwards the client to the jail."""
         match request.command:
             case "hello":
@@ -139,6 +150,8 @@ class OuterRequestHandler:
                 return self._apply(connection)
             case "reload" if not request.names:
                 return self._reload(connection)
+            case "wait" if self._is_creating:
+                return self._wait(request, connection)
             case "shutdown":
                 return self._shutdown(request, connection)
             case _:
@@ -198,6 +211,39 @@ class OuterRequestHandler:
         if not self._outer.is_open:
             raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {self._outer.phase}")
         yield FORWARD
+
+    @property
+    def _is_creating(self) -> bool:
+        return not self._outer.is_open and self._outer.phase not in ("stopping", "ended")
+
+    def wake_waiters(self) -> None:
+        """Resume `wait` requests once the jail has been created, or never will be."""
+        if not self._is_creating:
+            for connection in self._waiters:
+                connection.wake()
+
+    def _wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Hold a request until the jail exists, then forward it with the remaining timeout."""
+        import json
+
+        timer = f"{TIMER_PREFIX}{connection.fd}"
+        deadline = None if request.timeout is None else monotonic_ns() + request.timeout
+        if deadline is not None:
+            self._loop.set_timer(timer, deadline, connection.wake)
+        self._waiters.add(connection)
+        try:
+            while self._is_creating:
+                if deadline is not None and monotonic_ns() >= deadline:
+                    raise RequestError(TIMEOUT, "timed out waiting for the jail to be created")
+                yield PARK
+        finally:
+            self._waiters.remove(connection)
+            self._loop.cancel_timer(timer)
+        if deadline is not None:
+            remaining = max(deadline - monotonic_ns(), 0) / SECOND
+            fields = {**json.loads(connection.line), "timeout": remaining}
+            connection.line = f"{json.dumps(fields)}\n".encode()
+        yield from self._forward(connection)
 
     def _diff(self, connection: ClientConnection) -> ResponseJob:
         def compare() -> bytes:

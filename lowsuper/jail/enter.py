@@ -20,10 +20,11 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
+from lowsuper.cgroup.paths import directory_of
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT
-from lowsuper.linux import mount, native, passwd, proc
+from lowsuper.linux import mount, native, passwd, proc, procfs
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.spawn import wait_readable
@@ -387,6 +388,7 @@ def _join_and_fork(
     prctl.set_dumpable(False)
     own_pidfd = native.pidfd_open(os.getpid())
     seccomp_filter = _build_filter(target.dropped_caps) if target.is_filtered else b""
+    cgroup_fd = _open_cgroup(target.pid)
     disable_imports()
     _join(target)
     target.close()
@@ -394,6 +396,7 @@ def _join_and_fork(
     if pid == 0:
         try:
             os.close(channel_fd)
+            _join_cgroup(cgroup_fd)
             if seccomp_filter:
                 native.install_seccomp_filter(seccomp_filter)  # must precede dropping privileges
             _run_command(target, invocation, own_pidfd, mask, foreground)
@@ -405,6 +408,27 @@ def _join_and_fork(
     # A separate process group is not affected by the shell's job control.
     os.setpgid(0, 0)
     monitor_command(pid, channel_fd)
+
+
+def _open_cgroup(pid: int) -> int:
+    """Open cgroup.procs of a process's cgroup; return -1 if it is ours or is inaccessible."""
+    path = procfs.cgroup_of(pid)
+    if path != procfs.cgroup_of(os.getpid()) and (directory := directory_of(path)):
+        try:
+            return os.open(f"{directory}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
+        except OSError as error:
+            _print_error(f"cannot open the jail's cgroup: {error.strerror}; continuing outside it")
+    return -1
+
+
+def _join_cgroup(fd: int) -> None:
+    if fd < 0:
+        return
+    try:
+        os.write(fd, b"0")
+    except OSError as error:
+        _print_error(f"cannot join the jail's cgroup: {error.strerror}; continuing outside it")
+    os.close(fd)
 
 
 def _join(target: TargetProcess) -> None:

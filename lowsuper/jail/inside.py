@@ -4,7 +4,7 @@ Every descriptor opened before the change of root is a possible escape route. Ap
 and listening sockets, the jail keeps only the standard streams, its channel to the outer process,
 /dev/null and the spawner's descriptors (the helper executable and the master's pidfd). The helper
 is read-only, also through /proc/PID/exe. Otherwise root in the jail, even without capabilities,
-could overwrite a program that the host runs.
+could overwrite a program that the host runs. For the cgroup descriptor, see `jail.cgroups`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import os
 from errno import ESRCH
 from time import monotonic
 
+from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
@@ -68,11 +69,16 @@ def run_jail(
     `joined` lists the existing namespaces that the jail joins.
     """
     logs = (daemon.log.fd for daemon in spec.daemons if daemon.log and daemon.log.fd >= 0)
-    native.close_all_but(0, 1, 2, channel.fd, outer_pidfd, *(each.fd for each in joined), *logs)
+    cgroups = [fd for fd in (channel.cgroup_fd,) if fd is not None and fd >= 0]
+    native.close_all_but(
+        0, 1, 2, channel.fd, outer_pidfd, *(each.fd for each in joined), *logs, *cgroups
+    )
     try:
         _die_with(outer_pidfd)
         # Only the outer process should receive Ctrl-C from the terminal; it forwards the signal.
         os.setsid()
+        for fd in cgroups:
+            write_at(fd, "cgroup.procs", b"0")
         code = _enter_and_run(spec, channel, outer_pidfd, supervise, joined)
     except SpawnPlanError as error:
         text, code = _format_problem(error.problem), error.exit_code

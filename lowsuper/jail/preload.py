@@ -65,6 +65,7 @@ MODULES = {
     ),
     "templates": ("lowsuper.core.spec.template", "lowsuper.process.variables"),
     "mounts": ("lowsuper.core.spec.protection", "lowsuper.process.private_mounts"),
+    "limits": ("lowsuper.cgroup.limits", "lowsuper.jail.cgroups"),
     "envfile": ("lowsuper.process.envfile",),
     "listen": ("lowsuper.process.listen",),
     "demand": ("lowsuper.process.activation",),
@@ -105,6 +106,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
             each.env_default or each.env_expand or each.expand_command for each in daemons
         ),
         "mounts": any(map(has_private_mounts, daemons)),
+        "limits": any(each.cgroup for each in daemons),
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),

@@ -323,7 +323,7 @@ class MasterLog:
         os.dup2(fd, 2)
         os.close(fd)
         self.path, self.uses_logger = path, False
-        self._after_redirect()
+        self.after_redirect()
 
     def redirect_to_logger(self, fifo_fd: int) -> None:
         """Redirect standard output and error to the logger's FIFO, and close `fifo_fd`."""
@@ -332,9 +332,10 @@ class MasterLog:
         os.dup2(fifo_fd, 2)
         os.close(fifo_fd)
         self.uses_logger = True
-        self._after_redirect()
+        self.after_redirect()
 
-    def _after_redirect(self) -> None:
+    def after_redirect(self) -> None:
+        """Start using the file that has replaced standard error."""
         self._writer.redirect(2)
         if self.on_redirect is not None:
             self.on_redirect()

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.image.overlays import OverlayManager
+    from lowsuper.jail.cgroups import OuterCgroups
     from lowsuper.jail.chroot import NamespaceFd
     from lowsuper.jail.control import OuterRequestHandler
     from lowsuper.jail.inside import MasterRunner
@@ -83,6 +84,8 @@ class JailSupervisor:
     offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
     _overlays: OverlayManager | None = None
     _jail_network: JailNetwork | None = None
+    _cgroups: OuterCgroups | None = None
+    _handler: OuterRequestHandler | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
 
     def __init__(
@@ -153,6 +156,8 @@ class JailSupervisor:
         self._interfaces.remove_files()
         if self._overlays is not None:
             self._runtime.attempt(self._overlays.close)
+        if self._cgroups is not None:
+            self._runtime.attempt(self._cgroups.close)
         cgroup = self._cgroup
         if cgroup is not None:
             self._runtime.attempt(lambda: leave_master_cgroup(cgroup, self.log_line))
@@ -173,6 +178,8 @@ class JailSupervisor:
                     self._perform(action)
                 except Exception as error:  # keep supervising the jail
                     self._on_action_error(action, error)
+        if self._handler is not None:
+            self._handler.wake_waiters()
         if self._state.goal == lifecycle.STOP:
             self._interfaces.notify_status("stopping", " in a jail")
         elif self._state.ready and self._state.goal == lifecycle.RUN:
@@ -289,6 +296,8 @@ class JailSupervisor:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
         self._runtime.exec_context.restore(self._spec.env)
         self._queue.append(exit_event)
+        if self._cgroups is not None:
+            self._runtime.attempt(self._cgroups.release)
         if self._overlays is not None:
             self._overlays.collect(lambda _: False)
 
@@ -388,6 +397,7 @@ class JailSupervisor:
                 os.environ.clear()
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
+            inner.cgroup_fd = cgroup_fd
             run_jail(
                 self._spec.replace(jail=jail_spec), inner, outer_pidfd, self._supervise, joined
             )
@@ -402,6 +412,7 @@ class JailSupervisor:
                 jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
                 self.log_line(describe_ids(jail_spec))
                 joined = [*joined, users]
+            cgroup_fd = self._create_cgroup(jail_spec)
             self._log.flush()  # otherwise the child would write the buffered lines again
             self._jail_process = jail_process = JailProcess(jail_spec, joined, run_master)
         except OSError as error:
@@ -418,6 +429,20 @@ class JailSupervisor:
                 os.close(each.fd)
             if ids_fd >= 0:
                 os.close(ids_fd)
+
+    def _create_cgroup(self, jail_spec: JailSpec) -> int | None:
+        """Return the value of `InnerChannel.cgroup_fd` for a new jail."""
+        if jail_spec.has_cgroups or not any(each.cgroup for each in self._spec.daemons):
+            return None
+        if self._cgroups is None:
+            from lowsuper.jail.cgroups import OuterCgroups
+
+            runtime = self._runtime
+            self._cgroups = OuterCgroups(
+                self._loop, runtime.spawner, runtime.children, self.log_line
+            )
+        self._cgroups.create(self._spec, jail_spec.users[0] if jail_spec.users else os.geteuid())
+        return self._cgroups.mount_fd
 
     def _send_proceed(self) -> None:
         self._log.flush()  # our log lines must precede those of the jailed master
@@ -548,7 +573,8 @@ class JailSupervisor:
         """Create the handler for control requests that are served outside the jail."""
         from lowsuper.jail.control import OuterRequestHandler
 
-        return OuterRequestHandler(self._loop, self, self._instance_lock.name)
+        self._handler = OuterRequestHandler(self._loop, self, self._instance_lock.name)
+        return self._handler
 
     @property
     def spec(self) -> MasterSpec:

@@ -28,16 +28,12 @@ class LogManager:
         runtime: ProcessRuntime,
         log: MasterLog,
         uid_of: Callable[[DaemonSpec], int],
-        *,
-        is_jailed: bool = False,
     ) -> None:
         """Store the dependencies. The logger and the tee are started on demand.
 
         Args:
             uid_of: Returns the UID that a daemon runs as.
-            is_jailed: Never start a tee, so that only the master and daemons run in the jail.
         """
-        self._is_jailed = is_jailed
         self._drain: DrainTimeout | None = None
         self._runtime, self._log, self._uid_of = runtime, log, uid_of
         self.logger: LoggerClient | None = (
@@ -74,7 +70,7 @@ class LogManager:
     def _configure_tee(self, spec: MasterSpec) -> None:
         from resource import RLIMIT_NOFILE, getrlimit
 
-        buffered = [] if self._is_jailed else captured_daemons(spec, getrlimit(RLIMIT_NOFILE)[0])
+        buffered = captured_daemons(spec, getrlimit(RLIMIT_NOFILE)[0])
         if self.tee is None and buffered:
             self._create_tee()
         if self.tee is not None:

@@ -79,9 +79,7 @@ class MasterProcess:
         Raises:
             LowsuperError: A required kernel feature or resource is unavailable.
         """
-        self.jail_channel = jail_channel = (
-            None if isinstance(config_source, ConfigLoader) else config_source
-        )
+        self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
         self.on_started, self.log, self.instance_lock = on_started, log, instance_lock
         self.supervisor: Supervisor
         # called after an iteration that handled all events
@@ -102,7 +100,7 @@ class MasterProcess:
         )
         self.report = EventReporter(log)
         self.log_event = self.report.log_event
-        self.domains = KillDomainManager(runtime.loop, runtime.spawner, runtime.children, log.put)
+        self.domains = self._create_domains()
         runtime.wake_guard = self.domains.wake_guard
         self.interfaces = MasterInterfaces(runtime, log, self, instance_lock, spec)
         self.subsystems = OptionalSubsystems(self, runtime, instance_lock)
@@ -110,7 +108,6 @@ class MasterProcess:
             runtime,
             log,
             lambda daemon: self.runs.preparer.uid_of(daemon),  # noqa: PLW0108
-            is_jailed=jail_channel is not None,
         )
         self.runs: DaemonRunner = DaemonRunner(
             runtime,
@@ -146,6 +143,16 @@ class MasterProcess:
         self.preview = self.reloader.preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
 
+    def _create_domains(self) -> KillDomainManager:
+        runtime, channel = self.runtime, self.jail_channel
+        if channel is None or channel.cgroup_fd is None:
+            return KillDomainManager(runtime.loop, runtime.spawner, runtime.children, self.log.put)
+        from lowsuper.jail.cgroups import InnerCgroups
+
+        domains = InnerCgroups(runtime.loop, runtime.spawner, runtime.children, self.log.put)
+        domains.attach(channel.cgroup_fd)
+        return domains
+
     def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
         """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.
 
@@ -169,6 +176,7 @@ class MasterProcess:
             self.interfaces.remove_files()
             raise
         if jail_channel is not None:
+            jail_channel.on_redirect = log.after_redirect
             jail_channel.server = self.interfaces.get_server
             runtime.loop.watch(jail_channel.fd, READ, jail_channel.handle_message, run_last=True)
 

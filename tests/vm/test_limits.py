@@ -8,7 +8,7 @@ import pytest
 
 M = 1 << 20
 
-FIRST = ("in_the_root", "in_a_cgroup", "systemd", "jail")
+FIRST = ("in_the_root", "in_a_cgroup", "jail", "jailed_hog", "systemd")
 SECOND = ("refused", "smart", "option", "dropped")
 """What one guest goes through after the other: see scenarios/limits.py."""
 by_first, by_second = map(pytest.mark.xdist_group, ("limits-first", "limits-second"))
@@ -185,3 +185,10 @@ def test_master_of_a_jail_enters_its_cgroup_outside(results):
     assert found["jail"] == ["jail", "jail", "/srv/jail"]
     assert found["pids"] == ["50"]
     assert (found["jail_code"], found["jail_left"], found["mounts"]) == (0, False, True)
+
+
+@by_first
+def test_why_reports_an_oom_kill_in_a_jail(results):
+    found = results(*FIRST)
+    assert "OOM" in found["jailed_why"]
+    assert (found["jailed_code"], found["jailed_left"]) == (0, [[], "", ""])

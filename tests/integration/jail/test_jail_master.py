@@ -52,7 +52,7 @@ def test_jailed_master_is_process_1_and_reaps_orphans_of_others(masters, root):
     master = masters.start(jail(root, NULL, hook, "attach-daemon = sleep 1000"))
     first = find_jail_init(master)
     assert (root / "tmp" / "orphan").read_text().strip().isdigit()
-    wait_until(lambda: len(children_of(first)) == 1)  # the shim of the daemon
+    wait_until(lambda: len(children_of(first)) == 2)  # the tee and the shim of the daemon
     assert master.stop() == 0
 
 
@@ -110,7 +110,7 @@ def test_no_descriptor_of_before_the_pivot_is_left_but_the_named(masters, root):
         for number, target in targets
         if int(number) > 2
         and target.startswith("/")
-        and target != "/dev/null"
+        and target not in ("/dev/null", "/memfd:lowsuper-output (deleted)")
         and not target.endswith("/lowsuper-helper")
     ]
     assert len(targets) > 5

@@ -103,9 +103,9 @@ def test_share_is_written_with_the_percent_sign_doubled():
             "use kill-domain = auto",
         ),
         (
-            "namespace = /x",
-            "per-daemon cgroups are unavailable in a jail",
-            "use cgroup and cgroup-opt",
+            "chroot = /x",
+            "per-daemon cgroups are unavailable in a jail without a PID namespace",
+            "add unshare = pid",
         ),
     ],
 )

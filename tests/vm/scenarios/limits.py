@@ -292,5 +292,25 @@ def jail():
     )
 
 
+def jailed_hog():
+    """A limit applies to one daemon of a jail. This uses the root that `jail` created."""
+    box = made("jailbox", "memory")
+    master = Master(
+        "namespace = /srv/jail\n"
+        "[daemon:calm]\ncommand = /bin/busybox sleep 3600\n"
+        "[daemon:hog]\ncommand = /bin/busybox dd if=/dev/zero of=/dev/null bs=64M\n"
+        "cgroup_memory_max = 24M\n",
+        prefix=within(box),
+        name="jailed",
+    )
+    master.wait_line(r"hog: pid \d+ was killed by SIGKILL \(9\) " + OUT_OF)
+    why = ["/usr/bin/lowsuper", "why", "-n", str(master.path), "hog"]
+    inside.tell(
+        jailed_why=subprocess.run(why, check=False, stdout=subprocess.PIPE, text=True).stdout,
+        jailed_code=master.stop(),
+        jailed_left=trace(box),
+    )
+
+
 for name in sys.argv[1:]:
     globals()[name]()

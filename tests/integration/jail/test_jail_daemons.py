@@ -1,0 +1,99 @@
+"""Test that daemons in a jail have the same logs, cgroups and commands as other daemons."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.jails import PatchedMaster, find_jail_init, make_root
+from tests.support.masters import (
+    DEADLINE,
+    Master,
+    has_cgroups,
+    need,
+    needs_root,
+    wait_file,
+    wait_text,
+)
+
+pytestmark = needs_root
+
+# The host may have no controllers. tests/vm/test_limits.py tests the enforcement.
+WITHOUT_CONTROLLER = """
+from lowsuper.config.daemon import cgroups
+from lowsuper.core.spec.values import CgroupSetting
+cgroups.CgroupSetting = lambda file, value: CgroupSetting("cgroup.max.depth", value)
+"""
+DAEMON = "[daemon:a]\ncommand = sleep 1000\n"
+
+
+@pytest.fixture
+def jail(tmp_path):
+    return f"namespace = {make_root(tmp_path / 'root')}\ncontrol-socket = {tmp_path}/control\n"
+
+
+@pytest.fixture
+def command(tmp_path):
+    return lambda name, *rest: [*Master.program, name, "-n", f"{tmp_path}/control", *rest]
+
+
+def output_of(argv):
+    return subprocess.check_output(argv, text=True, timeout=DEADLINE)
+
+
+@pytest.mark.parametrize("user", ["false", "true"])
+def test_unprivileged_daemon_reopens_its_captured_output(masters, jail, command, user):
+    daemon = "command = echo hello >/proc/self/fd/1; exec sleep 1000\nuid = web\nready = log:hello"
+    masters.start(f"{jail}namespace-user = {user}\n[daemon:a]\n{daemon}\n")
+    output_of(command("wait", "a"))
+    assert output_of(command("logs", "a")) == "hello\n"
+
+
+def test_daemon_output_follows_a_reopened_log(masters, jail, tmp_path):
+    log, fifo = tmp_path / "log", tmp_path / "fifo"
+    daemon = "attach-daemon = while sleep 0.1; do echo $((6 * 7))x; done"
+    masters.begin(f"{jail}logto = {log}\nmaster-fifo = {fifo}\n{daemon}\n")
+    wait_text(log, "42x")
+    log.rename(tmp_path / "old")
+    fifo.write_text("l")
+    wait_text(log, "42x")
+
+
+def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path):
+    os.mkfifo(gate := tmp_path / "gate")
+    masters.begin(f"{jail}exec-pre-jail = cat {gate}\n{DAEMON}")
+    wait_file(tmp_path / "control")
+    with subprocess.Popen(command("wait", "a", "--timeout", str(DEADLINE))) as patient:
+        code = subprocess.call(command("wait", "a", "--timeout", "0.5"), timeout=DEADLINE)
+        gate.write_text("")
+    assert (code, patient.returncode) == (124, 0)
+
+
+@pytest.mark.parametrize("extra", ["", "namespace-user = true", "uid = web", "unshare = cgroup"])
+def test_limited_daemon_has_its_own_cgroup(masters, jail, tmp_path, extra):
+    need(has_cgroups(), "cgroup v2")
+    daemon = "command = cat /proc/self/cgroup; exec sleep 1000\ncgroup_pids_max = 3"
+    path = masters.write(f"{jail}{extra}\n[daemon:a]\n{daemon}\n")
+    master = masters.adopt(PatchedMaster(WITHOUT_CONTROLLER, str(path), cwd=tmp_path))
+    master.wait_output(r"^0::.*/dumb/a\.\d+$")
+    (tree,) = masters.cgroups()
+    assert [file.read_text() for file in tree.glob("**/a.*/cgroup.max.depth")] == ["3\n"]
+
+    init = find_jail_init(master)
+    entered = output_of([*Master.program, "enter", str(init), "--", "cat", "/proc/self/cgroup"])
+    assert entered.endswith("/master\n")
+    for fd in filter(Path.is_dir, Path(f"/proc/{init}/fd").iterdir()):
+        assert not (fd / ("../" * 20)).samefile("/")
+
+    master.signal(signal.SIGHUP)
+    master.wait_line("SIGHUP")
+    master.wait_ready()
+    if extra:
+        assert master.stop() == 0
+    else:
+        master.kill()
+    wait_file(tree, gone=True)
