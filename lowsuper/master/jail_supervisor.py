@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.setns import NamespaceClient
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
-    from lowsuper.network.jail_network import JailNetwork
+    from lowsuper.master.jail_network import JailNetwork
     from lowsuper.process.daemon_run import DaemonRun
 
 TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
@@ -517,7 +517,7 @@ class JailSupervisor:
     def _network(self) -> JailNetwork:
         """The jail's links and published ports, created on first use."""
         if self._jail_network is None:
-            from lowsuper.network.jail_network import JailNetwork
+            from lowsuper.master.jail_network import JailNetwork
             from lowsuper.process.killdomain import instance_id
 
             self._jail_network = JailNetwork(self._runtime, self, instance_id(self._spec))

@@ -36,7 +36,6 @@ NEVER_IN_A_JAIL = {
     "stats.server": "a configuration with a jail and statistics is refused",
     "linux.statedir": "the runtime directory is found outside",
     "jail.setns": "the process outside shares the namespaces",
-    "cgroup.limits": "limits of cgroups are refused where a jail hides the cgroups",
 }
 COMES_ALONG = {
     "notify.probes": "with the attendance, for which it is wanted",

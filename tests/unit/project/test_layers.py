@@ -49,6 +49,7 @@ STDLIB_OF_PURE_BY_MODULE = {
     "config.read.formats": {"sys", "xml", "yaml"},
     "config.read.blocks": {"re"},
     "config.instance.network": {"ipaddress"},
+    "config.instance.publish": {"ipaddress"},
     "config.daemon.readiness": {"re"},
     "core.spec.crontab": {"cronsim", "datetime"},
     "core.base.jsonline": {"_json"},

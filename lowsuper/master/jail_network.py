@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.jail.pasta import PastaSupervisor
 from lowsuper.network.links import LinkManager, open_netns
-from lowsuper.network.pasta import PastaSupervisor
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
