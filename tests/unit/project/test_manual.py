@@ -69,7 +69,9 @@ def effective_config(entry, line):
     elif entry.page == "lowsuper-cluster":
         sections["option"] += "legion-mcast = jobs 225.1.1.1:9191 1 aes-256-gcm:secret\n"
     sections[entry.scope] += line
-    return apply_defaults(load_text("\n".join(sections.values()))).replace(origins=(), notices=())
+    spec = apply_defaults(load_text("\n".join(sections.values())))
+    daemons = tuple(each.replace(origin=None) for each in spec.daemons)
+    return spec.replace(daemons=daemons, origins=(), notices=())
 
 
 def test_generated_files_are_up_to_date():
