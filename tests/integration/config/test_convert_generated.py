@@ -67,3 +67,13 @@ def test_generated_programs_run_as_under_supervisord(open_masters, seed):
     assert count_finished(status.text) == len(programs)
     assert master.stop() == 0
     assert take_records() == expected
+
+
+def test_check_expands_templates(masters):
+    (masters.directory / "local-program").symlink_to("/bin/true")
+    file = masters.write("[daemon:a]\ncommand = local-program\nenv_expand = PATH=${PLACE?}\n")
+    found = masters.launch("check", str(file), env={"PLACE": str(masters.directory)})
+    assert found.wait() == 0
+    unset = masters.launch("check", str(file))
+    assert unset.wait() == os.EX_CONFIG
+    assert "PLACE" in unset.text
