@@ -444,6 +444,7 @@ class ConfigReloaded(Record):
     """A reload has validated and activated the new configuration."""
 
     successions: Successions = ()  # see `core.reload.succession`
+    changed: tuple[str, ...] = ()  # daemons that need a new run to use the new configuration
 
 
 class ConfigApplied(Record):

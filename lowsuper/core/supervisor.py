@@ -608,7 +608,9 @@ class Supervisor:
         loaded = ConfigApplied(
             diff.added, diff.removed, diff.restarted, successions, diff.updated_in_place
         )
-        self._followups.append((None, loaded if incremental else ConfigReloaded(successions)))
+        changed = tuple(self._configured) if self._chdir_changed else (*diff.added, *diff.restarted)
+        reloaded = ConfigReloaded(successions, changed)
+        self._followups.append((None, loaded if incremental else reloaded))
 
     def _continue_activation(self) -> None:
         assert self._activation is not None

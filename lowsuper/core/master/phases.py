@@ -252,7 +252,7 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
             state, actions = _run_hook(spec, state.replace(tasks=rest), task, daemons, now)
             collected += actions
             continue
-        if task == DRAIN and not reconfigure.is_drained(state, daemons):
+        if task == DRAIN and not reconfigure.is_drained(spec, state, daemons):
             break
         if task == STARTED and (
             state.pending_starts > len(state.background_starts) or state.restarting
@@ -302,7 +302,9 @@ def _perform_task(
                 return state, ()
             return state.replace(dropped=True), (DropPrivileges(),)
         case "start":
-            wanted = legion.select_autostart(state, spec.daemons)
+            kept = reconfigure.find_supervised_survivors(spec, state, daemons)
+            autostart = legion.select_autostart(state, spec.daemons)
+            wanted = [each for each in autostart if each.name not in kept]
             tasks = (STARTED, *state.tasks)
             jobs = tuple(n for n in state.survivors if reconfigure.is_start_pending(daemons.get(n)))
             pending_starts = len(wanted) + len(jobs)
@@ -311,6 +313,7 @@ def _perform_task(
             )
             state, stop_actions = legion.stop_disallowed(state, spec.daemons, daemons)
             state, actions = dependencies.start(state, wanted)
+            state = reconfigure.await_survivors(spec, state, kept, daemons)
             state, more = dependencies.start_waiting(spec, state, daemons)
             return state, (*stop_actions, *actions, *more)
         case "started":

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Down, Starting, Stopping, Up
 from lowsuper.core.daemon.states import CRASHED, UNREADY
-from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.daemon.transitions import ONE_TIME_READINESS, ONESHOT
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon
 from lowsuper.core.master import dependencies, legion, requests
 from lowsuper.core.master.states import DRAIN, RELOAD, RELOADING, START, STARTED, STOP, MasterState
@@ -153,13 +153,24 @@ def is_start_pending(daemon: State | None) -> bool:
     )
 
 
-def find_survivors(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Names:
+def _awaits_one_time_signal(spec: DaemonSpec, daemon: State | None) -> bool:
+    """Return whether a smart daemon that a reload would only re-adopt has yet to report ready."""
+    if spec.pidfile is None or spec.legion is not None or not spec.survives:
+        return False
+    if daemon is None or (spec.notify_pid and isinstance(daemon, Up)):
+        return False
+    return spec.ready is not None and spec.ready.kind in ONE_TIME_READINESS and _is_unready(daemon)
+
+
+def find_survivors(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemons) -> Names:
     """Return the processes that a graceful reload leaves running.
 
     An old instance keeps serving in place of a broken release. A job that one reload has already
-    restarted may finish, since the job itself may be requesting the reloads.
+    restarted may finish, since the job itself may be requesting the reloads. An unchanged smart
+    daemon stays supervised until it reports readiness, because adoption assumes that it has; exit
+    hooks rule this out, since they may stop the daemon.
     """
-    if state.forced_reload or not (state.old_instances or state.repeated):
+    if state.forced_reload:
         return ()
     serving = dependencies.find_serving_old_instances(state, daemons)
     stopping = {
@@ -174,6 +185,8 @@ def find_survivors(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Na
         elif _is_repeated_job(state, each):
             run = daemons.get(each.name)
             survivors += [each.name] if isinstance(run, Up) and not run.ready else []
+        elif _awaits_one_time_signal(each, daemons.get(each.name)):
+            survivors += [] if each.name in changed or state.old_exit_hooks else [each.name]
     return tuple(name for name in survivors if name not in stopping)
 
 
@@ -184,9 +197,36 @@ def is_replacing(state: MasterState) -> bool:
     return state.phase == RELOADING or waiting or bool(pending)
 
 
-def is_drained(state: MasterState, daemons: Daemons) -> bool:
+def find_supervised_survivors(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Names:
+    """Return the active smart daemons that the current reload neither releases nor starts."""
+    if not state.survivors:
+        return ()
+    return tuple(
+        each.name
+        for each in spec.daemons
+        if each.name in state.survivors
+        and each.pidfile is not None
+        and not dependencies.is_inactive(daemons.get(each.name, Down()))
+        and not legion.is_going_down(daemons.get(each.name))
+    )
+
+
+def await_survivors(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> MasterState:
+    """Make queued dependents treat these daemons as if the reload had started them."""
+    for name in names:
+        if is_start_pending(daemons[name]):
+            state = state.replace(starting=tuple(dict.fromkeys((*state.starting, name))))
+        elif not dependencies.is_ready(daemons[name]):
+            state = dependencies.block_dependents(spec, state, name)
+    return state
+
+
+def is_drained(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
     """Return whether every process that a reload or shutdown stops has exited."""
-    return state.active_count <= sum(isinstance(daemons.get(name), Up) for name in state.survivors)
+    running = {name for name in state.survivors if isinstance(daemons.get(name), Up)}
+    return state.active_count <= len(running.union(find_supervised_survivors(spec, state, daemons)))
 
 
 def _is_repeated_job(state: MasterState, daemon: DaemonSpec) -> bool:
@@ -224,7 +264,7 @@ def reload_all(
     # uWSGI runs the atexit hooks on reload; some configurations use them to stop a smart daemon.
     hooks = (*state.old_exit_hooks, *find_hooks(spec, *phases))
     ordered = dependencies.has_order(spec)
-    survivors = find_survivors(spec, state, daemons)
+    survivors = find_survivors(spec, state, event.changed, daemons)
     state = _add_successions(state, event.successions, daemons, survivors)
     overlapping: Names = ()
     renames: Actions = ()
@@ -242,7 +282,9 @@ def reload_all(
         rollouts=(),
         failed_rollouts=(),
         background_starts=tuple(
-            name for name in state.background_starts if is_start_pending(daemons.get(name))
+            name
+            for name in dict.fromkeys((*state.background_starts, *survivors))
+            if is_start_pending(daemons.get(name))
         ),
         manually_stopped=tuple(name for name in state.manually_stopped if name in names),
         survivors=survivors,
@@ -269,7 +311,9 @@ def reload_all(
     actions = (*_remove_unconfigured(spec, daemons), *actions)
     if hooks or ordered:
         return state.replace(tasks=(DRAIN, *hooks, START)), actions
-    autostart = legion.select_autostart(state, spec.daemons)
+    autostart = [
+        each for each in legion.select_autostart(state, spec.daemons) if each.name not in survivors
+    ]
     inactive = [
         each
         for each in autostart

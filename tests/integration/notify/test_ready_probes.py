@@ -338,3 +338,27 @@ def find_in_jail(master, name, variable):
         if name.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
         and variable in Path(f"/proc/{pid}/environ").read_bytes()
     )
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize(
+    ("probe", "command"),
+    [("fd:7", "line 7"), ("notify", "notify READY=1"), ("log:done.variable", "variable X")],
+)
+def test_reload_keeps_waiting_for_a_smart_daemon(masters, puppet, probe, command, ordered):
+    masters.allow_survivors()
+    keys = f"ready={probe},pidfile={{T}}/pid,daemonize,log={{T}}/log"
+    text = "state-dir = {T}/state\nattach-daemon2 = name=other,cmd=sleep 1000\n" + puppet.line(keys)
+    if ordered:
+        text += "attach-daemon2 = name=client,cmd=sleep 1001,requires=puppet\n"
+    master = masters.begin(text)
+    master.wait_lines("other: started", "puppet: started")
+    master.signal(signal.SIGHUP)
+    master.wait_started("other")
+    master.expect_silence("is ready after|client: started")
+    puppet.tell(command)
+    master.wait_line(r"puppet: pid \d+ is ready after ")
+    if ordered:
+        master.wait_started("client")
+        master.wait_line("lowsuper: reloaded")
+    assert master.stop() == 0
