@@ -102,7 +102,8 @@ def read_and_check(
         found += timing_warnings(spec)
         if spec.legions:
             found += _check_legion_support(spec)
-        if os.geteuid():
+        # In a container, even root may be unable to raise a hard limit.
+        if os.geteuid() or any(daemon.limits for daemon in spec.daemons):
             found += _check_privileges(spec, facts)
         if spec.machine is not None and not machine.is_booted_by_lowsuper():
             found = [_downgrade_to_warning(each) for each in found]

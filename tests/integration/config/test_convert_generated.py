@@ -18,7 +18,7 @@ from tests.support.convert_inputs import (
     supervisord_program,
 )
 from tests.support.effort import times
-from tests.support.masters import DEADLINE, IS_ROOT, wait_text
+from tests.support.masters import DEADLINE, IS_ROOT, needs_root, wait_text
 
 
 @pytest.mark.parametrize("seed", range(times(1)))
@@ -77,3 +77,12 @@ def test_check_expands_templates(masters):
     unset = masters.launch("check", str(file))
     assert unset.wait() == os.EX_CONFIG
     assert "PLACE" in unset.text
+
+
+@needs_root
+def test_check_warns_root_about_a_limit_that_it_cannot_raise(masters):
+    file = masters.write("[daemon:a]\ncommand = sleep 1\nrlimit_nofile = 600\n")
+    prefix = ("prlimit", "--nofile=500", "setpriv", "--bounding-set=-sys_resource")
+    check = masters.launch("check", str(file), prefix=(*prefix, "--inh-caps=-sys_resource"))
+    check.wait()
+    assert "CAP_SYS_RESOURCE" in check.text

@@ -46,6 +46,7 @@ PURE = {
 STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
 STDLIB_OF_PURE_BY_MODULE = {
     "core.base.bpf": {"struct"},
+    "core.spec.template": {"re"},
     "config.read.formats": {"sys", "xml", "yaml"},
     "config.read.blocks": {"re"},
     "config.instance.network": {"ipaddress"},
