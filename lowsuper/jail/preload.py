@@ -103,7 +103,11 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "pidfile": any(each.pidfile for each in daemons),
         "commands": has_lifecycle_commands(spec),
         "templates": any(
-            each.env_default or each.env_expand or each.expand_command for each in daemons
+            each.env_default
+            or each.env_expand
+            or each.expand_command
+            or each.envfile_syntax != "sh"
+            for each in daemons
         ),
         "mounts": any(map(has_private_mounts, daemons)),
         "limits": any(each.cgroup for each in daemons),
