@@ -51,7 +51,10 @@ _EXTENSIONS = {
     ".socket": "systemd",
     ".yml": "compose",
     ".yaml": "compose",
+    ".xml": "uwsgi",
 }
+_UWSGI_MAPPING = re.compile(r'^uwsgi:[ \t]*$|\A\s*\{\s*"uwsgi"\s*:', re.MULTILINE)
+"""Matches the top-level key of a uWSGI file in YAML or JSON."""
 
 
 def main(args: Sequence[str]) -> int:
@@ -142,6 +145,8 @@ def detect_format(path: str, text: str) -> str:
     by_name = _EXTENSIONS.get(os.path.splitext(base)[1], "")
     if base.lower().startswith("procfile") and not base.endswith(".ini"):
         by_name = "procfile"
+    elif base.endswith((".yml", ".yaml", ".json")) and _UWSGI_MAPPING.search(text):
+        by_name = "uwsgi"
     detected = by_name or next((kind for kind, header in _HEADERS if header.search(text)), "")
     if not detected:
         raise ConvertError(f"unknown format; use --from with one of {', '.join(FORMATS)}")

@@ -16,6 +16,7 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.instance import options
 from lowsuper.config.read import blocks, formats
+from lowsuper.config.read.expand import LimitError
 from lowsuper.config.read.ini import (
     FORMATS,
     INI,
@@ -68,6 +69,8 @@ _DEBIAN_DIRECTORIES = (
 )
 _IMMEDIATE_ID = re.compile(r"^immediate-(?=[ug]id[ \t]*=)")
 
+_MAX_EXPANDED_SIZE = 4 << 20  # lists repeat keys, and YAML aliases repeat values
+_MAX_OPTIONS = 50_000
 _SECTIONS = ("uwsgi", "lowsuper")
 _UWSGI_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
 """Matches `ini = :uwsgi`, which must be updated because that section is renamed."""
@@ -108,6 +111,13 @@ def _to_ini(text: str, kind: str) -> list[tuple[int, str]]:
         parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind)
     except formats.FormatError as error:
         raise ConvertError(f"invalid {kind}: {error}") from None
+    except LimitError as error:
+        raise ConvertError(str(error)) from None
+    size = sum(len(line.section) + len(line.key) + len(line.value) for line in parsed.lines)
+    if size > _MAX_EXPANDED_SIZE or len(parsed.lines) > _MAX_OPTIONS:
+        raise ConvertError(
+            f"file expands to more than {_MAX_EXPANDED_SIZE >> 20} MiB or {_MAX_OPTIONS} options"
+        )
     if not parsed.lines:
         raise ConvertError("no uWSGI options found")
     lines, section = [], None
