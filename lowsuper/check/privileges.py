@@ -52,11 +52,11 @@ def privilege_warnings(
     for daemon in spec.daemons:
         for key, value, cap in _required_capabilities(daemon, privileges):
             if cap not in privileges.caps:
-                origin = daemon.origin.replace(key=key, value=value)
+                origin = daemon.origin.of_key(key, value)
                 yield _warning(origin, _describe_missing(privileges, cap), daemon.name, AS_ROOT)
         for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if log is not None and log.kind == "file" and (reason := check_writable(log.path)):
-                yield _warning(daemon.origin.replace(key=key, value=log.path), reason, daemon.name)
+                yield _warning(daemon.origin.of_key(key, log.path), reason, daemon.name)
 
 
 def user_namespace_warnings(spec: MasterSpec, privileges: Privileges) -> Iterator[ConfigProblem]:
@@ -66,7 +66,7 @@ def user_namespace_warnings(spec: MasterSpec, privileges: Privileges) -> Iterato
             # The kernel checks these capabilities in the initial user namespace.
             if cap in ("sys_nice", "sys_resource") and key != "caps":
                 reason = f"requires CAP_{cap.upper()} on the host, which the jail's root user lacks"
-                origin = daemon.origin.replace(key=key, value=value)
+                origin = daemon.origin.of_key(key, value)
                 yield _warning(origin, reason, daemon.name, "remove this setting")
 
 

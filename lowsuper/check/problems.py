@@ -7,8 +7,16 @@ from __future__ import annotations
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.base.errors import SpawnPlanError
-from lowsuper.core.spec.command import find_program
+from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec
+from lowsuper.core.spec.lifecycle import (
+    ON_FAILURE,
+    POST_STOP,
+    PRE_START,
+    RELOAD_COMMAND,
+    STOP_COMMAND,
+    parse_lifecycle_command,
+)
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.process.plan import DEFAULT_PATH
@@ -290,6 +298,7 @@ class _ConfigChecker:
         if daemon.root is not None:
             return  # symlinks inside the daemon's root would resolve differently on the host
         path = self._check_environment(daemon, identity)
+        self._check_lifecycle(daemon, directory, identity, path)
         problem = self._check_command(daemon.command, directory, identity, path)
         origin = daemon.origin.of_key("command", daemon.command.text)
         is_relative = not directory.startswith("/") and "/" in find_program(daemon.command)
@@ -303,6 +312,26 @@ class _ConfigChecker:
         if problem is not None:
             # One of the daemon's mounts may provide the program.
             self._report(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
+
+    def _check_lifecycle(
+        self, daemon: DaemonSpec, directory: str, identity: UserIdentity | None, search_path: str
+    ) -> None:
+        """Check the programs of lifecycle commands.
+
+        Only the first `pre_start` can cause an error: it may create the programs of the others.
+        """
+        for key in (PRE_START, RELOAD_COMMAND, STOP_COMMAND, POST_STOP, ON_FAILURE):
+            for index, text in enumerate(getattr(daemon, key)):
+                line = parse_lifecycle_command(text)
+                if line.may_fail:
+                    continue
+                user = None if line.privileged else identity
+                problem = self._check_command(line.command, directory, user, search_path)
+                if problem is not None:
+                    is_first = key == PRE_START and index == 0
+                    is_error = is_first and self._missing_is_error and not daemon.mounts
+                    origin = daemon.origin.of_key(key, text)
+                    self._report(origin, problem[0], daemon.name, problem[1], is_error=is_error)
 
     def _check_numeric_uid(self, daemon: DaemonSpec) -> None:
         """Warn if a numeric uid causes the daemon to lose its supplementary groups."""
@@ -429,7 +458,11 @@ class _ConfigChecker:
             self._report(origin, problem, daemon.name, advice, is_error=True)
 
     def _check_compound(self, daemon: DaemonSpec) -> None:
-        if not daemon.command.compound or daemon.kind == "oneshot":
+        if (
+            not daemon.command.compound
+            or daemon.kind == "oneshot"
+            or ends_with_exec(daemon.command)
+        ):
             return
         reason = "compound command: the daemon's main process will be a shell"
         advice = ""

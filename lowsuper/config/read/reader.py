@@ -85,7 +85,7 @@ class ConfigReader:
         self._unread_sections: list[str] = []
         self._foreign_format = ""
         self._reads = 0  # number of file reads
-        self._is_full = False  # the option limit or read limit was reached
+        self._is_full = False  # the limit on repeated reads was reached
         self._suggestion_count = 0
         self._opener: Option | None = None
         self._block = blocks.ControlBlock((), is_loop=False)
@@ -178,7 +178,7 @@ class ConfigReader:
             elif self._opener is not None:
                 yield from self._repeat(option)
                 return
-        if not self._has_capacity(option, 1):
+        if not self._has_capacity(1):
             return
         if keyword:
             option = option.replace(fixed=True)
@@ -189,14 +189,13 @@ class ConfigReader:
         if keyword:
             yield from self._run_directive(keyword, option, in_block=in_block)
 
-    def _has_capacity(self, option: Option, count: int) -> bool:
-        """Return whether `count` more options fit the limit; report an overflow once."""
+    def _has_capacity(self, count: int) -> bool:
+        """Return whether reading continues; raise LimitError if `count` options do not fit."""
         if self._is_full:
             return False
         if len(self._options) + count > _MAX_OPTIONS:
-            self._is_full = True
-            self._error(option.origin, f"too many options (limit: {_MAX_OPTIONS})")
-        return not self._is_full
+            raise expand.LimitError(f"too many options (limit: {_MAX_OPTIONS})")
+        return True
 
     def _require_known(self) -> None:
         """Reject undeclared placeholders in the whole configuration, for `strict` mode."""
@@ -212,7 +211,7 @@ class ConfigReader:
                 self._error(option.origin, "unknown option in strict mode", advice)
 
     def _repeat(self, option: Option) -> RequestGenerator[None]:
-        if not self._has_capacity(option, len(self._block.items)):
+        if not self._has_capacity(len(self._block.items)):
             return
         for item in self._block.items:
             value = (

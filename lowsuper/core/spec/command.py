@@ -336,6 +336,17 @@ def find_program(command: Command) -> str:
     return "" if word is None or word.expands else word.value
 
 
+def ends_with_exec(command: Command) -> bool:
+    """Return whether a shell command ends with `; exec PROGRAM` or `&& exec PROGRAM`."""
+    words = list(_ShellTokenizer(command.text).scan())
+    separators = [
+        index for index, word in enumerate(words) if word.operator and word.value in (";", "&&")
+    ]
+    last = _simple_words(words[separators[-1] + 1 :]) if separators else None
+    names = [word.value for word in last or () if not _is_assignment(word, command.text)]
+    return len(names) > 1 and names[0] == "exec"
+
+
 def static_argv(command: Command) -> tuple[str, ...]:
     """Return a command's program and arguments, as far as they are known without a shell.
 

@@ -150,7 +150,7 @@ def test_pidfiles_of_smart_daemons(check, tmp_path):
 def test_missing_terminal_is_a_warning(check):
     status, text = check("[daemon:console]\ncommand = sleep 1\ntty = ttyNONE9\n")
     assert status == 0
-    assert "a.ini:1: warning: console: tty=/dev/ttyNONE9: file /dev/ttyNONE9 does not" in text
+    assert "a.ini:3: warning: console: tty=/dev/ttyNONE9: file /dev/ttyNONE9 does not" in text
 
 
 def test_machine_is_checked_with_the_rest(check):
@@ -212,3 +212,43 @@ def test_file_of_another_machine_gets_warnings(check):
 def test_blank_of_copied_text_is_named(check):
     shown = check("[daemon:a]\ncommand = sleep\xa01\n")[1]
     assert "; replace the no-break space (U+00A0) with an ordinary space\n" in shown
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "is_reported"),
+    [
+        ("pre_start = /nonexistent", 78, True),
+        ("pre_start = +/nonexistent", 78, True),
+        ("pre_start = -/nonexistent", 0, False),
+        ("pre_start = sleep 1", 0, False),
+        ("reload_command = kill -HUP $MAINPID", 0, False),
+        ("reload_command = /nonexistent", 0, True),
+        ("stop_command = /nonexistent", 0, True),
+        ("post_stop = /nonexistent", 0, True),
+        ("on_failure = /nonexistent", 0, True),
+    ],
+)
+def test_programs_of_lifecycle_commands_are_checked(check, line, status, is_reported):
+    result, text = check(f"[daemon:a]\ncommand = sleep 1\n{line}\n")
+    assert (result, "a.ini:3:" in text) == (status, is_reported)
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("PORT=$((PORT + 100)); exec sleep $PORT", False),
+        ("cd / && A=1 exec sleep 1 2>&1", False),
+        ("cd /; exec sleep 1 | cat", True),
+        ("cd /; exec sleep 1 &", True),
+        ("sleep 1; exec >/dev/null", True),
+    ],
+)
+def test_compound_command_warns_only_if_the_shell_remains(check, command, warns):
+    assert ("a.ini:2:" in check(f"[daemon:a]\ncommand = {command}\n")[1]) == warns
+
+
+def test_nothing_is_checked_beyond_the_option_limit(check):
+    status, text = check(
+        "[uwsgi]\nattach-daemon = /nonexistent\nfor-times = 100000\nenv = A=1\nendfor =\n"
+    )
+    assert (status, re.findall(r"a\.ini:(\d+):", text)) == (78, ["4"])

@@ -51,3 +51,9 @@ def test_places_of_the_master_are_tried():
     assert find("[uwsgi]\nlogto = /var/log/x\npidfile = /srv/x\nattach-daemon = sleep 1\n") == [
         ("", "logto", "no", False)
     ]
+
+
+def test_warning_names_the_line_of_its_key():
+    spec = load_text("[daemon:web]\ncommand = sleep 1\nnice = -1\nlog = /var/log/web\n")
+    warnings = privilege_warnings(spec, POWERS, lambda _: "not writable")
+    assert [each.origin.line for each in warnings] == [3, 4]
