@@ -71,10 +71,11 @@ def parse_text(
     lines: list[ConfigLine] = []
     headers: list[tuple[int, str]] = []
     for position, section, entries in _PARSERS[kind](text):
+        budget.charge(len(section), 0)  # YAML aliases can repeat names and entries
         headers.append((position, section))
         try:
             for number, key, value, is_empty in entries:
-                budget.charge(0, 2)  # YAML aliases can repeat entries
+                budget.charge(len(key), 2)
                 if value is None and section in (selected, *_SECTIONS):
                     reason = "null is read as 0, as in uWSGI"
                     issues.append(SyntaxIssue(number, key, reason, "remove the option to unset it"))
@@ -164,6 +165,8 @@ def _parse_yaml(text: str) -> Iterator[Section]:
             raise error from None
     if top is None or top.id != "mapping":
         return
+    if sum(len(node.value) for _, node in top.value if node.id == "mapping") > _MAX_YAML_NODES:
+        raise FormatError(0, f"aliases expand to too many YAML nodes (limit: {_MAX_YAML_NODES})")
     for name, node in top.value:
         section, number = _key_text(name), name.start_mark.line + 1
         if node.id == "mapping":

@@ -166,7 +166,7 @@ class ConfigReader:
     def _add(self, option: Option, *, in_block: bool = False) -> RequestGenerator[None]:
         """Add an option and execute it if it is a directive, like uWSGI's add_exported_option."""
         self._position = option.origin
-        self._budget.charge(len(option.name) + len(option.value), 0)
+        self._budget.charge(len(option.daemon) + len(option.name) + len(option.value), 0)
         keyword = "" if option.placeholder else options.find_reader_option(option.name)
         if option.daemon and not blocks.is_block_line(option.name):
             keyword = ""
@@ -178,8 +178,9 @@ class ConfigReader:
             elif self._opener is not None:
                 yield from self._repeat(option)
                 return
-        if not self._has_capacity(1):
+        if self._is_full:
             return
+        self._require_capacity(1)
         if keyword:
             option = option.replace(fixed=True)
         self._options.append(option)
@@ -189,13 +190,10 @@ class ConfigReader:
         if keyword:
             yield from self._run_directive(keyword, option, in_block=in_block)
 
-    def _has_capacity(self, count: int) -> bool:
-        """Return whether reading continues; raise LimitError if `count` options do not fit."""
-        if self._is_full:
-            return False
+    def _require_capacity(self, count: int) -> None:
+        """Raise LimitError unless `count` more options fit the limit."""
         if len(self._options) + count > _MAX_OPTIONS:
             raise expand.LimitError(f"too many options (limit: {_MAX_OPTIONS})")
-        return True
 
     def _require_known(self) -> None:
         """Reject undeclared placeholders in the whole configuration, for `strict` mode."""
@@ -211,8 +209,9 @@ class ConfigReader:
                 self._error(option.origin, "unknown option in strict mode", advice)
 
     def _repeat(self, option: Option) -> RequestGenerator[None]:
-        if not self._has_capacity(len(self._block.items)):
+        if self._is_full:
             return
+        self._require_capacity(len(self._block.items))
         for item in self._block.items:
             value = (
                 option.value if item is None else self._budget.replace(option.value, "%(_)", item)
@@ -422,11 +421,12 @@ class ConfigReader:
     ) -> None:
         """Warn if a file has no section that lowsuper reads, or a mistyped daemon section."""
         names = [name for _, name in parsed.headers]
-        self._unread_sections += (
-            f"{path}:{line.section}"
+        unread = dict.fromkeys(
+            line.section
             for line in parsed.lines
             if line.section not in wanted and options.is_daemon(line.key)
         )
+        self._unread_sections += (f"{path}:{section}" for section in unread)
         is_read = [name in wanted or is_daemon_or_machine(name) for name in names]
         if not all(is_read) and (any(is_read) or len(self._chain) > 1):
             from lowsuper.config.advice.sections import find_ignored_daemons
@@ -536,6 +536,7 @@ class ConfigReader:
         from lowsuper.config.read.replicas import replicate
 
         self._options = replicate(self._options, look_up, self._budget)
+        self._require_capacity(0)
         return True
 
     def _find_ports(
