@@ -15,7 +15,7 @@ from lowsuper.core.events import (
     StartOutcome,
 )
 from lowsuper.core.master import dependencies, legion
-from lowsuper.core.master.states import DRAIN, ENDED, RELOADING, STOPPING, TERMINATE, MasterState
+from lowsuper.core.master.states import ENDED, RELOADING, START, STOPPING, TERMINATE, MasterState
 from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
@@ -134,7 +134,7 @@ def _on_down(
         due = tuple(dict.fromkeys((*state.due, name))) if was_stopped else state.due
         repeated = (*state.repeated, name) if was_stopped else state.repeated
         state = state.replace(interrupted=rest, due=due, repeated=repeated)
-    is_reloading = was_stopped and state.phase == RELOADING and DRAIN not in state.tasks
+    is_reloading = was_stopped and state.phase == RELOADING and START not in state.tasks
     should_start = restart_pending or (is_reloading and starts_with_master(daemon))
     if should_start and legion.select_enabled(state, (daemon,)):
         # A start that is part of a reload has already been counted.

@@ -254,6 +254,8 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
             continue
         if task == DRAIN and not reconfigure.is_drained(spec, state, daemons):
             break
+        if task == START and any(legion.is_going_down(daemons.get(n)) for n in state.survivors):
+            break  # stopped while the hooks were running
         if task == STARTED and (
             state.pending_starts > len(state.background_starts) or state.restarting
         ):

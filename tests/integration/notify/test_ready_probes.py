@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.pidfile.test_smart_idle import expect_rest
+from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.masters import (
     domain_type_options,
@@ -19,6 +20,7 @@ from tests.support.masters import (
     needs_root,
     quote,
     status_of,
+    wait_file,
     wait_gone,
 )
 from tests.support.puppets import Puppet
@@ -361,4 +363,26 @@ def test_reload_keeps_waiting_for_a_smart_daemon(masters, puppet, probe, command
     if ordered:
         master.wait_started("client")
         master.wait_line("lowsuper: reloaded")
+    assert master.stop() == 0
+
+
+def test_unready_smart_daemon_is_stopped_and_started_during_a_reload_hook(masters):
+    masters.allow_survivors()
+    command = quote("sh", "-c", "trap '' TERM; touch trapped; exec sleep 1000")
+    master = masters.begin(
+        "[uwsgi]\nstate-dir = {T}/state\n"
+        "exec-as-user = while test -e hold; do touch held; sleep 0.05; done\n"
+        f"[daemon:web]\ncommand = {command}\nready = notify\nstop_timeout = 1s\n"
+        "pidfile = {T}/pid\ndaemonize = yes\n"
+    )
+    master.wait_started("web")
+    wait_file(masters.directory / "trapped")
+    (masters.directory / "hold").touch()
+    master.signal(signal.SIGHUP)
+    wait_file(masters.directory / "held")
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "web", wait=False)
+        client.done("start", "web", wait=False)
+    (masters.directory / "hold").unlink()
+    master.wait_started("web")
     assert master.stop() == 0
