@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import stat
+from errno import ENOENT
 
 from lowsuper.check import facts
-from lowsuper.core.base.errors import ConfigError, SpawnPlanError, UnsupportedError
+from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
@@ -62,6 +63,26 @@ def validate_jail_root(spec: MasterSpec) -> None:
         resolve_master(spec)
     finally:
         passwd.use_files(None)
+
+
+def validate_replacement(before: MasterSpec, after: MasterSpec) -> None:
+    """Verify a new jail's mount sources and ports before a reload stops the running jail.
+
+    The check is skipped if a hook runs before the jail is entered, because it may provide them.
+
+    Raises:
+        LowsuperError: The new jail could not be created.
+    """
+    old, new = before.jail, after.jail
+    if old is None or new is None or any(hook.phase in OUTER_PHASES for hook in after.hooks):
+        return
+    for bind_mount in new.keeps:
+        if not bind_mount.optional and not os.path.exists(bind_mount.source):
+            raise KernelError("namespace-keep-mount", ENOENT, bind_mount.source, "create it first")
+    if new.published:
+        from lowsuper.network.pasta_command import check_replacement
+
+        check_replacement(old, new.published)
 
 
 def _require_ids(identity: UserIdentity, count: int, origin: ConfigOrigin, daemon: str) -> None:

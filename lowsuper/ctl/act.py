@@ -151,8 +151,12 @@ def reload(call: Invocation) -> int:
             if error.code not in ("unknown-verb", "not-possible", "failed"):
                 raise  # configuration errors are reported by the reload below
         if not call.has("json") and not call.has("quiet"):
-            daemons = master.status().values()
-            screen.write(format_changes(changes, unchanged_text="") + _describe_restarts(daemons))
+            screen.write(format_changes(changes, unchanged_text=""))
+            try:
+                screen.write(_describe_restarts(master.status().values()))
+            except ClientError as error:
+                if error.code != "not-possible":  # a jail that is down can still be reloaded
+                    raise
         master.reload()
     return _report_success(call, {"changes": changes} if changes else {})
 

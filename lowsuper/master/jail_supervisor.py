@@ -470,7 +470,10 @@ class JailSupervisor:
                 )
 
     def _prepare_reload(self, spec: MasterSpec) -> None:
-        """Update the jail's cgroup before a new configuration takes effect."""
+        """Check a new configuration against the host, then update the jail's cgroup."""
+        from lowsuper.check.jail import validate_replacement
+
+        validate_replacement(self._spec, spec)
         update_master_cgroup(self._cgroup, spec)
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:

@@ -15,6 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.publish import PublishedPort
 
 _BIND_ADVICE = {
@@ -87,6 +88,20 @@ def build_command(ports: Sequence[PublishedPort]) -> list[str]:
         for mapping in mappings or ["none"]:
             argv += [f"--{protocol}-ports", mapping]
     return argv
+
+
+def check_replacement(current: JailSpec, ports: Sequence[PublishedPort]) -> None:
+    """Raise LowsuperError if `ports` will be unavailable even after the jail `current` stops."""
+    find_pasta(ports)
+    held = {(port.host_port, port.protocol) for port in current.published}
+    for port in ports:
+        # On the host's network, any port may belong to one of the jail's daemons.
+        may_be_held = not current.net or (port.host_port, port.protocol) in held
+        try:
+            _check_bind(port)
+        except KernelError as error:
+            if error.errno != EADDRINUSE or not may_be_held:
+                raise
 
 
 def _find_ipv6_interface() -> str:

@@ -280,3 +280,19 @@ def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
     host.start(config)
     assert host.output(f"{psql} 'table t'") == "42\n"
     host.stop()
+
+
+def test_reload_survives_mistakes_in_a_jails_mounts(host):
+    host.build_service("1")
+    host.start(LAYOUTS["jail"])
+    host.wait("cat /run/out/runs", "1")
+    host.write(f"namespace-keep-mount = /run/missing\n{LAYOUTS['jail']}")
+    assert "/run/missing" in host.output("lowsuper reload", 1)
+    host.output("lowsuper is-ready app")
+    host.write(f"namespace-keep-mount = /run/out:/version\n{LAYOUTS['jail']}")  # not a directory
+    host.output("lowsuper reload")
+    host.wait("test $(grep -c /version log) -ge 2")
+    host.write(LAYOUTS["jail"])
+    host.output("lowsuper reload")
+    host.wait("cat /run/out/runs", "1 1")
+    host.stop()

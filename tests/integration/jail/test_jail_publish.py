@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.client import Client, ClientError
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.linux import mount
 from tests.support.jails import find_jail_init, make_root
@@ -195,3 +196,20 @@ def test_busy_port_prevents_the_start(site):
     master = site.begin("8080:80", "8081:81")
     assert master.wait() == 125
     assert "8081" in master.text
+
+
+def test_reload_with_an_unavailable_port_keeps_the_jail(site, tmp_path):
+    site.listen(site.host.pid, "127.0.0.1", 8081)
+    master = site.begin("8080:80").wait_ready()
+    web = site.listen(find_jail_init(master), "", 80)
+    config = tmp_path / "test.ini"
+    text = config.read_text()
+    with Client(str(config)) as client:
+        for port in ("8081:80", "10.9.0.7:8080:80"):
+            config.write_text(text.replace("8080:80", port))
+            with pytest.raises(ClientError):
+                client.reload()
+            exchange(site.connect(site.host.pid, "127.0.0.1", 8080), web)
+        config.write_text(text.replace("8080:80", "0.0.0.0:8080:80"))
+        client.reload()
+    assert master.wait_ready().stop() == 0
