@@ -109,7 +109,8 @@ def list_modules(spec: MasterSpec) -> list[str]:
             or each.envfile_syntax != "sh"
             for each in daemons
         ),
-        "mounts": any(map(has_private_mounts, daemons)),
+        "mounts": any(map(has_private_mounts, daemons))
+        or (spec.jail is not None and spec.jail.standard_mounts),
         "limits": any(each.cgroup for each in daemons),
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),

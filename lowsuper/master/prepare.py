@@ -33,6 +33,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import EnvChange
     from lowsuper.image.overlays import OverlayManager
@@ -223,7 +224,7 @@ class StartPreparer:
             plan = add_sockets(plan, self._listen_sockets.open(spec), names)
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
-        plan = _confine(plan, spec)
+        plan = _confine(plan, spec, master.jail)
         if spec.credentials:
             runtime_dir = self._get_runtime_dir()
             if not runtime_dir:
@@ -330,7 +331,7 @@ class StartPreparer:
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None
 
 
-def _confine(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
+def _confine(plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None) -> SpawnPlan:
     """Return the plan with a daemon's namespaces, mounts, capabilities and seccomp filter."""
     plan = isolate(plan, spec)
     caps = spec.caps
@@ -341,6 +342,10 @@ def _confine(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
         from lowsuper.process.private_mounts import add_private_mounts
 
         plan = add_private_mounts(plan, spec)
+    if plan.own_proc and jail is not None and jail.standard_mounts and jail.users is None:
+        from lowsuper.process.private_mounts import protect_own_proc
+
+        plan = protect_own_proc(plan)
     if spec.seccomp is not None:
         from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 

@@ -57,6 +57,11 @@ def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
     )
 
 
+def protect_own_proc(plan: SpawnPlan) -> SpawnPlan:
+    """Return the plan with read-only kernel controls in the daemon's new /proc."""
+    return plan.replace(mounts=(*map(_protect, KERNEL_CONTROLS), *plan.mounts))
+
+
 def join_mounts(plan: SpawnPlan, pid: int) -> SpawnPlan:
     """Return a plan that joins the mount namespace of a running daemon instead of building one."""
     return plan.replace(

@@ -118,3 +118,14 @@ def test_only_an_empty_dev_is_populated(masters, root, entry, populated):
 def test_hook_can_remount_the_root_read_only(masters, root, users):
     master = masters.start(jail(root, users, "mount-in-jail = none / / remount,bind,ro"))
     assert is_read_only(inside(master))
+
+
+def test_new_proc_of_a_daemon_has_read_only_kernel_controls(masters, root):
+    (root / "job").write_text(
+        "if (true >>/proc/sys/kernel/hostname); then echo mode rw; else echo mode ro; fi\n"
+        "exec sleep 1000"
+    )
+    daemon = "attach-daemon2 = cmd=sh /job,ns_pid=true,mounts=/run:/tmp"
+    master = masters.start(jail(root, STANDARD, daemon))
+    assert master.wait_output("mode (r[ow])")[1] == "ro"
+    assert master.stop() == 0
