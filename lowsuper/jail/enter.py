@@ -23,7 +23,7 @@ from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 from lowsuper.cgroup.paths import directory_of
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.jail import SECCOMP_DEFAULT
+from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.linux import mount, native, passwd, proc, procfs
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.process.plan import DEFAULT_PATH
@@ -451,16 +451,21 @@ def _join(target: TargetProcess) -> None:
 
 
 def _build_filter(dropped_caps: int) -> bytes:
-    """Build the default seccomp filter for the remaining capabilities; b"" if unsupported.
+    """Build a seccomp filter for the remaining capabilities; b"" if unsupported.
 
     The target's own filter cannot be read without stopping it; see PTRACE_SECCOMP_GET_FILTER.
+    A target with the default capabilities of an image is assumed to have its strict filter too.
     """
     from lowsuper.core.base.units import CAPABILITIES
-    from lowsuper.core.spec.seccomp import build_filter
+    from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 
     caps = [number for number in range(len(CAPABILITIES)) if not dropped_caps >> number & 1]
+    remaining = int(proc.status()["CapBnd"], 16) & ~dropped_caps
+    policy = SECCOMP_DEFAULT
+    if remaining == sum(1 << number for number in CONTAINER_CAPS):
+        policy, caps = SECCOMP_STRICT, [*CONTAINER_CAPS]
     try:
-        return build_filter((SECCOMP_DEFAULT,), caps, os.uname().machine)
+        return build_filter((policy,), caps, os.uname().machine)
     except ValueError:
         return b""
 

@@ -16,6 +16,8 @@ import time
 
 import pytest
 
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
@@ -583,3 +585,14 @@ def test_stop_where_no_shell_could_continue_it_is_undone(master, root):
         os.close(master_fd)
         process.kill()
         process.wait()
+
+
+@pytest.mark.parametrize(("caps", "is_strict"), [(CONTAINER_CAPS, True), ((5,), False)])
+def test_filter_is_strict_for_the_capabilities_of_an_image(masters, caps, is_strict):
+    names = ";".join(CAPABILITIES[number] for number in caps)
+    policy = "strict" if is_strict else "default"
+    master = masters.start(
+        f"attach-daemon2 = name=a,cmd=sleep 1000,hostname=box,caps={names},seccomp={policy}"
+    )
+    result = enter(master.pid_of("a"), "setarch", "--addr-no-randomize", "true")
+    assert result.returncode == int(is_strict), result.stderr
