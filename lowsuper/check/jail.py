@@ -242,9 +242,8 @@ class JailFacts:
         return ""
 
     def check_controller(self, controller: str) -> str:
-        """Skip the check: cgroups are unavailable in a jail."""
-        del controller
-        return ""
+        """Return an error message if the host lacks the cgroup controller, else ""."""
+        return facts.HostFacts({}).check_controller(controller)
 
     def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
         """Return "": directory ownership is not checked in a jail."""

@@ -92,7 +92,8 @@ class _Resolver:
         if transport.endswith("-archive") and not os.path.exists(path):
             raise ImageError(f"{path} does not exist")
         reason = "not checked because the image is not cached yet"
-        self._warn(reference, reason, f"run lowsuper image pull {shlex.quote(reference)}")
+        option = ("--image-dir", self._spec.image_dir) if self._spec.image_dir else ()
+        self._warn(reference, reason, f"run lowsuper image pull {shlex.join((*option, reference))}")
         return None
 
     def resolve_daemon(self, daemon: DaemonSpec) -> DaemonSpec:

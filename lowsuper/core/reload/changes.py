@@ -107,6 +107,9 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         started: The specification that each daemon was last started with, by name.
         after: The new configuration, with daemon names assigned by `keep_names`.
     """
+    is_uncached = bool(after.jail and after.jail.image and not after.jail.image_env)
+    if is_uncached:
+        after = after.replace(chdir=after.chdir or before.chdir)
     master = tuple(
         field
         for field in before.__match_args__
@@ -130,6 +133,8 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
 
             old = follow_scaling(old, daemon)
         fields = _changed_fields(old, daemon)
+        if is_uncached:
+            fields = tuple(each for each in fields if each not in _IMAGE_FIELDS)
         values += [
             FieldChange(name, each, getattr(old, each), getattr(daemon, each)) for each in fields
         ]

@@ -296,3 +296,12 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.output("lowsuper reload")
     host.wait("cat /run/out/runs", "1 1")
     host.stop()
+
+
+def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
+    host.build_service("1")
+    host.start(LAYOUTS["jail"])
+    host.write(f"image-dir = /run/other\n{LAYOUTS['jail']}")
+    assert "stop_signal" not in host.run("lowsuper diff")[1]
+    assert "--image-dir /run/other" in host.run("lowsuper check app.ini")[1]
+    host.stop()
