@@ -17,7 +17,15 @@ from lowsuper.client import Client, ClientError
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.linux import mount
 from tests.support.jails import find_jail_init, make_root
-from tests.support.masters import DEADLINE, children_of, need, needs_root, send, wait_gone
+from tests.support.masters import (
+    DEADLINE,
+    children_of,
+    need,
+    needs_root,
+    send,
+    wait_file,
+    wait_gone,
+)
 from tests.support.networks import Host
 
 pytestmark = needs_root
@@ -200,11 +208,12 @@ def test_busy_port_prevents_the_start(site):
 
 def test_reload_with_an_unavailable_port_keeps_the_jail(site, tmp_path):
     site.listen(site.host.pid, "127.0.0.1", 8081)
-    master = site.begin("8080:80").wait_ready()
+    control = tmp_path / "control"
+    master = site.begin("8080:80", extra=f"control-socket = {control}").wait_ready()
     web = site.listen(find_jail_init(master), "", 80)
     config = tmp_path / "test.ini"
     text = config.read_text()
-    with Client(str(config)) as client:
+    with Client(str(wait_file(control))) as client:
         for port in ("8081:80", "10.9.0.7:8080:80"):
             config.write_text(text.replace("8080:80", port))
             with pytest.raises(ClientError):
