@@ -189,7 +189,8 @@ class SpecValidator:
         served = {"stats": self._spec.stats, "metrics": self._spec.metrics}
         for origin in self._spec.origins:
             if origin.key == "chmod-socket":
-                if not any(served.values()):
+                listeners = (each for daemon in self._spec.daemons for each in daemon.listen)
+                if not any(served.values()) and all(each.endpoint.port for each in listeners):
                     self._on_ignored(origin.key, origin)
             elif origin.key not in served:
                 continue

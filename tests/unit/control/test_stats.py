@@ -101,6 +101,7 @@ def test_unservable_configuration_is_refused():
 def test_mode_without_statistics_does_nothing():
     assert "application server options" in str(warnings_of("chmod-socket = 660"))
     assert not warnings_of("chmod-socket = 660", "stats = /run/s")
+    assert not warnings_of("chmod-socket = 660", "attach-daemon2 = cmd=web,listen=/run/s")
 
 
 @pytest.mark.parametrize("minified", [True, False])
