@@ -16,6 +16,7 @@ from lowsuper.core.base.record import Record
 MAX_DAEMONS = 1_000
 """Maximum number of daemons in a converted file."""
 _MAX_OUTPUT_SIZE = 1 << 22
+_LINE_SIZE = 48  # counted for each input line, in addition to its text
 UNDETERMINED_USER = "<choose-a-user>"
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
@@ -97,6 +98,10 @@ class ConvertedConfig:
         self._size += size
         if self._size > _MAX_OUTPUT_SIZE:
             raise ConvertError(f"output would be larger than {_MAX_OUTPUT_SIZE >> 20} MiB")
+
+    def count_file(self, text: str) -> None:
+        """Count an input file towards the limit before it is parsed."""
+        self.count_size(len(text) + text.count("\n") * _LINE_SIZE)
 
     def add_daemon(self, preferred_name: str, size: int = 0) -> DaemonSection:
         """Add a daemon section, making its name valid and unique.

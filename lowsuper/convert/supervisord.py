@@ -93,6 +93,7 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
         ConvertError: The configuration is invalid.
     """
     parser, config = Parser(), ConvertedConfig()
+    config.count_file(text)
     parser.add_file(text, path)
     include = parser.section("include", config)
     include.names["host_node_name"] = os.uname().nodename
@@ -106,7 +107,7 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
             missing.append(display_text(full_pattern))
             config.comment_on("[include] files", full_pattern, "no file matches this pattern")
         for name, content in files:
-            config.count_size(len(content))
+            config.count_file(content)
             parser.add_file(content, os.path.abspath(name))
     try:
         _SupervisordConverter(parser, config).convert()

@@ -153,9 +153,10 @@ class Unit:
     ) -> None:
         self.daemon, self.path, self._read = daemon, path, read
         self.is_user_unit = os.path.dirname(path).endswith("/systemd/user")
+        daemon.config.count_file(text)
         self.settings = list(read_lines(text, path))
         for file in _find_drop_ins(os.path.dirname(path), name):
-            daemon.config.count_size(len(content := read(file)))
+            daemon.config.count_file(content := read(file))
             self.settings += read_lines(content, file)
         self._specifiers = _name_specifiers(name, path)
         self._specifiers |= {} if self.is_user_unit else _SYSTEM_SPECIFIERS
