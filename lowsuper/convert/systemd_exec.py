@@ -311,4 +311,4 @@ def _convert_capabilities(unit: Unit, *, is_root: bool) -> None:
     unit.daemon.set("caps", ",".join(sorted(caps)) or "none")
     if caps != bounding and not unit.flag("NoNewPrivileges"):
         key = "AmbientCapabilities" if bounding is None else "CapabilityBoundingSet"
-        unit.report(key, "set-user-ID programs and file capabilities are also limited to caps")
+        unit.report(key, "the caps key also restricts set-user-ID programs and file capabilities")

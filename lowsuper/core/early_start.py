@@ -46,7 +46,7 @@ def refusal_reason(spec: MasterSpec) -> str:
     for name in ("chdir", "umask", "cgroup", "caps", "daemons_honour_stdin"):
         value = getattr(spec, name)
         if value is not None and value is not False:  # 0 is a valid umask
-            return f"daemons must inherit the {name.replace('_', '-')} setting from the master"
+            return f"the {name.replace('_', '-')} option must take effect before any daemon starts"
     if spec.kill_domain == "shim":
         return "early daemons need a cgroup, but kill-domain = shim is set"
     return ""

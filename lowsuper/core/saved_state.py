@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     SavedFifo = tuple[str | None, Fd, list[str]]  # selected path, descriptor, created paths
     SavedPipe = tuple[RunId, Fd, bool]  # of `ready = fd:N`; the flag: a line has arrived
     SavedPort = tuple[str, str, str, int, int | None]  # the fields of an Endpoint, the file mode
-    SavedFence = tuple[int, str, int, Ns, int, Fd]  # see `process.deadlines.CgroupFence`
+    SavedFence = tuple[int, str, int, Ns, int, Fd]  # see `process.deadlines.CgroupKillDeadline`
     SavedPeer = tuple[tuple[int, int], Ns, bool, str, str]  # see `notify.peers.Peer`
 
     class SavedLog(TypedDict):
@@ -90,7 +90,7 @@ if TYPE_CHECKING:
         fences: SavedFences | None
 
     class SavedRun(TypedDict):
-        """A child process and its kill domain."""
+        """The re-exec state of a child process and the cgroup or shim that tracks it."""
 
         child: tuple[int, Fd, Fd, Fd]  # pid, pidfd, error pipe, channel
         leaf: tuple[str, Fd, bool] | None  # path, directory, has limits

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import Daemon
-    from lowsuper.ctl.procs import MemoryReader
+    from lowsuper.ctl.procs import MemoryUsageReader
     from lowsuper.ctl.subcommands import Invocation
 
 
@@ -20,7 +20,7 @@ MAX_MEMORY_READS = 200
 
 
 def render_status(
-    call: Invocation, response: dict[str, Any], memory: MemoryReader
+    call: Invocation, response: dict[str, Any], memory: MemoryUsageReader
 ) -> tuple[str, list[Daemon]]:
     """Format a status response; return the text and the daemons that it lists."""
     from lowsuper.client import Daemon

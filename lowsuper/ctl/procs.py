@@ -55,7 +55,7 @@ def _read_all(path: str) -> bytes:
         return b""
 
 
-class MemoryReader:
+class MemoryUsageReader:
     """Reads the memory usage of daemons."""
 
     def __init__(self, *, pids_visible: bool, jail: int = 0) -> None:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import ClientError, Daemon
-    from lowsuper.ctl.procs import MemoryReader
+    from lowsuper.ctl.procs import MemoryUsageReader
     from lowsuper.ctl.subcommands import Invocation
 
 
@@ -36,7 +36,9 @@ def status(call: Invocation) -> int:
     return code or (status_exit_code(daemons) if call.names else 0)
 
 
-def query_masters(call: Invocation) -> tuple[list[tuple[str, dict[str, Any], MemoryReader]], int]:
+def query_masters(
+    call: Invocation,
+) -> tuple[list[tuple[str, dict[str, Any], MemoryUsageReader]], int]:
     """Request the daemon status from every matching master, and report failed requests.
 
     Returns:
@@ -47,17 +49,17 @@ def query_masters(call: Invocation) -> tuple[list[tuple[str, dict[str, Any], Mem
         ClientError: All requests failed.
     """
     from lowsuper.client import ClientError, discovery
-    from lowsuper.ctl.procs import MemoryReader
+    from lowsuper.ctl.procs import MemoryUsageReader
 
     masters = discovery.find_masters(call.options.get("instance"))
-    results: list[tuple[str, dict[str, Any], MemoryReader]] = []
+    results: list[tuple[str, dict[str, Any], MemoryUsageReader]] = []
     problems: list[ClientError] = []
     for each in masters:
         try:
             with discovery.connect_instance(each, call.response_deadline) as master:
                 response = master.request("status", names=call.names or None)
                 instance = response.get("instance")
-                memory = MemoryReader(
+                memory = MemoryUsageReader(
                     pids_visible=master.sees(instance), jail=master.find_jail(instance)
                 )
         except ClientError as error:

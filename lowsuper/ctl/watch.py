@@ -15,7 +15,7 @@ from lowsuper.client import ClientError, discovery
 from lowsuper.ctl import screen
 from lowsuper.ctl.dashboard import DashboardState, split_keys
 from lowsuper.ctl.output import render_status, status_exit_code
-from lowsuper.ctl.procs import MemoryReader
+from lowsuper.ctl.procs import MemoryUsageReader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,7 +96,9 @@ class _WatchedMaster:
             fresh["monotonic"] = clock_gettime(CLOCK_MONOTONIC)
         instance = self.response.get("instance")
         pids_visible, jail = self.master.sees(instance), self.master.find_jail(instance)
-        return render_status(self._call, fresh, MemoryReader(pids_visible=pids_visible, jail=jail))
+        return render_status(
+            self._call, fresh, MemoryUsageReader(pids_visible=pids_visible, jail=jail)
+        )
 
 
 class _WatchLoop:

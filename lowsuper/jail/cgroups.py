@@ -110,4 +110,4 @@ class InnerCgroups(KillDomainManager):
             self._tree.delegate(uid, gid)
 
     def close(self) -> None:
-        """Leave the removal of the tree to the outer process."""
+        """Do nothing: the process outside the jail removes the cgroups."""

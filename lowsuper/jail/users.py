@@ -43,7 +43,7 @@ _DEVPTS_ATTRIBUTES = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
 _TTY_GID = 5  # GID of the tty group on all distributions
 _DISABLE_HINT = "or disable namespace-user"
 _ADVICE = {
-    EPERM: f"run with full root privileges on the host, which containers lack, {_DISABLE_HINT}",
+    EPERM: f"run as root on the host instead of in a container, {_DISABLE_HINT}",
     EINVAL: f"use a kernel with CONFIG_USER_NS, {_DISABLE_HINT}",
     ENOSPC: f"raise /proc/sys/user/max_user_namespaces, {_DISABLE_HINT}",
 }

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.record import Record
     from lowsuper.core.base.units import Ns
 
-    class CommonConfig(Protocol):
+    class ElectionSettings(Protocol):
         """The settings that both elections have in common."""
 
         @property
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
 class ElectionStep:
     """Accumulates the state changes and actions that result from one election event."""
 
-    config: CommonConfig
+    config: ElectionSettings
     node: CommonNodeState
 
     def __init__(self, now: Ns) -> None:

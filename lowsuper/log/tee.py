@@ -504,11 +504,9 @@ class TeeClient:
         """Report lost output after the tee dies, and start a replacement with the same pipes."""
         os.close(self._disconnect())  # the master reaps all its children
         if OutputBacklog(self._memory, self._list_pipes()).cancel_reads():
-            self._log_line("up to 64 KiB of daemon output may be lost: the tee died while reading")
+            self._log_line("up to 64 KiB of daemon output may be lost: lowsuper-tee died")
         if OutputBacklog(self._memory, {}).find_pending():  # staged lines
-            self._log_line(
-                "up to 64 KiB of daemon output may be repeated: the tee died while writing"
-            )
+            self._log_line("up to 64 KiB of daemon output may be repeated: lowsuper-tee died")
         removed = OutputBacklog(self._memory, dict.fromkeys(self._closing_slots, ()))
         self._report_loss(removed.discard(), "the tee died")
         self._free_slots += self._closing_slots

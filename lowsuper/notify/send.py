@@ -194,7 +194,7 @@ class NotifyRelay:
         self._pid = 0
 
     def redirect_environment(self, environ: MutableMapping[str, str], parent: int) -> None:
-        """Point the master's notification variables at the relay in the process `parent`."""
+        """Set NOTIFY_SOCKET to this relay, and take over WATCHDOG_PID if it is `parent`."""
         name: bytes = self._socket.getsockname()
         environ["NOTIFY_SOCKET"] = "@" + name[1:].decode()
         if environ.get("WATCHDOG_PID") == str(parent):

@@ -264,7 +264,7 @@ class SmartDaemonManager:
             os.close(opened[0])
             return PidfileWriteFailed(run, f"cannot write pidfile {entry.path}: {error}")
         entry.written_pid = pid
-        return self._accept(entry, daemon_run, opened, "lowsuper wrote its pidfile")
+        return self._accept(entry, daemon_run, opened, "the pidfile was written by lowsuper")
 
     def remove_daemon_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that lowsuper wrote, unless it now contains another pid."""

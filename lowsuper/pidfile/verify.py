@@ -124,7 +124,7 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
         other_writer = f" and uid {reading.owner}" if reading.owner > 0 else ""
         return VerificationResult(True, f"only root{other_writer} can write the pidfile")
     if _is_uwsgi_shell(process, claim.text):
-        return VerificationResult(True, "it is uWSGI's shell for the configured command")
+        return VerificationResult(True, "it is a shell running the configured command")
     mismatch = _find_mismatch(process, claim.program)
     return VerificationResult(not mismatch, mismatch or f"it runs {_name_of(claim.program)}")
 

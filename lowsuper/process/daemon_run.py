@@ -389,7 +389,7 @@ class DaemonRun:
                 send_signal(self._child.pidfd, SIGKILL, group=True)
 
     def fence(self, until: Ns) -> bool:
-        """Schedule SIGKILL for the whole kill domain, even if the master hangs or dies.
+        """Set a SIGKILL deadline for all the daemon's processes that survives a master failure.
 
         Args:
             until: The deadline in CLOCK_BOOTTIME, which includes suspend. A past time kills

@@ -42,7 +42,7 @@ class GuardFullError(KernelError):
     """The guard cannot accept another kill domain; replacing it would not help."""
 
 
-class CgroupFence:
+class CgroupKillDeadline:
     """The kill deadline of one cgroup. Owns `kill_fd`."""
 
     __slots__ = ("id", "kill_fd", "name", "published", "survives", "until")
@@ -78,7 +78,7 @@ class CgroupFence:
     @classmethod
     def resume(  # noqa: PLR0917  # same order as SavedFence
         cls, number: int, name: str, survives: int, until: Ns, published: int, kill_fd: int
-    ) -> CgroupFence:
+    ) -> CgroupKillDeadline:
         """Restore a fence after a re-exec, taking ownership of `kill_fd`."""
         fence = cls.__new__(cls)
         fence.id, fence.name, fence.kill_fd = number, name, kill_fd
@@ -126,7 +126,7 @@ class FenceRegistry:
         starts another and calls `renew_all`. Both raise KernelError if no guard can be started.
         """
         self._find_guard, self._replace_guard, self._log_line = find_guard, replace_guard, log_line
-        self._by_leaf: dict[int, CgroupFence] = {}
+        self._by_leaf: dict[int, CgroupKillDeadline] = {}
         self._last_id = 0
         self._requested_at: Ns = 0  # time of the oldest unacknowledged request
 
@@ -148,7 +148,7 @@ class FenceRegistry:
     def resume(self, saved: SavedFences) -> None:
         """Restore the fences after a re-exec; the guard is still running."""
         self._last_id = saved["last"]
-        self._by_leaf = {each[0]: CgroupFence.resume(*each[1:]) for each in saved["fences"]}
+        self._by_leaf = {each[0]: CgroupKillDeadline.resume(*each[1:]) for each in saved["fences"]}
 
     def set(self, leaf: LeafCgroup, until: Ns, *, survives: bool) -> None:
         """Schedule a leaf to be killed at `until` (CLOCK_BOOTTIME), or now if that has passed.
@@ -164,7 +164,7 @@ class FenceRegistry:
             return
         self.remove(leaf)
         self._last_id += 1
-        new_fence = CgroupFence(self._last_id, leaf, survives=survives)
+        new_fence = CgroupKillDeadline(self._last_id, leaf, survives=survives)
         try:
             new_fence.set_deadline(until)
             self._retry_with_new_guard(lambda: self._add(self._find_guard(), new_fence))
@@ -195,7 +195,7 @@ class FenceRegistry:
             self._replace_guard()
             request()
 
-    def _renew(self, fence: CgroupFence) -> None:
+    def _renew(self, fence: CgroupKillDeadline) -> None:
         """Send a new deadline to the guard. A later renewal checks the acknowledgement."""
         guard = self._find_guard()
         if self._requested_at and monotonic_ns() - self._requested_at > TIMEOUT:
@@ -211,7 +211,7 @@ class FenceRegistry:
         )
         self._requested_at = self._requested_at or monotonic_ns()
 
-    def _add(self, guard: GuardProcess, fence: CgroupFence) -> None:
+    def _add(self, guard: GuardProcess, fence: CgroupKillDeadline) -> None:
         """Register a fence with the guard and wait for the acknowledgement.
 
         Raises:
@@ -288,7 +288,7 @@ class FenceRegistry:
         for fence in fences.values():
             self._kill(fence, reason)
 
-    def _kill(self, fence: CgroupFence, reason: str) -> None:
+    def _kill(self, fence: CgroupKillDeadline, reason: str) -> None:
         self._log_line(f"{fence.name}: cannot enforce deadline: {reason}; killing the daemon")
         fence.kill()
         fence.close()

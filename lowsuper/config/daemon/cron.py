@@ -70,7 +70,7 @@ def _read_keys(text: str) -> CronJob:
     if unknown is not None:
         raise ValueError(f"unknown key {unknown}; expected one of {', '.join(_KEYS)}")
     if not text.strip():
-        raise ValueError("missing command after the keys")
+        raise ValueError("missing command after the KEY=VALUE list")
     harakiri = values.get("harakiri")
     return CronJob(
         _translate(*(_parse_number(values.get(key, "-1")) for key in _KEYS[:5])),

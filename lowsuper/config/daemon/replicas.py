@@ -18,7 +18,7 @@ VARIABLE = "REPLICA"
 
 
 def resolve_sets(daemons: Sequence[DaemonSpec]) -> tuple[DaemonSpec, ...]:
-    """Give each replica its group and variable, and expand the dependencies on replica sets."""
+    """Add each replica NAME-N to group NAME, set $REPLICA, and expand dependencies on NAME."""
     members: dict[str, list[str]] = {}
     for daemon in daemons:
         if daemon.replica:

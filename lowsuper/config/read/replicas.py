@@ -20,7 +20,7 @@ KEY = "replicas"
 def replicate(
     options: Sequence[Option], look_up: expand.LookUp, budget: expand.SizeBudget
 ) -> list[Option]:
-    """Return the options with one copy per replica. Existing copies are left alone."""
+    """Copy each option of a replicated daemon once per replica, unless already copied."""
 
     def substitute(text: str) -> str:
         return expand.replace_references(

@@ -31,7 +31,7 @@ def initial_state(now: Ns, timeout: Ns) -> IdleState:
 def sample(
     state: IdleState, now: Ns, timeout: Ns, *, has_arrived: bool, is_connected: bool
 ) -> IdleState:
-    """Return the state after a sample.
+    """Update the idle time from the latest connection check, and schedule the next check.
 
     Args:
         state: the previous state.

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.legion.etcd.responses import (
-    ResponseStep,
+    EtcdResponseHandler,
     holder_uuid,
     renewal_timing,
     request_timeout,
@@ -131,7 +131,7 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns) -> Resu
     return transition.finish()
 
 
-class _EtcdElectionStep(ResponseStep):
+class _EtcdElectionStep(EtcdResponseHandler):
     """Computes the new state and the actions for one event of the etcd election."""
 
     def finish(self) -> Result:

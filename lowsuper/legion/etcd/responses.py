@@ -72,7 +72,7 @@ def holder_uuid(holder: LordKeyHolder | None) -> str:
     return "" if holder is None else holder.uuid
 
 
-class ResponseStep(ElectionStep):
+class EtcdResponseHandler(ElectionStep):
     """The part of an election step that handles etcd responses and server failover."""
 
     config: ElectionConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.legion.states import LORD
 from lowsuper.legion.udp.packet import Packet
-from lowsuper.legion.udp.receive import ReceiveStep, has_uwsgi_member
+from lowsuper.legion.udp.receive import PacketHandler, has_uwsgi_member
 from lowsuper.legion.udp.states import NodeState, RejoinGroup, SendPacket, SentPacket
 
 TYPE_CHECKING = False
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 MAX_SENT = 1024
 
 
-class AnnounceStep(ReceiveStep):
+class AnnounceStep(PacketHandler):
     """The part of an election step that builds and schedules outgoing packets."""
 
     def shared_promises_expired(self) -> bool:
-        """Return whether the promises made to all members in uWSGI mode have expired."""
+        """Return whether no member can still be counting on a vote sent in uWSGI mode."""
         loose = self.node.shared_promise_at
         return loose < 0 or self.now > loose + self.config.tolerance
 

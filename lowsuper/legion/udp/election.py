@@ -149,7 +149,7 @@ class _UdpElectionStep(AnnounceStep):
     """Computes the new state and the actions for one event of the UDP election."""
 
     def start(self, promises: SavedPromises | None) -> None:
-        """Start the election, restoring the promises saved by the previous agent."""
+        """Start the election, restoring any vote that is still binding after an agent restart."""
         now = self.now
         self.node = self.node.replace(since=now, due=now, last_received=now, rejoined=now)
         self.emit(TriggerHooks("setup"))

@@ -36,7 +36,7 @@ def sent_at(node: NodeState, seq: int) -> Ns:
     return next((sent.at for sent in reversed(node.sent) if sent.seq == seq), -1)
 
 
-class ReceiveStep(ElectionStep):
+class PacketHandler(ElectionStep):
     """The part of an election step that updates the membership from received packets."""
 
     config: ElectionConfig

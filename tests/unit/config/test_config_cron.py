@@ -69,7 +69,7 @@ def test_harakiri_is_the_longest_run():
         ("cron = 1 2 3", "cron job ignored: expected MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
         ("cron =", "cron job ignored: expected MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
         ('cron = 1 2 3 4 5 "a', "cron job ignored: unterminated double quote"),
-        ("cron2 = minute=1", "cron job ignored: missing command after the keys"),
+        ("cron2 = minute=1", "cron job ignored: missing command after the KEY=VALUE list"),
         ("cron2 = minutes=1 a", "cron job ignored: unknown key minutes"),
     ],
 )

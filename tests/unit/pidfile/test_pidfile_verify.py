@@ -111,7 +111,7 @@ def script(*argv: str) -> ProcessInfo:
         (
             SHELL,
             {"text": "web  -p 1"},
-            VerificationResult(True, "it is uWSGI's shell for the configured command"),
+            VerificationResult(True, "it is a shell running the configured command"),
         ),
         (
             SHELL,
