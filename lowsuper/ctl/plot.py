@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 MAX_START_GAP = 60.0
 """Starts that follow a gap of this many seconds are not part of the initial startup."""
 
+MAX_DEPENDENCY_GAP = 0.5
+"""A daemon that starts this many seconds after a dependency is ready was not waiting for it."""
+
 WIDTH, ROW_HEIGHT, TOP, MARGIN = 960, 24, 64, 16
 CHAR_WIDTH = 6.8  # approximate character width in pixels, for a 12 px font
 MAX_NAME_LENGTH, NOTE_WIDTH = 24, 230  # name length in characters; annotation width in pixels
@@ -217,7 +220,9 @@ def _draw_row(
         note = "not ready" + (f": {start.failure}" if start.failure else "")
     else:
         note = format_seconds(duration) if duration >= 1e-3 else "ready immediately"
-    if start.blocker:
+    if start.blocker and (delay := start.started - start.unblocked) > MAX_DEPENDENCY_GAP:
+        note += f"; started {format_seconds(delay)} after {start.blocker}"
+    elif start.blocker:
         note += f"; waited {format_seconds(start.started)} for {start.blocker}"
     tooltip = f"{start.name}: {note}"
     max_length = int((WIDTH - MARGIN - x - width - 6) / CHAR_WIDTH)

@@ -57,3 +57,11 @@ def test_chart_is_self_contained_and_within_bounds():
 def test_chart_of_nothing_is_one_too():
     for found in ([], [told("off", None, None)], [told("web", 5.0, 5.0)]):
         ElementTree.fromstring(plot.draw("x", *plot.arrange(found)))
+
+
+def test_late_start_is_measured_from_its_dependency():
+    records = [told("db", 100.0, 103.0), told("added", 127.0, 128.0, "db")]
+    root = ElementTree.fromstring(plot.draw("shop", *plot.arrange(records)))
+    (note,) = [each.text for each in root.iter(f"{SVG}title") if each.text.startswith("added")]
+    assert "24 s" in note
+    assert "27 s" not in note
