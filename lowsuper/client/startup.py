@@ -110,8 +110,18 @@ def await_up(
     with _EventWaiter(master, end, on_progress, "in time") as waiter:
         pending = list(runs)
         watched: dict[str, int] = {}
-        while pending := _find_pending(master, pending, runs, watched, needs_new_run=True):
-            waiter.wait(pending)
+        while pending:
+            try:
+                if pending := _find_pending(master, pending, runs, watched, needs_new_run=True):
+                    waiter.wait(pending)
+            except ClientError as error:
+                if error.code != "unknown-name":
+                    raise
+                # A concurrent apply may have removed some of the daemons. Wait for the others.
+                known = set(master.status())
+                if known.isdisjoint(runs) or known.issuperset(pending):
+                    raise
+                pending = [name for name in pending if name in known]
 
 
 def report_pending(

@@ -171,3 +171,22 @@ def test_smart_replicas(masters):
         wait_text(base / "2.log", "2\n2\n")
         client.stop("web")
     assert master.stop() == 0
+
+
+def test_rolling_restart_succeeds_if_queued_replicas_are_removed(masters):
+    gate = masters.directory / "gate"
+    gate.touch()
+    text = f"[daemon:web]\n{SLEEP}ready = exec:test -e {gate}\nmin_uptime = 0\nreplicas = "
+    masters.start(f"{text}3\n")
+    with connect(masters) as client:
+        client.start("web")
+        gate.unlink()
+        response = client.request("restart", names=["web"], rolling=True)
+        masters.write(f"{text}1\n")
+        client.apply()
+        wait_until(lambda: list(pids(client)) == ["web-1"], "removal")
+        gate.touch()
+        client.await_up(response, monotonic() + DEADLINE)
+        assert client.status()["web-1"].ready
+        with pytest.raises(ClientError):
+            client.await_up({"runs": {"web-3": 1}}, monotonic() + DEADLINE)
