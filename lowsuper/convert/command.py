@@ -178,10 +178,10 @@ def _parse(kind: str, text: str, path: str, *, images: bool) -> ConvertedConfig:
 def _read(path: str) -> str:
     """Read an input file, enforcing the size limit and normalizing line endings."""
     from lowsuper.config.read.files import RequestExecutor
-    from lowsuper.config.read.requests import FileText, ReadFile
+    from lowsuper.config.read.requests import FileContents, ReadFile
 
     result = RequestExecutor({}).execute(ReadFile(path))
-    if not isinstance(result, FileText):
+    if not isinstance(result, FileContents):
         raise ConvertError(getattr(result, "reason", "cannot read the file"))
     text = result.text.removeprefix("\ufeff").replace("\r\n", "\n")
     if len(text) > _MAX_CHARACTERS:

@@ -183,7 +183,7 @@ class _UwsgiConverter:
         self._config.used_names = {name.strip() for name in found}
         if any(found in _PATH_MAGIC_VARIABLES for found in _MAGIC.findall(self._text)):
             self._config.add_comment(
-                f"Variables such as %d depend on the path; the original is in {self._base_dir}."
+                f"Keep this file in {self._base_dir}: variables such as %d depend on its path."
             )
         section = ""
         for number, raw in self._lines:

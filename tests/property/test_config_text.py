@@ -14,7 +14,13 @@ from lowsuper.config.load import load
 from lowsuper.config.read.expand import compute_placeholder, find_references, replace_references
 from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
 from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
-from lowsuper.config.read.requests import CheckPath, FileText, GetHostInfo, ReadFile, RunCommand
+from lowsuper.config.read.requests import (
+    CheckPath,
+    FileContents,
+    GetHostInfo,
+    ReadFile,
+    RunCommand,
+)
 from lowsuper.config.values import parse_name
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND, parse_duration, parse_signal
@@ -38,9 +44,9 @@ DIALECT = st.lists(
 def answer(request, text, name):
     match request:
         case ReadFile(path) if path == name:
-            return FileText(text, f"/{name}", 1)
+            return FileContents(text, f"/{name}", 1)
         case ReadFile() | RunCommand():
-            return FileText("", "/other", 1)
+            return FileContents("", "/other", 1)
         case GetHostInfo():
             return "fact"
         case CheckPath():

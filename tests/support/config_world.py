@@ -11,7 +11,7 @@ from lowsuper.config.read.reader import ConfigReader
 from lowsuper.config.read.requests import (
     UNKNOWN,
     CheckPath,
-    FileText,
+    FileContents,
     FindPort,
     GetHostInfo,
     ListGlob,
@@ -45,10 +45,10 @@ class FakeEnvironment:
                 full = posixpath.join(CWD, path)
                 found = self.files.get(full)
                 if isinstance(found, str):
-                    return FileText(found, full, 7)
+                    return FileContents(found, full, 7)
                 return RequestFailure("No such file or directory")
             case RunCommand(text):
-                return FileText(self.commands.get(text, UNKNOWN))
+                return FileContents(self.commands.get(text, UNKNOWN))
             case ListGlob(pattern):
                 full = posixpath.join(CWD, pattern)
                 names = sorted(name for name in self.files if fnmatch.fnmatch(name, full))

@@ -7,7 +7,7 @@ starts a comment.
 from __future__ import annotations
 
 from lowsuper.config.build import build_spec
-from lowsuper.config.read.requests import FileText, ReadFile, RequestFailure
+from lowsuper.config.read.requests import FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import nearest_name
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
@@ -88,7 +88,7 @@ def _read_policy(
             advice = response.advice or "expected off, default, strict or a file"
             problems.append(ConfigProblem(origin, response.reason, daemon, advice))
         else:
-            assert isinstance(response, FileText)
+            assert isinstance(response, FileContents)
             if name == SECCOMP_STRICT:  # earlier releases knew this only as a file name
                 reason = "the file named strict is used instead of the built-in filter"
                 advice = "write ./strict, or rename the file"

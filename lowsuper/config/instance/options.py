@@ -84,7 +84,7 @@ def _row(names: str, kind: str, field: str, value_type: str, short: str = "") ->
 
 
 def _hook_rows(phase: str, *, mounts: bool = True) -> tuple[OptionDefinition, ...]:
-    """Return the hook options of a phase. As in uWSGI, only privileged phases can mount."""
+    """Define the exec-PHASE and hook-PHASE options and, with `mounts`, [u]mount-PHASE."""
     rows = (
         _row(f"exec-{phase}", EXEC_HOOK, phase, values.COMMAND),
         _row(f"hook-{phase}", HOOK, phase, "HANDLER:ARGUMENTS"),

@@ -6,7 +6,13 @@ further file references.
 
 from __future__ import annotations
 
-from lowsuper.config.read.requests import UNKNOWN, FileText, ReadFile, RequestFailure, RunCommand
+from lowsuper.config.read.requests import (
+    UNKNOWN,
+    FileContents,
+    ReadFile,
+    RequestFailure,
+    RunCommand,
+)
 from lowsuper.core.base.units import nearest_name
 
 TYPE_CHECKING = False
@@ -125,7 +131,7 @@ def split_scheme(path: str) -> tuple[str, str]:
     return "", path
 
 
-def read_source(path: str) -> RequestGenerator[FileText | RequestFailure]:
+def read_source(path: str) -> RequestGenerator[FileContents | RequestFailure]:
     """Request the contents of a path, `-` or `exec://command`; reject other URL schemes."""
     scheme, rest = split_scheme(path)
     if scheme and scheme != "exec":
@@ -134,7 +140,7 @@ def read_source(path: str) -> RequestGenerator[FileText | RequestFailure]:
             "use a file, or exec:// with a command that fetches it",
         )
     response = yield (RunCommand(rest) if scheme else ReadFile(path))
-    assert isinstance(response, FileText | RequestFailure)
+    assert isinstance(response, FileContents | RequestFailure)
     return response
 
 

@@ -16,7 +16,7 @@ from lowsuper.config.load import load
 from lowsuper.config.read.requests import (
     UNKNOWN,
     CheckPath,
-    FileText,
+    FileContents,
     FindPort,
     GetHostInfo,
     ListGlob,
@@ -68,9 +68,9 @@ class RequestExecutor:
             case ReadFile(path):
                 response = _try_read(lambda: _read_text(path))
             case RunCommand(text):
-                response = FileText(UNKNOWN)
+                response = FileContents(UNKNOWN)
                 if self._runs_commands:
-                    response = _try_read(lambda: FileText(_run(text, self._environ)))
+                    response = _try_read(lambda: FileContents(_run(text, self._environ)))
             case ListGlob(pattern):
                 response = _list_glob(pattern)
             case CheckPath(path, kind):
@@ -182,7 +182,7 @@ def _warning(spec: MasterSpec, key: str, reason: str) -> ConfigProblem:
     return ConfigProblem(origin, reason, is_error=False)
 
 
-def _try_read(read: Callable[[], FileText]) -> FileText | RequestFailure:
+def _try_read(read: Callable[[], FileContents]) -> FileContents | RequestFailure:
     try:
         return read()
     except _UnreadableError as error:
@@ -198,7 +198,7 @@ def _describe_error(error: OSError) -> str:
 # Files.
 
 
-def _read_text(path: str) -> FileText:
+def _read_text(path: str) -> FileContents:
     """Return a file's text, absolute path and inode number.
 
     Raises:
@@ -206,7 +206,7 @@ def _read_text(path: str) -> FileText:
         _UnreadableError: The file is not usable as a configuration file.
     """
     if path == "-":
-        return FileText(_decode(_read_all(0)), "")
+        return FileContents(_decode(_read_all(0)), "")
     if not path:
         raise _UnreadableError("missing path")
     if "\0" in path:
@@ -220,7 +220,7 @@ def _read_text(path: str) -> FileText:
     finally:
         os.close(file_fd)
     full_path = os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
-    return FileText(text, full_path, os.lstat(full_path).st_ino)
+    return FileContents(text, full_path, os.lstat(full_path).st_ino)
 
 
 def _read_all(file_fd: int) -> bytes:
@@ -288,7 +288,7 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
     return tuple(variables)
 
 
-def _read_variable(path: str) -> FileText:
+def _read_variable(path: str) -> FileContents:
     """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
     file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
@@ -296,7 +296,7 @@ def _read_variable(path: str) -> FileText:
     finally:
         os.close(file_fd)
     data = data.rstrip(b" \t\r\n").replace(b"\0", b"\n")
-    return FileText(data.decode("utf-8", "surrogateescape"))
+    return FileContents(data.decode("utf-8", "surrogateescape"))
 
 
 def _test_path(path: str, kind: str) -> bool:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.custom import CustomOptions
     from lowsuper.config.read.ini import ConfigLine, ParsedFile
-    from lowsuper.config.read.requests import FileText, RequestGenerator
+    from lowsuper.config.read.requests import FileContents, RequestGenerator
 
 _SECTIONS = ("uwsgi", "lowsuper")
 _SEPARATORS = {INI: "\n%", YAML: "\n%,:", JSON: "\n%,:[", XML: "\n%<>"}
@@ -406,7 +406,7 @@ class ConfigReader:
             self._opener, self._block = outer, outer_block
 
     def _build_magic(
-        self, path: str, section: str, source: FileText, *, is_template: bool
+        self, path: str, section: str, source: FileContents, *, is_template: bool
     ) -> RequestGenerator[dict[str, str]]:
         magic = build_magic(path, source.path or path, source.inode, section)
         if not self._first_magic and not is_template:

@@ -18,13 +18,13 @@ UNKNOWN = "\ufdd0"
 
 
 class ReadFile(Record):
-    """Request to read a file. The response is `FileText` or `RequestFailure`."""
+    """Request to read a file. The response is `FileContents` or `RequestFailure`."""
 
     path: str  # relative to the working directory; "-" is the standard input
 
 
 class RunCommand(Record):
-    """Request to run an `exec://` command. The response is `FileText` or `RequestFailure`.
+    """Request to run an `exec://` command. The response is `FileContents` or `RequestFailure`.
 
     The response has no path. Its text is `UNKNOWN` if running commands is disabled.
     """
@@ -67,7 +67,7 @@ class FindPort(Record):
     host: str  # a local address, or "" for all addresses
 
 
-class FileText(Record):
+class FileContents(Record):
     """A file's contents, with the metadata needed for magic variables."""
 
     text: str
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
         ReadFile | RunCommand | ListGlob | CheckPath | ReadDirectory | GetHostInfo | FindPort
     )
     Response: TypeAlias = (
-        FileText | RequestFailure | bool | str | tuple[str, ...] | tuple[tuple[str, str], ...]
+        FileContents | RequestFailure | bool | str | tuple[str, ...] | tuple[tuple[str, str], ...]
     )
     T = TypeVar("T")
     RequestGenerator: TypeAlias = Generator[Request, Response, T]

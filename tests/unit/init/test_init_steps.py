@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from lowsuper.config.instance import machine
 from lowsuper.config.load import load
-from lowsuper.config.read.requests import FileText, ReadFile
+from lowsuper.config.read.requests import FileContents, ReadFile
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec import model
 from lowsuper.core.spec.hook import Mount, WriteFile
@@ -43,7 +43,7 @@ def read(text):
         request = next(reader)
         while True:
             assert isinstance(request, ReadFile)
-            request = reader.send(FileText(text, "/etc/init.ini"))
+            request = reader.send(FileContents(text, "/etc/init.ini"))
     except StopIteration as stop:
         return stop.value
 
