@@ -193,7 +193,7 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
     """Check a configuration with a jail, both on the host and inside the jail's root."""
     import os
 
-    from lowsuper.check.jail import JailFacts
+    from lowsuper.check.jail import JailSystemFacts
     from lowsuper.linux.mount import list_mounts
     from lowsuper.process.plan import build_environment
 
@@ -214,7 +214,7 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
         found += find_problems(inner, host_facts)
     elif spec.jail.root is not None and host_facts.is_directory(spec.jail.root):
         environ = build_environment(os.environ, inner.env).variables
-        found += find_problems(inner, JailFacts(environ, spec.jail))
+        found += find_problems(inner, JailSystemFacts(environ, spec.jail))
     return found
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from lowsuper.check.jail import JailFacts
+from lowsuper.check.jail import JailSystemFacts
 from lowsuper.check.probes import DEGRADED, OK, ReportRow
 from lowsuper.config.daemon.images import IMAGE_ROOT
 from lowsuper.core.base.errors import ConfigError
@@ -37,7 +37,7 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
 
 def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
     environment = build_environment({}, (*daemon.image_env, *daemon.env))
-    facts = JailFacts(environment.variables, JailSpec(daemon.root, keeps=daemon.mounts))
+    facts = JailSystemFacts(environment.variables, JailSpec(daemon.root, keeps=daemon.mounts))
     program = daemon.command.argv[0]
     if daemon.expand_command and any(char in program for char in "$'\"\\"):
         return  # the program is only known at the start

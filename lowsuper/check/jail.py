@@ -94,7 +94,7 @@ def _require_ids(identity: UserIdentity, count: int, origin: ConfigOrigin, daemo
         raise SpawnPlanError(ConfigProblem(origin, reason, daemon, advice))
 
 
-class JailFacts:
+class JailSystemFacts:
     """Implements the SystemFacts queries against a jail's root directory."""
 
     def __init__(self, environ: Mapping[str, str], jail: JailSpec) -> None:
