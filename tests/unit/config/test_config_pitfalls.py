@@ -22,6 +22,8 @@ def load(extension, text):
         ("[daemon b]\ncommand = x", [3]),
         ("[program:b]\ncommand = x", [3]),
         ("[Daemon:a]\nnice = 1", [3]),
+        ("[lowsupr]\nuid = x", [3]),
+        ("[uswgi]\nuid = x", [3]),
         ("[app:main]\nuse = egg:x", []),
         ("[daemon:a]\ncommand = x", [4]),
         ("[daemon:a]\nnice = 1", []),
