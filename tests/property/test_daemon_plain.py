@@ -360,7 +360,7 @@ class DaemonMachine(RuleBasedStateMachine):
         self.told = {"starts": 0, "downs": 0, "firsts": 0}
         self.trace = []
 
-    # What the machine does to the world.
+    # Actions of the state machine.
 
     def send(self, event):
         state = self.state
@@ -396,7 +396,7 @@ class DaemonMachine(RuleBasedStateMachine):
                 self.told["downs"] += 1
                 assert isinstance(self.state, Down)
                 assert abandoned == bool(self.lives)
-                if abandoned:  # what still lives is not this daemon's any more
+                if abandoned:  # surviving processes no longer belong to this daemon
                     self.main = self.rest = False
                     self.outcome = self.exit = self.emptied = None
             case StartOutcome(ok=_, first=first):
@@ -423,9 +423,9 @@ class DaemonMachine(RuleBasedStateMachine):
         self.main, self.killed, self.deadline = True, False, None
         self.outcome = "pending"
 
-    # What happens.
+    # Events.
 
-    # Most of what can happen to a daemon that is down is nothing, so little of it is tried.
+    # Most events have no effect on a daemon that is down, so few of them are tried.
 
     @precondition(lambda self: isinstance(self.state, Down))
     @rule(stale=st.none() | EVENTS, runs=st.sampled_from([True, True, False]))
@@ -544,7 +544,7 @@ class DaemonMachine(RuleBasedStateMachine):
             self.send(event)
             assert self.state is before or self.state == before
 
-    # What holds at all times.
+    # Invariants.
 
     @invariant()
     def down_means_empty_without_a_timer(self):
@@ -565,7 +565,7 @@ class DaemonMachine(RuleBasedStateMachine):
 
     @invariant()
     def a_stop_has_a_timer(self):
-        """Whoever waits for nothing to follow is told so in the end."""
+        """A pending stop always completes eventually."""
         state = getattr(self, "state", None)
         if isinstance(state, Stopping) and state.then == DOWN:
             assert self.timer is not None

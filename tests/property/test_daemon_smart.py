@@ -93,7 +93,7 @@ class SmartMachine(RuleBasedStateMachine):
         self.state, self.now, self.timer = Down(), 1000 * SECOND, None
         self.serial = 0
         self.live: dict[int, int] = {}  # the daemon's processes, and when they began
-        self.file = 0  # what the pidfile holds; 0: nothing that is a number
+        self.file = 0  # the pid in the pidfile; 0 if it holds no number
         self.writable, self.blind = True, False
         self.absent = False  # the last Look saw that it does not run
         self.holder = False  # another master has the lock
@@ -110,7 +110,7 @@ class SmartMachine(RuleBasedStateMachine):
         self.told = {"starts": 0, "downs": 0, "firsts": 0, "leaves": 0}
         self.trace = []
 
-    # What the machine does to the world.
+    # Actions of the state machine.
 
     def send(self, event):
         self.trace.append((self.now, event))
@@ -243,11 +243,11 @@ class SmartMachine(RuleBasedStateMachine):
 
     @property
     def main(self):
-        """The process whose end is told."""
+        """The process whose exit is reported."""
         return self.watched or self.launched
 
     def report(self, pid, status):
-        """A process has ended: tell what the kernel side would."""
+        """Report a process exit as the system layer would."""
         if not self.governed:
             return
         run, left = self.state.run, bool(self.live)
@@ -257,7 +257,7 @@ class SmartMachine(RuleBasedStateMachine):
         elif self.ended and not left:
             self.send(KillDomainEmpty(run))
 
-    # What happens.
+    # Events.
 
     @precondition(lambda self: isinstance(self.state, Down))
     @rule(runs=st.booleans())
@@ -323,7 +323,7 @@ class SmartMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.live and not self.failing)
     @rule(writes=st.booleans(), told=st.booleans())
     def fork_another(self, writes, told):
-        """It daemonizes itself, or upgrades in place."""
+        """Simulate daemonization or an in-place upgrade."""
         if not self.exec_told:
             return
         pid = self.fork()
@@ -334,7 +334,7 @@ class SmartMachine(RuleBasedStateMachine):
 
     @rule(pid=st.sampled_from([0, 0, 10**6, -1]), told=st.booleans())
     def write_pidfile(self, pid, told):
-        """Somebody removes it, garbles it, or writes the right number into it."""
+        """Remove the pidfile, corrupt it, or write the correct pid to it."""
         self.file = max(self.live, default=0) if pid < 0 else pid
         if told:
             self.send(PidfileChanged())
@@ -346,7 +346,7 @@ class SmartMachine(RuleBasedStateMachine):
         status=st.sampled_from([0, 0, 256, 9, None]),
     )
     def die(self, first, everything, status):
-        """One of its processes ends, or all that there are."""
+        """Terminate one or all of the daemon's processes."""
         pids = sorted(self.live, reverse=not first)
         for pid in pids if everything else pids[:1]:
             del self.live[pid]
@@ -398,7 +398,7 @@ class SmartMachine(RuleBasedStateMachine):
         if self.timer is None or self.timer[0] > self.now:
             before = self.state
             early = isinstance(before, Starting)  # it has one only
-            early |= isinstance(before, Up) and before.pidfile_state in TIMED  # it looks early
+            early |= isinstance(before, Up) and before.pidfile_state in TIMED  # an early check
             if not early:
                 self.send(TimerExpired(before.run))
                 assert self.state == before
@@ -420,7 +420,7 @@ class SmartMachine(RuleBasedStateMachine):
         self.send(event)
         assert self.state == before
 
-    # What holds at all times.
+    # Invariants.
 
     @invariant()
     def a_timer_is_there_when_it_is_needed(self):

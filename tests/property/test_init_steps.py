@@ -65,7 +65,7 @@ class World:
         self.record += "over \n"
 
     def do(self, action):
-        """Do what a step says, and look at what must never be."""
+        """Execute a step and check the invariants."""
         match action:
             case FailStep():
                 return False

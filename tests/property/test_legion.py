@@ -153,7 +153,7 @@ STEPS = st.lists(
 
 
 def check_step(rules, before, event, node, actions, now):
-    """Look at what every step must keep to."""
+    """Check the invariants of a step."""
     assert len(node.members) <= max(MAX_MEMBERS, len(before.members))
     assert len(node.tombstones) <= max(MAX_TOMBSTONES, len(before.tombstones))
     assert len(node.sent) <= max(MAX_SENT, len(before.sent))
@@ -211,7 +211,7 @@ def test_step_when_woken_when_it_asked_for_it_soon_rests(rules, node):
 @given(RULES, st.lists(PACKETS, max_size=30))
 @settings(deadline=None)
 def test_step_without_acknowledgements_makes_no_lord_with_a_quorum(rules, packets):
-    """Packets that echo nothing that was said lately are not enough, whatever they say."""
+    """Packets that echo no recent announcement are insufficient, whatever their content."""
     rules = rules.replace(quorum=max(2, rules.quorum), modern=True)
     node, now = NodeState(), NOW
     node, _ = step(rules, node, ElectionStarted(), now, WALL)
@@ -242,7 +242,7 @@ def test_state_is_bounded_for_any_number_of_senders():
     assert len(node.sent) <= MAX_SENT
 
 
-# What stands against a lord: one fact is changed at a time.
+# Conditions that prevent leadership, changed one at a time.
 
 A, B = "1" * 36, "5" * 36
 PLAIN = ElectionConfig("web", 9, "me", 1, ME, 2, 3 * SECOND, 15 * SECOND, 60, 2 * SECOND)
@@ -471,7 +471,7 @@ def make_world(seed, kinds="lll", **changes):
 
 
 def replay(world, node, duration, every=SECOND // 5, order="random"):
-    """Let an attacker send to a node what was once sent, for that long."""
+    """Replay recorded packets to a node for the given time."""
     wire = list(world.wire)
     for number in range(duration // every):
         packet = wire[number % len(wire)] if order == "same" else world.random.choice(wire)

@@ -165,7 +165,7 @@ def test_step_is_total_and_deterministic(spec, state, event, daemons):
     assert all(isinstance(action, get_args(events.MasterAction)) for action in actions)
     assert from_plain(json.loads(json.dumps(to_plain(after))), CLASSES) == after
     if isinstance(event, Boot) or {"start", "started"} & set(state.tasks):
-        return  # none of these comes when it stops
+        return  # none of these events occurs during shutdown
     if state.phase in (STOPPING, ENDED):
         assert not [a for a in actions if isinstance(a, Dispatch | LoadConfig)]
 
@@ -180,10 +180,10 @@ class MasterMachine(RuleBasedStateMachine):
         self.daemons = dict.fromkeys((d.name for d in spec.daemons), Down())
         self.specs = {d.name: d for d in spec.daemons}  # as each was last told to start
         self.runs = {}  # as each was really started
-        self.left = []  # smart daemons that were let go of, which is not told yet
+        self.left = []  # smart daemons whose release has not been reported yet
         self.first = set()  # whose first attempt is not settled
-        self.held = set()  # what somebody has stopped
-        self.again = set()  # what is on its way down, and is to come back
+        self.held = set()  # daemons stopped by a client
+        self.again = set()  # stopping daemons that will be restarted
         self.hook = None
         self.code = None
         self.lord = False
@@ -282,7 +282,7 @@ class MasterMachine(RuleBasedStateMachine):
             case AnnounceReady():
                 self.announced += 1
             case Log(event=ShutdownStarted(count=count, smart=smart)):
-                self.stopped = True  # what began just before it ends, too
+                self.stopped = True  # also stops anything that started just before
                 assert count >= 0
                 assert smart >= 0
                 alive = [n for n, s in self.daemons.items() if not isinstance(s, Down | Finished)]
@@ -303,7 +303,7 @@ class MasterMachine(RuleBasedStateMachine):
         return {daemon.name: daemon for daemon in self.spec.daemons}
 
     def take_place(self, name):
-        """Start a daemon; who has left a place that it comes to is gone."""
+        """Start a daemon; any predecessor in the same place must have exited."""
         had = exclusive_resources(self.runs[name]) if name in self.runs else set()
         self.specs[name] = self.runs[name] = self.wanted[name]
         new = exclusive_resources(self.wanted[name]) - had
@@ -328,7 +328,7 @@ class MasterMachine(RuleBasedStateMachine):
             self.daemons[name] = Down(1)
         elif not isinstance(state, Down):
             self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, then)
-            # What is stopped before it was up has failed.
+            # A daemon that is stopped before it is up counts as failed.
 
     @property
     def in_legion(self):
@@ -460,7 +460,7 @@ class MasterMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), failed=st.booleans())
     def conclude(self, data, failed):
-        """One is given up, or has done what it was to do."""
+        """Make one daemon fail permanently or finish successfully."""
         ups = [name for name, s in self.daemons.items() if isinstance(s, Up | Backoff)]
         if ups and self.code is None:
             name = data.draw(st.sampled_from(ups))
@@ -506,7 +506,7 @@ class MasterMachine(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_forgotten(self):
-        """With nothing under way the master rests: it runs with all daemons up, or it ended."""
+        """With no operation pending, the master either has all daemons up or has exited."""
         if not hasattr(self, "state") or self.hook is not None:
             return
         kinds = {type(state) for state in self.daemons.values()}
@@ -517,7 +517,7 @@ class MasterMachine(RuleBasedStateMachine):
         elif self.state.phase != ENDED:
             assert self.state.phase == RUNNING, self.state
             over = {name for name, state in self.daemons.items() if isinstance(state, Finished)}
-            # What is ended with one that it requires comes back with it.
+            # A daemon stopped along with a required dependency starts again with it.
             absent = set(
                 dependencies.with_dependents(self.spec, over | self.held | self.find_barred())
             )
@@ -556,7 +556,7 @@ def without_hooks(spec):
 
 
 def move_on(machine, source, most):
-    """Let so many daemons come up or go down that are on their way."""
+    """Complete the given number of pending starts and stops."""
     for _ in range(most):
         moving = [n for n, s in machine.daemons.items() if isinstance(s, Starting | Stopping)]
         if not moving:

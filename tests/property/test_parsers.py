@@ -118,7 +118,7 @@ def read_fields(data: bytes) -> None:
 
 
 class Quiet:
-    """What notifications need of a loop, and of a life, while nothing happens."""
+    """An idle stand-in for the event loop and the daemon run that notifications need."""
 
     leaf = None
     known_pid = keeper_pid = 0
@@ -304,7 +304,7 @@ def test_time_grows_with_the_text(name):
     for data in make_cases(name, samples, 4096, GROWTHS)[-GROWTHS:]:
         begin = dice.randint(0, len(data))
         part = data[begin : begin + dice.choice((1, 2, 4, 16, 64))] or b"a"
-        # Twice: so that neither text has a quote without an end where the other one has none.
+        # Use an even count, so that both texts agree on whether their quotes are balanced.
         count = PARSERS[name].most // len(part) // 16 * 2
         small, large = (data[:begin] + part * n + data[begin:] for n in (count, 8 * count))
         expect_no_square(name, small, large, f"{part!r} in {data!r}")

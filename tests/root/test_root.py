@@ -39,7 +39,7 @@ STEPS = (
 
 
 def run(function, *arguments):
-    """Run a function in a child; return its result, or raise what it says went wrong."""
+    """Run a function in a child; return its result, or raise the error that it reports."""
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -453,7 +453,7 @@ def test_nonempty_mount_point_is_kept_and_reported(tree):
 
 
 def make_many(jail, count):
-    """Make a jail `count` times, one after the other; return what each said, and what is left."""
+    """Create a jail `count` times in sequence; return each result and any leftovers."""
     own = os.open("/proc/self/ns/pid", os.O_RDONLY)
     before, entries = read_table(), names(jail.root)
     statuses = []

@@ -123,7 +123,7 @@ def test_failed_daemon_can_be_started_manually():
 
 
 def test_files_are_read_when_all_is_done_that_came_before():
-    """A stop ends the reload, and begins the next one, while the master has yet to hear of it."""
+    """A stop completes one reload and begins the next before the master has handled the stop."""
     old, new = config(daemon("a"), daemon("b")), config(daemon("c"))
     crashes = [Behaviour(lives=0, status=256)]
     world = SimulatedMaster(old, scripts={"a": [Behaviour(stops_after=None)], "b": crashes}).boot()

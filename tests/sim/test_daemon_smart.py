@@ -214,7 +214,7 @@ class History:
         return self
 
     def recover(self):
-        """Let every program behave from now on, and see to it that there is a master."""
+        """Disable all faults and ensure that a master is running."""
         for script in self.scripts.values():
             script[:] = [Behaviour() if isinstance(script[0], Behaviour) else Program()]
         for spec in self.spec.daemons:
@@ -222,13 +222,14 @@ class History:
                 self.scripts[spec.name][:] = [Program(writes="never")]
         self.host.writable, self.host.blind = True, False
         self.host.run(60 * SECOND)
-        for process in self.host.processes.values():  # what is there has no surprises any more
+        # Clear the scripted faults of running processes.
+        for process in self.host.processes.values():
             if process.alive and process.program.lives is not None:
                 self.host.die(process, 9)
         if not self.masters:
             self.start_master()
         for world in self.masters:
-            world.steer("start", tuple(self.scripts))  # what somebody has stopped
+            world.steer("start", tuple(self.scripts))  # daemons stopped by a client
         self.host.run(400 * SECOND)
         if not self.masters:  # a control daemon has ended meanwhile
             self.start_master()
@@ -386,14 +387,14 @@ class Changes:
         self.world.fifo("r")  # what an apply or a reload came too early for
         self.world.steer("start", ("a", "b"))
         self.host.run(60 * SECOND)
-        for spec in self.daemons:  # what is there may have surprises left
+        for spec in self.daemons:  # running processes may still have scripted faults
             self.world.touch(spec.name)
         self.host.run(400 * SECOND)
         self.check()
         return self
 
     def check(self):
-        """Each runs once, and is what its last reload has made of it."""
+        """Check that each daemon has one instance, with the settings of the last reload."""
         wanted = {spec.name: spec.pidfile for spec in self.daemons}
         states = self.world.supervisor.states
         leaves = [process.leaf for process in self.host.processes.values() if process.alive]

@@ -70,7 +70,7 @@ def pick_links(world, source):
 
 
 class Chaos:
-    """What can go wrong, at random."""
+    """Random fault injection."""
 
     def __init__(self, world, source):
         self.world, self.source = world, source
@@ -169,7 +169,7 @@ class Chaos:
                 node.end_daemon()
 
     def replay(self):
-        """Send to somebody what was sent some time ago, in any order."""
+        """Replay old packets to a node, in any order."""
         if self.world.wire:
             node = self.source.choice(self.world.nodes)
             for packet in self.source.choices(self.world.wire, k=30):
@@ -177,7 +177,7 @@ class Chaos:
 
 
 class Operator(Chaos):
-    """The same, while somebody changes the files of one node after the other."""
+    """Random fault injection during a rolling configuration change."""
 
     def __init__(self, world, source):
         super().__init__(world, source)
@@ -204,19 +204,19 @@ class Operator(Chaos):
         self.write(delay, takes=frozenset([self.secret]))
 
     def change_quorum(self):
-        """Whoever adds nodes raises it first, in one file after the other."""
+        """Change the quorum one file at a time, as an operator does before adding nodes."""
         size = len(self.world.nodes)
         self.write(0, quorum=self.source.randint(self.world.plan.quorum, size))
 
     def change_nodes(self):
-        """Leave somebody out."""
+        """Omit a node from the list."""
         nodes = self.world.nodes
         known = frozenset(self.source.sample(range(len(nodes)), len(nodes) - 1))
         self.write_one(self.source.choice(nodes), {"sends_to": known})
 
 
 def calm(world):
-    """End all faults."""
+    """Clear all faults."""
     for node in world.nodes:
         node.written = NodeConfig()
         if isinstance(node, LowsuperNode):
@@ -235,7 +235,7 @@ def calm(world):
 
 
 def settle(world):
-    """Return how long it may take until there is one lord, once nothing goes wrong any more."""
+    """Return the maximum time to elect a single lord after the last fault."""
     plan = world.plan
     slack = 4 * plan.freq * SECOND + 2 * SECOND
     return 2 * plan.tolerance * SECOND + 2 * plan.stop_timeout + plan.suspension + slack
@@ -276,7 +276,7 @@ def check_bounds(world):
 
 def check_recovers(world):
     calm(world)
-    for node in world.nodes:  # what was quitting comes back too
+    for node in world.nodes:  # nodes that were shutting down restart too
         world.at(world.plan.stop_timeout + 4 * SECOND, node.start)
     end = world.time + settle(world) + world.plan.stop_timeout + 4 * SECOND
     since = world.time
@@ -305,7 +305,7 @@ def test_no_two_daemons_run_under_random_faults_from_a_fresh_seed():
 
 
 def test_node_that_starts_again_has_one_vote():
-    """Its earlier life is a member for a while yet, with a promise of its own."""
+    """The node's previous run remains a member for a while, with a separate promise."""
     play(3180316951)
 
 
@@ -583,7 +583,7 @@ def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, 
     for seed in range(batch * 10, batch * 10 + 10):
         source = random.Random(seed)
         freq, tolerance = source.choice([(3, 15), (1, 4), (1, 10), (2, 8)])
-        # What a uWSGI has heard is known later than what a lowsuper echoes.
+        # A uWSGI node confirms reception later than a lowsuper node, which echoes packets.
         longest = (tolerance - 3 * freq) * SECOND - min(SECOND, tolerance * SECOND // 10)
         plan = Plan(
             kinds,
@@ -602,7 +602,7 @@ def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_mixed_legion_recovers_from_random_faults(seed):
-    """No guarantees, but nothing raises, and nothing grows."""
+    """Check only that no exception is raised and that the state stays bounded."""
     for number in range(seed * 10, seed * 10 + 10):
         source = random.Random(number)
         plan = pick_plan(source)
@@ -617,7 +617,7 @@ def test_mixed_legion_recovers_from_random_faults(seed):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_uwsgi_among_lowsupers_is_not_silenced_by_their_packets(seed):
-    """One that hears something each second says nothing any more: see below."""
+    """A uWSGI node that receives a packet every second stops announcing; see below."""
     world = LegionSimulation(Plan("lulll", (1, 4, 3, 2, 1), quorum=3), seed)
     world.start_all()
     world.run(60 * SECOND)
@@ -694,7 +694,7 @@ def test_file_that_knows_three_of_five_nodes_blocks_no_election(fault, seed):
     world.run(30 * SECOND)
     (lord,) = world.running
     getattr(world.nodes[lord], fault)()
-    # It stands first, with one vote, and lets the others choose after two announcements.
+    # The node ranks first but has one vote, so it yields after two announcements.
     expect_lord(world, (plan.tolerance + 3 * plan.freq) * SECOND, besides=[lord])
     world.run(60 * SECOND)
     assert len(world.running) == 1, world.tell()

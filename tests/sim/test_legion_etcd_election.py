@@ -67,13 +67,13 @@ KNOWN = 100 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
 
 
 class Etcd:
-    """A cluster: what it knows is one thing, by whichever server it is asked."""
+    """An etcd cluster whose servers all share one consistent state."""
 
     def __init__(self, world, rate):
         self.world, self.rate = world, rate  # of its clock, in millionths
         self.revision = 1
         self.serial = count(1000)
-        self.leases = {}  # id -> (ttl, when it ends)
+        self.leases = {}  # id -> (ttl, expiry time)
         self.lord = None  # Holder
         self.nodes = {}  # uuid -> Member
         self.watchers = []  # (what to call, its flight)
@@ -115,7 +115,7 @@ class Etcd:
             self.watchers.append((answer, flight))
 
     def go_wrong(self):
-        """Have a leader that was stuck end all leases; or a new one begin them anew."""
+        """Make a stalled leader expire all leases, or a new leader renew them."""
         if self.world.random.random() < 0.5:
             for lease in [*self.leases]:
                 self.revoke(lease)
@@ -177,7 +177,7 @@ class Etcd:
 
 
 class Sender:
-    """Who has sent a request."""
+    """The sender of a request."""
 
     def __init__(self, rules):
         self.rules = rules
@@ -366,7 +366,7 @@ class Low:
 
 
 class Plan:
-    """What differs from seed to seed."""
+    """The parameters that depend on the seed."""
 
     def __init__(self, source):
         self.size = source.choice([2, 3, 3, 4])
@@ -500,7 +500,7 @@ class World:
 
 
 class Chaos:
-    """What can go wrong, at random."""
+    """Random fault injection."""
 
     def __init__(self, world):
         self.world, self.random = world, world.random
@@ -589,7 +589,7 @@ def play(seed):
     assert not world.overlaps, f"seed {seed}: two at once: {world.overlaps[0]}"
     chaos.end()
     world.plan.hook_fails = 0
-    # What is late may be late by three times the ttl, and hold the title for another.
+    # A request may be delayed by three TTLs and then hold the leadership for one more.
     world.run(4 * ttl)
     chaos.end()
     assert world.run(16 * ttl + 20 * SECOND, world.is_settled), f"seed {seed}: {world.describe()}"

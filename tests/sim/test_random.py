@@ -61,7 +61,7 @@ def pick_behaviour(source):
 
 
 def pick_program(source):
-    """Return what one launch of a smart daemon does."""
+    """Return the behaviour of one launch of a smart daemon."""
     late = {"stops_after": source.choice([0, 0, SECOND, 4 * SECOND, None])}
     match source.randrange(8):
         case 0:
@@ -99,7 +99,7 @@ def pick_daemon(source, name, before):
         return daemon(
             name,
             kind="oneshot",
-            every=60 * SECOND,  # which `World.call` says
+            every=60 * SECOND,  # triggered by `World.call`
             restart=source.choice(["never", "never", "on-failure"]),
             start_timeout=source.choice([None, 6 * SECOND]),
             stop_timeout=pick_time(source, 1, 2, 6),
@@ -124,7 +124,7 @@ def pick_daemon(source, name, before):
 
 
 def pick_config(source):
-    daemons, lasting = [], []  # what follows one that runs at certain times may never start
+    daemons, lasting = [], []  # a dependent of a scheduled daemon may never start
     for name in NAMES:
         if source.random() < 0.7:
             daemons.append(pick_daemon(source, name, lasting))
@@ -149,7 +149,7 @@ def pick_names(source):
 
 
 def pick_scripts(source, *picks):
-    """Return what the runs of each daemon do, one after the other."""
+    """Return the behaviour of the successive runs of each daemon."""
     return {
         name: [source.choice(picks)(source) for _ in range(source.randrange(1, 9))]
         for name in NAMES
@@ -157,7 +157,7 @@ def pick_scripts(source, *picks):
 
 
 def play(seed):
-    """Play one random history to its end."""
+    """Run one random scenario to completion."""
     source = random.Random(seed)
     scripts = pick_scripts(source, pick_behaviour, pick_behaviour, pick_program)
     world = SimulatedMaster(pick_config(source), seed, scripts, HOOKS)
@@ -200,13 +200,13 @@ def change_lord(world, legion, lord):
 
 
 def check_recovers(world, scripts):
-    """Once every program behaves, every daemon comes up and nothing waits any more."""
+    """Check that, once the faults stop, every daemon starts and no operation is pending."""
     for legion in LEGIONS:
         change_lord(world, legion, True)
     for script in scripts.values():
         script[:] = [Behaviour()]
     world.run(100 * SECOND)  # until those that run already have had their surprises
-    world.steer("start", tuple(NAMES))  # what somebody has stopped, or was given up
+    world.steer("start", tuple(NAMES))  # daemons that a client stopped or that failed
     world.run(700 * SECOND)
     if world.code is not None or world.supervisor.master.phase == "stopping":
         return
@@ -215,7 +215,7 @@ def check_recovers(world, scripts):
         for name, daemon_run in world.live.items()
         if daemon_run.behaviour.exec_after is None and not daemon_run.killed and not daemon_run.told
     }
-    runs = any(  # that somebody has asked for
+    runs = any(  # runs requested by a client
         is_scheduled(world.supervisor.specs[name]) and isinstance(state, Up)
         for name, state in world.supervisor.states.items()
     )
@@ -237,7 +237,7 @@ def check_recovers(world, scripts):
 
 
 def finish(world):
-    """However it stands, one SIGINT ends it in time, and further ones end hooks that hang."""
+    """From any state, one SIGINT stops the master in time; further ones kill hung hooks."""
     longest = 3 + 20 + 26 + 1
     for _ in range(12):
         if world.code is not None:

@@ -395,7 +395,7 @@ def test_reload_with_added_removed_and_changed_daemons_follows_the_file(seed):
         "changed": 2,
         "added": 1,
     }
-    # It is ended as it was when it was started, and started as it is now.
+    # The daemon stops with its old settings and starts with the new ones.
     assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2]
     stop(world)
     assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2, 3]

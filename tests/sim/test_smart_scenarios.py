@@ -311,10 +311,10 @@ def test_upgrade_in_place_is_followed(host, late):
 
 @pytest.mark.parametrize("told", [False, True])
 def test_upgrade_that_fails_is_followed_back(host, told):
-    """The old process writes the pidfile again once it sees that the new one has ended."""
+    """The old process rewrites the pidfile when it notices that the new one has exited."""
     world = master(host, program=Program(workers=1))
     old = host.main(PATH)
-    parent = old.parent if told else None  # or its end is told without a status
+    parent = old.parent if told else None  # otherwise the exit is reported without a status
     new = host.fork(PATH, old.leaf, "main", old.program, parent=parent)
     host.write(PATH, new.pid)
     host.run(SECOND)

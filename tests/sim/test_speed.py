@@ -18,7 +18,7 @@ def measure(count, *, reload):
         world = SimulatedMaster(config(*(daemon(f"d{number}") for number in range(count))), seed)
         world.audited = False
         gc.collect()
-        gc.disable()  # the trace grows, and what it costs to look through it is not meant
+        gc.disable()  # exclude the cost of scanning the growing trace
         begin = process_time()
         world.boot().run(SECOND)
         if reload:

@@ -50,7 +50,7 @@ def test_appliance_is_made_of_its_example_and_lets_its_owner_in(appliance, tmp_p
     init = "/opt/lowsuper/lowsuper/lowsuper-init"
     # The console is the first child of the process that then becomes the master.
     assert names == ["appliance", init, "/init --busybox-signals ", "1"]
-    # It was made by the machine, so that no other has it.
+    # The appliance generated the key itself, so the key is unique.
     assert host_key == "/etc/dropbear/dropbear_ed25519_host_key"
     assert "the master exited with 0" in console
 

@@ -93,7 +93,7 @@ sys.exit(main())
 
 @pytest.fixture(scope="session")
 def orphans(tmp_path_factory):
-    """A static program that leaves as many processes as it is told to whoever reaps."""
+    """A static program that creates the requested number of orphans."""
     path = tmp_path_factory.mktemp("orphans") / "orphans"
     source = Path(__file__).parents[1] / "daemons/orphans.c"
     compiler = shutil.which("cc") or shutil.which("gcc")
@@ -136,7 +136,7 @@ def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     guest.wait_text("emergency shell")
     assert "init.ini:3: error: hostnme" in guest.text
     guest.type("busybox cp /srv/good.ini /etc/lowsuper/init.ini; exit\n")
-    # There is no network either: the boot goes on without it.
+    # The network is also unavailable; the boot continues without it.
     found = guest.wait("alive")
     assert (found["alive"], found["hostname"]) == (True, "mended")
     found = guest.wait("checks")

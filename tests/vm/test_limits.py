@@ -39,7 +39,7 @@ FILES = {"/srv/hog.py": HOG, "/srv/bomb.py": BOMB}
 
 @pytest.fixture(scope="module")
 def results(run_guest):
-    """What one guest has told that went through these parts of the scenario."""
+    """The results from one guest that ran these parts of the scenario."""
     done = {}
 
     def run(*parts):

@@ -43,7 +43,7 @@ class Node:
         """Return the first and the last sign of life of the daemon, by our clock."""
         before = time.time()
         now = float(self.run("date +%s.%N"))
-        # What the question took is in favour of an overlap.
+        # The query latency biases the result toward an overlap.
         ahead = now - (before + time.time()) / 2
         beats = [float(line) - ahead for line in self.run("cat /var/log/beat").split()]
         return beats[0], beats[-1]

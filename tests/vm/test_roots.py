@@ -42,7 +42,7 @@ UPDATES = {
 
 
 def ask(directory: Path, command: str) -> str:
-    """Run a command in the appliance; return what it says, or "" if nobody is there."""
+    """Run a command in the appliance; return its output, or "" if it is unreachable."""
     with contextlib.suppress(subprocess.TimeoutExpired):
         return subprocess.run(
             [sys.executable, PROGRAM, "ssh", "--output", directory, command],
@@ -71,7 +71,7 @@ def built(images, tmp_path_factory):
 def test_update_is_tried_once_and_stays_only_if_it_is_well(built, tmp_path, update):
     directory, text = built
     change, expected = UPDATES[update]
-    # As `update-root install` leaves them.
+    # Reproduce the state after `update-root install`.
     (directory / "root.record").write_bytes(b"a b new".ljust(511) + b"\n" + bytes(1 << 19))
     shutil.copyfile(directory / "root", directory / "root.a")
     if change:
@@ -93,6 +93,6 @@ def test_update_is_tried_once_and_stays_only_if_it_is_well(built, tmp_path, upda
             ends = time.monotonic() + TIMEOUT
             while expected not in (said := ask(directory, "update-root status")):
                 assert time.monotonic() < ends, said + (tmp_path / "console").read_text()
-                time.sleep(1)  # nothing tells when it is there
+                time.sleep(1)  # there is no event to wait for
         finally:
             process.terminate()  # and so QEMU

@@ -35,9 +35,9 @@ class Service:
         self._settings = None
 
     def start(self, text, *settings):
-        """Have it run with a configuration, and with these settings of its unit besides.
+        """Run the service with a configuration and additional unit settings.
 
-        If it does so already, nothing happens.
+        Do nothing if it is already running with them.
         """
         self.machine.write(FILE + ".new", text)
         if settings != self._settings:

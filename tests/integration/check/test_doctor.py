@@ -196,7 +196,7 @@ def test_runtime_directory_that_is_read_only_is_reported():
 def test_hidepid_is_reported(tmp_path):
     script = "mount -t proc -o hidepid=2 proc /proc"
     assert "hidepid=" in doctor(prefix=without(script))[1]["/proc"]["seen"]
-    # As nobody, who cannot read our Python; so what is needed is loaded before.
+    # The user nobody cannot read this Python installation, so import the modules first.
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl;"
         "import lowsuper.check.doctor;from lowsuper.check import host;"
@@ -244,7 +244,7 @@ def test_features_requiring_root_are_reported(tmp_path):
     assert rows["pidfd_open"]["state"] == rows["helper program"]["state"] == "ok"
 
 
-# What the table says is what a master does.
+# The table matches the behaviour of a master.
 
 
 @needs_root

@@ -50,7 +50,7 @@ def later(function, *arguments):
     return thread
 
 
-# What it loads.
+# Imported modules.
 
 
 def test_import_loads_nothing_of_the_supervisor(fake):
@@ -81,7 +81,7 @@ def test_package_exports_all_listed_names():
         lowsuper.nonsense  # noqa: B018  # it is the question
 
 
-# Which master.
+# Selecting a master.
 
 
 def test_connect_selects_only_master(fake):
@@ -412,7 +412,8 @@ def test_client_can_be_selected(fake):
 
 
 def test_shutdown_returns_pending_daemons(fake, monkeypatch):
-    monkeypatch.setattr(client.master, "TIMEOUT", 0.01)  # the process that plays it lives on
+    # The process acting as the master keeps running.
+    monkeypatch.setattr(client.master, "TIMEOUT", 0.01)
     waiting = {"waiting": [{"name": "web", "pid": 1, "seconds": 1.0, "process_state": "S"}]}
     was_told = threading.Event()
 

@@ -28,7 +28,7 @@ def file(tmp_path):
 
 
 def wait_end(pid):
-    """Wait until a process that is not ours has ended."""
+    """Wait for the exit of a process that is not a child of the test."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -81,7 +81,7 @@ def test_describe_reports_each_daemon():
         os.kill(master.status()["good"].pid, signal.SIGKILL)
         master.wait("good", "running", past={"good": 1}, timeout=DEADLINE)
         assert master.describe()["good"] == "up; last exit: was killed by SIGKILL (9)"
-    assert master.describe().keys() == {"master"}  # which is gone
+    assert master.describe().keys() == {"master"}  # the master has exited
 
 
 def test_concurrent_launches_are_isolated(file):
@@ -89,7 +89,7 @@ def test_concurrent_launches_are_isolated(file):
         assert one.status()["web"].pid != two.status()["web"].pid
         assert one.address != two.address
         assert one.directory != two.directory
-        one.shutdown()  # which is no fault
+        one.shutdown()  # not an error
         assert two.status()["web"].state == "running"
 
 

@@ -60,7 +60,7 @@ def run(masters, tmp_path):
             cwd=tmp_path,
             **keywords,
         )
-        # Not after a while: when it has ended, nothing is there.
+        # No process may remain at the moment the command returns.
         assert find_marked(mark) == set()
         return result
 
@@ -84,7 +84,7 @@ def master_of(front):
     return pid
 
 
-# What the command is, and how it ends.
+# Command execution and exit status.
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,10 @@ def test_leftover_processes_are_terminated(run):
 
 
 def test_log_process_that_takes_its_time_is_not_blamed_on_the_command(run, tmp_path):
-    """It is stopped while the master ends, and goes on after others would have been signalled."""
+    """The log process is suspended during shutdown.
+
+    It resumes after other processes would have been signalled.
+    """
     found, held = tmp_path / "logger", tmp_path / "held"
     script = f"""
 import os, time
@@ -454,7 +457,7 @@ def test_second_signal_stops_at_once(begin):
 
 
 def test_duplicate_signal_from_timeout_counts_once(run):
-    """It signals its child and then its group, which is the same process once more."""
+    """timeout(1) signals its child and then its group, so the child is signalled twice."""
     leader = """
 import os, signal, subprocess, sys
 os.setpgid(0, 0)

@@ -63,7 +63,7 @@ def test_command_and_daemons_know_ports_that_are_free(begin):
     assert re.fullmatch(r"127\.[1-9]\d*\.\d+\.\d+", address)
     assert directory == listed
     assert not Path(directory).exists()
-    assert web in log.splitlines()  # what the other daemon said
+    assert web in log.splitlines()  # the other daemon's output
 
 
 def test_concurrent_runs_are_isolated(begin):

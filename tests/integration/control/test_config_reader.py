@@ -18,7 +18,7 @@ WEB = "attach-daemon2 = name=web,cmd=sleep {}\n"
 
 @pytest.fixture
 def part(masters):
-    """A file that the configuration wants to see, and that hangs who reads it, until `end`."""
+    """A file that the configuration needs and that blocks its reader until `end`."""
 
     class Part:
         path = masters.directory / "part"

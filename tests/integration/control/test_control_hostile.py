@@ -40,7 +40,7 @@ def has_work(site) -> bool:
 
 
 def run(site, turns: int = 1000) -> None:
-    """Run turns until the server has nothing to do; it must come to that."""
+    """Run the event loop until the server is idle; fail if it never is."""
     for _ in range(turns):
         if not has_work(site):
             return
@@ -49,7 +49,7 @@ def run(site, turns: int = 1000) -> None:
 
 
 def read(client) -> bytes:
-    """Return what has come; b"" where nothing has, or the end has."""
+    """Return the received data, or b"" if there is none or at end of file."""
     found = b""
     with contextlib.suppress(BlockingIOError, ConnectionResetError):
         while data := client.recv(1 << 20):
@@ -243,7 +243,7 @@ def test_slow_subscriber_receives_lost_event_count(site):
 
 
 def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
-    monkeypatch.setattr(server, "TIME_BUDGET", 1)  # one step a turn
+    monkeypatch.setattr(server, "TIME_BUDGET", 1)  # one step per loop iteration
     states = site.stage.states
     up = states["web1"]
     for turns in range(12):
@@ -270,7 +270,7 @@ def test_descriptors_that_are_sent_along_are_closed(site):
         run(site)
         assert json.loads(read(client))["ok"] is True
         assert len(os.listdir("/proc/self/fd")) == before - 1 + 2
-        # The last writer is gone: nobody holds what was sent.
+        # End of file shows that no process still holds the descriptor that was sent.
         assert os.read(read_fd, 1) == b""
     run(site)
     os.close(read_fd)
@@ -316,7 +316,7 @@ def test_single_daemon_pattern_fails_without_daemons(verb):
 
 
 def test_everything_that_can_be_sent_is_answered(site):
-    """Whatever bytes come, each line gets one answer, and the server lives on."""
+    """Each line of arbitrary bytes gets one response, and the server survives."""
     import random
 
     dice = random.Random(11)
@@ -335,7 +335,7 @@ def test_everything_that_can_be_sent_is_answered(site):
         run(site)
 
 
-# Who it is.
+# Client identity.
 
 
 def test_permissions_are_checked_per_request(site):
@@ -464,7 +464,7 @@ def test_reload_removing_daemons_during_response(masters):
         select.select([slow.socket], [], [], DEADLINE)  # it has begun to answer
         masters.write(line.format(0, long))
         assert len(other.done("apply")["names"]) == 39
-        # Those that leave are there until they have ended.
+        # Removed daemons remain listed until they have exited.
         deadline = time.monotonic() + DEADLINE
         while [each["name"] for each in other.done("status")["daemons"]] != ["web0"]:
             assert time.monotonic() < deadline

@@ -64,7 +64,7 @@ def test_starts_reports_initial_starts(pair):
     assert (web["name"], db["name"], web["first"], web["failure"]) == ("web", "db", [], None)
     client.done("restart", "web")
     client.wait("running", "web", past={"web": 1})
-    assert client.done("starts", "web")["daemons"] == [web]  # a later life changes nothing
+    assert client.done("starts", "web")["daemons"] == [web]  # a later run has no effect
 
 
 def test_stop_start_restart_and_wait(pair):
@@ -80,7 +80,7 @@ def test_stop_start_restart_and_wait(pair):
     assert web["run"] == 2
     runs = client.done("restart", "*")["runs"]
     found = client.wait("ready", "*", past=runs)
-    assert [each["restarts"] for each in found] == [0, 0]  # those that nobody asked for
+    assert [each["restarts"] for each in found] == [0, 0]  # counts only automatic restarts
     assert {each["run"] for each in found} == {2, 3}
     master.expect_silence("died|exited")
 
@@ -263,7 +263,7 @@ def test_apply_affects_only_changed_daemons(masters):
 @needs_root
 @pytest.mark.parametrize("log", ["ring", "{T}/db.log,log_maxsize=1M"])
 def test_changed_daemon_restarts_with_old_identity_until_replaced(open_masters, log):
-    """It ends after those that require it; until then a crash brings it back."""
+    """The daemon stops after its dependents; until then it is restarted if it crashes."""
     uids = open_masters.directory / "uids"
     uids.touch()
     uids.chmod(0o666)
@@ -312,7 +312,7 @@ def test_idle_master_imports_nothing_and_never_wakes(masters):
     assert "/_json." not in maps
     with Client(socket_of(masters)) as client:
         client.done("status")
-        # Whoever is connected and asks for nothing costs nothing.
+        # An idle client does not wake the master.
         wait_asleep(master.pid)
         before = read_switches(master.pid)
         poll_nothing(0.3)
@@ -338,7 +338,7 @@ def poll_nothing(seconds: float) -> None:
 
 @pytest.mark.parametrize("option", ["control", "stats", "metrics"])
 def test_out_of_band_byte_does_not_block_server(masters, option):
-    """It makes a socket readable, but is no data: who reads then must not wait for some."""
+    """The byte makes the socket readable without providing data, so the read must not block."""
     path = masters.directory / "s.sock"
     text = "" if option == "control" else f"{option} = {path}\nstats-http = true\n"
     master = masters.start(text + sleeper("web"))
@@ -369,7 +369,7 @@ def test_master_that_drops_privileges_serves_its_user_and_root(open_masters):
         client.wait("running", "web", past={"web": 1})
         client.done("why", name="web")
     assert master.stop() == 0
-    # It may not remove what root made; the next one cleans up.
+    # The master cannot remove files that root created; the next master cleans up.
     master = open_masters.start(text)
     with Client(path) as client:
         client.done("hello")
@@ -392,7 +392,7 @@ def test_clients_of_a_jail_are_served_inside(masters, jailed):
     with Client(path) as client:
         hello = client.done("hello")["instance"]
         assert (hello["jail"], hello["pid"], hello["phase"]) == (True, jailed.pid, "running")
-        # What comes before and behind, in one packet, is passed along.
+        # The preceding and following requests in the same packet are forwarded too.
         client.send(b'{"do":"hello"}\n{"do":"status"}\n{"do":"stop","names":["web"]}\n{"do":')
         assert client.next()["instance"]["pid"] == jailed.pid
         found = client.next()

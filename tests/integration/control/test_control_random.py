@@ -41,7 +41,7 @@ SEED = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 
 CLIENTS = 4
 OPERATIONS = 60  # of each of them in a round
 ROUNDS = times(1)
-SOON = DEADLINE - 2  # so that the master says who is late before the client gives up
+SOON = DEADLINE - 2  # lets the master name the late daemon before the client times out
 PLAIN, SMART = "abcde", "xy"
 REFUSALS = {"not-possible", "unknown-name", "failed", "timeout"}
 
@@ -88,7 +88,7 @@ def pick_daemon(dice: random.Random, name: str, kind: str, before: list[str]) ->
 
 
 class Site:
-    """A master, and what was asked of it."""
+    """A master and the state that clients have requested."""
 
     def __init__(self, masters, seed: int):
         dice = random.Random(seed)
@@ -140,7 +140,7 @@ class Site:
                 self.master._read(0.05)
 
     def find_wrong(self, client: Client) -> str:
-        """Return what is not as the configuration says, or ""."""
+        """Describe any deviation from the configuration, or return ""."""
         daemons = {each["name"]: each for each in client.done("status")["daemons"]}
         assert list(daemons) == list(self.counts)
         processes = self.find_processes()
@@ -163,7 +163,7 @@ class Site:
 
 
 class Troublemaker:
-    """One of the clients; what it does depends on the seed alone."""
+    """A client whose behaviour depends only on the seed."""
 
     def __init__(self, site: Site, seed: str):
         self.site, self.dice = site, random.Random(seed)
@@ -193,7 +193,7 @@ class Troublemaker:
         found = self.client.ask(verb, *names, **fields)
         assert found["ok"] or found["error"] in REFUSALS, found
 
-    # What it does.
+    # Client actions.
 
     def ask(self) -> None:
         verb = self.dice.choice(
@@ -231,7 +231,7 @@ class Troublemaker:
                 os.close(pidfd)
 
     def steer(self) -> None:
-        """Do it as scripts do, who wait for what comes of it."""
+        """Send a request and wait for its result, as a script would."""
         with lowsuper.connect(self.site.path) as master:
             act = self.dice.choice((master.start, master.restart, master.try_restart, master.stop))
             try:
@@ -260,7 +260,7 @@ class Troublemaker:
             client.send(b'{"do":"restart","names":["*"]}\n{"do":"apply"}\n{"do":"events"}\n')
 
     def pause(self) -> None:
-        """Come at another moment; nothing is waited for."""
+        """Sleep to vary the timing, not to wait for an event."""
         select.select([], [], [], self.dice.choice((0.001, 0.01, 0.1)))
 
 
@@ -276,9 +276,9 @@ TEE = Counter(
 
 
 def list_fds(pid: int) -> Counter[str]:
-    """Return what the descriptors of a process are, without the numbers in it.
+    """Return the descriptor targets of a process, with numbers removed.
 
-    Whether a cgroup tells of its end depends on how the last one in it ended.
+    Whether a cgroup is watched for becoming empty depends on how its last process exited.
     """
     links = [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir()]
     return Counter(re.sub(r"[\d-]+", "", each) for each in links if "cgroup.events" not in each)
@@ -315,7 +315,7 @@ def play(site: Site, seed: int) -> None:
         client.done("stop", "*")
         client.wait("stopped", "*", timeout=SOON)
     assert site.master.stop() == 0
-    for pid in site.masters.survivors():  # a log process ends when nobody writes any more
+    for pid in site.masters.survivors():  # a log process exits when its last writer does
         wait_gone(pid, DEADLINE)
     assert not site.masters.cgroups()
 
@@ -328,7 +328,7 @@ def test_everything_at_once_does_no_harm(masters):
     except BaseException as error:
         done = "\n".join(site.done[-40:])
         with contextlib.suppress(OSError):
-            site.master.signal(signal.SIGUSR1)  # it tells of each daemon, if it does anything
+            site.master.signal(signal.SIGUSR1)  # a responsive master logs each daemon's status
             site.master._read(1.0)
         site.master.drain()
         error.add_note(f"SEED={SEED}\n{site.master.text[-8000:]}\nthe last operations:\n{done}")

@@ -38,7 +38,7 @@ class DeadServer:
         self._thread.start()
 
     def _listen(self) -> None:
-        """Take the first question, and say nothing."""
+        """Receive the first query and do not respond."""
         try:
             os.read(self._fd, 1 << 17)
         except OSError:

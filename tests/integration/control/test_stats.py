@@ -84,7 +84,7 @@ def tcp_text(host, port):
     return read_all(socket.create_connection((host, port), DEADLINE))
 
 
-# What is told.
+# Reported statistics.
 
 
 def test_page_has_the_keys_of_uwsgi_and_true_respawns(masters, tmp_path):
@@ -328,7 +328,7 @@ def test_clients_that_never_read_are_in_nobodys_way(masters, tmp_path):
     with contextlib.ExitStack() as stack:
         slow = [stack.enter_context(connect(tmp_path / "s.sock")) for _ in range(100)]
         assert len(read_json(tmp_path / "s.sock")["daemons"]) == 61
-        # The oldest had to go for others, so there is an end of what it gets.
+        # The oldest connection was closed to admit others, so it reaches end of file.
         read_all(slow[0])
         fds = os.listdir(f"/proc/{master.pid}/fd")
         connections = [fd for fd in fds if is_socket(master.pid, fd)]
@@ -394,7 +394,7 @@ def timers_of(pid):
 
 
 def select_nothing(seconds):
-    """Let time pass in which nothing may happen: that is what is tested."""
+    """Wait for a period during which the test expects no activity."""
     never, other = socket.socketpair()
     with never, other:
         never.settimeout(seconds)
@@ -429,7 +429,7 @@ def test_removed_stats_socket_is_recreated(masters, tmp_path, option):
         master.wait_line("s.sock was removed or replaced; recreated it$")
         assert stat.S_IMODE(path.stat().st_mode) == 0o640
         assert b"web" in ask(path)
-    # What somebody else has put there stays.
+    # A file that another program created there is preserved.
     mine = tmp_path / "mine"
     mine.write_text("mine")
     mine.replace(path)

@@ -44,7 +44,7 @@ class Shell:
         return done
 
     def bash(self, line: str) -> list[str]:
-        """Return what bash offers at the end of a line, parted as readline does it."""
+        """Return bash's completions for a line, split into words as by readline."""
         code = (
             "source <(lowsuper completion bash); COMP_LINE=$1; COMP_POINT=${#1}; shift;"
             ' COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _lowsuper;'

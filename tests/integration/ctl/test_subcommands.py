@@ -135,7 +135,7 @@ def test_status_when_master_is_in_a_jail_shows_no_memory_of_others(fake, shell):
 
 
 def test_numbers_of_another_pid_namespace_are_not_looked_up(fake, shell):
-    """A process of ours with such a number is another one."""
+    """The same pid denotes a different process in the client's namespace."""
     for change in ({"jail": True}, {"pid": 1}):
         fake.instance_changes = change
         assert read_memory(shell) is None
@@ -180,7 +180,7 @@ def test_watch_redraws_when_something_happens_and_asks_only_then(fake, shell):
         fake.change("old", state="starting")
         session.wait_text("1 running, 1 backoff, 1 starting")
         session.resize(60, 10)
-        session.wait_text("1 running, 1 backoff, 1 starting")  # which asks nobody
+        session.wait_text("1 running, 1 backoff, 1 starting")  # needs no request to the master
         assert len(fake.asked("status")) == 2
         session.process.send_signal(signal.SIGINT)
         code, text = session.wait()
@@ -248,7 +248,7 @@ def test_watch_in_a_pipe_prints_each_change(fake, shell):
     assert process.returncode == 0
 
 
-# The others that look
+# Other read-only subcommands
 
 
 def test_list_prints_names(fake, shell):
@@ -465,7 +465,7 @@ def test_shutdown_timeout_lists_pending_daemons(fake, shell):
     assert re.match(r"lowsuper: .*after 0\.5 s.*waiting for web", done.stderr)
 
 
-# What all have
+# Behaviour common to all subcommands
 
 
 def test_error_as_json_is_an_object(fake, shell):
@@ -573,6 +573,6 @@ sys.exit(code)
 
 
 def test_status_of_a_thousand_daemons_is_quick(runtime):
-    # The figure is 2.5; `figure_status.py` measures it. Other tests run beside this one.
+    # The target is 2.5, measured by `figure_status.py`. Allow for concurrent tests here.
     nothing, status = measure_status(runtime, PROGRAM, rounds=5)
     assert status < 6 * nothing

@@ -199,7 +199,7 @@ def test_wait_exited_ends_with_the_daemon(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000"))
     with lowsuper.connect() as client:
         process = subprocess.Popen([*PROGRAM, "wait", "web", "--exited"], env=shell.env)
-        # Nothing tells that somebody waits; it does not end by itself.
+        # No event shows that a client is waiting, so check that it does not exit.
         with pytest.raises(subprocess.TimeoutExpired):
             process.wait(0.5)
         client.signal("web", "TERM")

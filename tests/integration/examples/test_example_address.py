@@ -55,9 +55,9 @@ def switch():
 
 
 def ask(client: Host) -> str:
-    """Return who answers at the address, as soon as somebody does.
+    """Wait for a response from the address and return the responder.
 
-    That is before the client would ask anew on its own whose address it is.
+    The response must arrive before the client would refresh its ARP entry.
     """
     end = time.monotonic() + 15
     while True:

@@ -74,7 +74,7 @@ class Machines:
         return found
 
     def wait_beat(self, *others):
-        """Wait until there is one, with its pidfile, on a node that is not among `others`."""
+        """Wait until one instance runs, with its pidfile, on a node that is not in `others`."""
         end = time.monotonic() + TAKEOVER
         while True:
             found = self.find_beats()

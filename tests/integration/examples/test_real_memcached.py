@@ -138,7 +138,7 @@ def test_memcached_lives_and_dies_with_its_master(masters, memcached):
     with Client(address) as client:
         assert client.get("colour") is None
 
-        # So does the end of the master.
+        # Shutting down the master has the same effect.
         assert master.stop() == 0
         assert client.is_closed()
     assert not is_alive(third)
@@ -157,7 +157,10 @@ def test_memcached_dies_with_a_killed_master(open_masters, memcached):
 
 
 def test_memcached_that_goes_to_the_background_gets_a_hint(open_masters, memcached):
-    """With -d it leaves its session, which is for smart-attach-daemon; it is a dumb one still."""
+    """With -d, memcached leaves its session.
+
+    That calls for smart-attach-daemon, but it is still supervised as a plain daemon.
+    """
     path = str(open_masters.directory / "memcached.sock")
     master = open_masters.begin(f"attach-daemon2 = cmd={memcached} -d -s {path},name=cache\n")
     master.wait_line(
@@ -172,13 +175,13 @@ def test_memcached_that_goes_to_the_background_gets_a_hint(open_masters, memcach
 
 
 class Memory:
-    """What a memcached was told: as long as the same one runs, it knows."""
+    """Data stored in memcached, which lasts only as long as the same process runs."""
 
     def __init__(self, path):
         self._path, self._told = str(path), 0
 
     def work(self):
-        """Ask for what it was told last, and tell it something new."""
+        """Read back the last value and store a new one."""
         with Client(self._path) as client:
             if self._told:
                 assert client.get("number") == str(self._told)
@@ -220,7 +223,7 @@ def test_smart_memcached_lives_through_it_all(smart):
     master = start_adopting(masters, text, "memcached", pid)
     memory.work()
 
-    # It dies, and another serves; nobody waits for anything before that one is started.
+    # After a crash, a new instance starts without a restart delay.
     wait_for_uptime(pid, QUICK)
     kill_and_reap(pid)
     memory.forget()
@@ -288,7 +291,7 @@ def test_touch_restarts_a_smart_memcached(smart):
     master, first = start_smart(masters, text, "cache")
     memory.work()
     stop_master_only(master, "cache", first)
-    # Also one that it has only found.
+    # The same applies to an adopted instance.
     master = start_adopting(masters, text, "cache", first)
     Path(touched).touch()
     second = master.wait_started("cache")

@@ -98,7 +98,7 @@ def test_server_that_forks_lives_through_it_all(masters, mongod):
 
 
 def test_server_shuts_down_cleanly_when_notified(masters, mongod):
-    """MongoDB leaves its pidfile behind, which says nothing of a next one."""
+    """MongoDB leaves a stale pidfile, which must not be attributed to the next instance."""
     masters.allow_survivors()
     directory = masters.directory
     command, port = make_command(mongod, directory, "db")

@@ -60,7 +60,7 @@ class Site:
     def __init__(self, directory):
         self.port = free_port()
         self.pidfile = directory / "nginx.pid"
-        # It restarts itself as it was called, without a search in PATH.
+        # nginx re-executes its argv[0] without searching PATH.
         self.command = f"{find_program('nginx')} -e {directory}/error.log -c {directory}/nginx.conf"
         self.text = f"smart-attach-daemon = {self.pidfile} {self.command}\n"
         configuration = CONFIGURATION.format(directory=directory, port=self.port)
@@ -72,7 +72,7 @@ class Site:
             assert answer.read().startswith(b"worker ")
 
     def start_successor(self, pid):
-        """Have it start its binary anew, which it does not do while what launched it is there."""
+        """Start a binary upgrade, which nginx refuses while its launcher is still running."""
         parent = int(status_of(pid)["PPid"])
         if name_of(parent) == "nginx":
             wait_gone(parent)
@@ -80,7 +80,7 @@ class Site:
         send(pid, signal.SIGUSR2)
 
     def upgrade(self, old):
-        """Have it start its binary anew; return the new master, once the old one has ended."""
+        """Upgrade the binary; return the new nginx master once the old one has exited."""
         self.start_successor(old)
         wait_file(self.pidfile.with_name("nginx.pid.oldbin"))
         wait_file(self.pidfile)
@@ -120,7 +120,7 @@ def test_upgrade_of_nginx_is_followed(open_masters, site):
     assert new == read_pid(site.pidfile) != old
     assert is_alive(old)
     site.work()
-    send(old, signal.SIGWINCH)  # its workers end
+    send(old, signal.SIGWINCH)  # stops its workers
     site.work()
     send(old, signal.SIGQUIT)
     wait_gone(old)
@@ -146,7 +146,7 @@ def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
     master = start_adopting(open_masters, site.text, "nginx", new)
     site.work()
 
-    # And one of an nginx that was only found.
+    # Upgrade an adopted nginx too.
     newest = site.upgrade(new)
     assert master.wait_moved("nginx") == newest
     site.work()

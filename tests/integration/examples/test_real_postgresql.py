@@ -206,7 +206,7 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
     cluster.work()
     assert master.stop() == 0
     assert master.has_said(rf"db: stop: left running, pid {pid}, notified with SIGINT \(2\)")
-    # Nobody waited for it.
+    # The master did not wait for the shutdown.
     cluster.wait_log("received fast shutdown request")
     cluster.wait_log("database system is shut down")
     assert not cluster.count_log("was interrupted")

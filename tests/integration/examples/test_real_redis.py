@@ -76,7 +76,7 @@ def test_redis_lives_and_dies_with_its_master(masters, redis):
         assert master.stop() == 0
         assert client.is_closed()
     assert not is_alive(third)
-    # It had the time to end well: redis says so itself.
+    # The redis log confirms a graceful shutdown.
     assert master.has_said("ready to exit, bye bye")
 
 

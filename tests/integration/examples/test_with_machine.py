@@ -49,7 +49,7 @@ Host machine
 
 
 class Machine:
-    """What can be entered by ssh, and has lowsuper."""
+    """A host that is reachable by ssh and has lowsuper installed."""
 
     def __init__(self, directory: Path, network: Host):
         self.directory, self.network = directory, network
@@ -69,7 +69,7 @@ class Machine:
 
 
 def make_keys(directory: Path) -> None:
-    """Make the keys of user and machine, and say how one gets in."""
+    """Generate the user and host keys, and configure ssh access."""
     for program in (DROPBEAR, "/usr/bin/dropbearkey", "/usr/bin/ssh"):
         need(os.path.exists(program), program)
     for command in (
@@ -115,7 +115,7 @@ def machine(tmp_path):
 
 @pytest.fixture
 def start(machine, masters):
-    """Have lowsuper look after daemons in the machine."""
+    """Start daemons under lowsuper on the host."""
 
     def run(text: str) -> None:
         text = text.format(directory=machine.directory)
@@ -131,7 +131,7 @@ def test_command_finds_the_daemons_and_their_ports(machine, start):
     done = machine.run("--port", "8080", "--port", "7070:8080", "--", "sh", "-c", fetch)
     assert done.returncode == 7, done.stderr
     assert done.stdout == "hellohello"
-    # It has failed, and so there is what is known of the daemons.
+    # The run failed, so the daemons' diagnostics were collected.
     logs = machine.directory / "machine-logs"
     assert (logs / "migration.log").read_text() == "migrated\n"
     assert "is ready" in (logs / "web.why").read_text()

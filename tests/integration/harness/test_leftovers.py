@@ -91,7 +91,7 @@ def test_cgroup_is_found(snapshot):
         wait_until(populate, f"cannot populate {path}")
         wait_until(lambda: is_abandoned(path) or process.poll() is not None, "still locked")
         found = snapshot.compare(timeout=0.1)
-        # The next master of another test may have ended it meanwhile, with all that is in it.
+        # Another test's master may already have removed the cgroup and killed its processes.
         assert f"cgroup {path}" in found or process.poll() is not None
     finally:
         process.kill()

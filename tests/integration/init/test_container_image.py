@@ -96,7 +96,7 @@ def test_image_starts_in_order_and_stops_within_the_time_of_docker(
     assert starts[:2] == ["postgresql", "migrate"]
     assert set(starts[2:]) == {"worker", "web"}
     began = time.monotonic()
-    # What `docker stop` does: SIGTERM to process 1 of the container.
+    # Send SIGTERM to PID 1 of the container, as `docker stop` does.
     (first,) = children_of(master.pid)
     os.kill(first, 15)
     assert master.wait() == 0, master.text

@@ -59,7 +59,7 @@ def read_status(pid, name):
     return next(line.partition(":")[2].split() for line in lines if line.startswith(f"{name}:"))
 
 
-# The master's life.
+# Lifecycle of the master.
 
 
 def test_master_has_the_console_a_session_and_no_blocked_signal(start):
@@ -258,7 +258,7 @@ def test_console_that_blocks_stops_nothing(start):
     assert init.wait() == SIGHUP
 
 
-# What the kernel hands over: descriptors of a watchdog and of buttons, orphans.
+# Input from the kernel: watchdog and button descriptors, and orphans.
 
 
 def test_watchdog_is_fed_only_while_the_master_answers(start):
@@ -317,7 +317,7 @@ def test_power_button_requests_the_configured_action(start):
     event = struct.Struct("@llHHi")
     with open(pressed, "wb", buffering=0) as device:
         device.write(event.pack(0, 0, 1, 30, 1) + event.pack(0, 0, 1, 116, 0))
-        init.signal(SIGHUP)  # a master that ends says that the events above were read
+        init.signal(SIGHUP)  # the master's exit shows that the events above were read
         master.wait()
         master = init.next_master()
         device.write(event.pack(0, 0, 1, 116, 1))

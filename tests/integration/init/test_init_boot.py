@@ -317,7 +317,7 @@ def test_two_links_share_routes_and_name_servers(start, tmp_path):
     names = "".join(f"nameserver {name}\n" for name in servers)
     assert look() == wanted
     assert machine.run("cat", "/etc/resolv.conf") == f"search eth0.example eth1.example\n{names}"
-    # A renewal of one takes nothing from the other, nor does its end.
+    # Renewing or releasing one lease does not affect the other.
     machine.run("sh", "-c", "rm /run/lowsuper/resolv/eth0; kill -USR1 $(cat /run/client0)")
     machine.run("sh", "-c", "until [ -e /run/lowsuper/resolv/eth0 ]; do sleep 0.05; done")
     assert look() == wanted

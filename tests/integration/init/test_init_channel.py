@@ -29,7 +29,7 @@ class World:
 
 @pytest.fixture
 def init():
-    """Return a channel that is attached to a world without a master, and our end of it."""
+    """Return a channel attached to a world without a master, and the test's end of it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     channel = open_channel({VARIABLE: str(theirs.detach())})
     world = World()
@@ -51,7 +51,7 @@ def run_until(loop, found):
 @pytest.mark.parametrize("comes_first", [True, False])
 def test_exit_status_of_adopted_daemon_comes_from_init(init, monkeypatch, comes_first):
     channel, world, tell = init
-    # As on Linux 6.12: the kernel says that it has ended, and not how.
+    # Simulate Linux 6.12, which reports the exit but not the exit status.
     monkeypatch.setattr(process, "exit_info", lambda pidfd: None)
     pid = os.fork()
     if pid == 0:

@@ -19,7 +19,7 @@ from tests.support.terminals import Terminal
 pytestmark = pytest.mark.usefixtures("root")
 SIGKILL, SIGTERM = signal.SIGKILL, signal.SIGTERM
 
-# What each does with a command that is not there, and with one that cannot be run.
+# Each init's exit codes for a missing command and for a non-executable command.
 FAILURES = {"lowsuper-init": (127, 126), "tini": (127, 126), "dumb-init": (2, 2)}
 
 
@@ -177,7 +177,7 @@ def terminal():
 
 
 def test_job_control_reaches_through(command, terminal):
-    """^Z gives the shell back, `fg` and `bg` go on, ^C ends, and the terminal comes back."""
+    """^Z returns to the shell, `fg` and `bg` resume, ^C terminates and releases the terminal."""
     line = " ".join(command)
     terminal.type(f"{line} sh -c 'echo up; exec cat'\n")
     terminal.expect("up")
@@ -206,7 +206,7 @@ def test_command_in_the_background_does_not_take_the_terminal(command, terminal,
 
 
 def test_terminal_without_a_shell_survives_a_stop(command, place, console):
-    """Nobody could continue the command, so it goes on: in a container, and as by ssh -t."""
+    """Without a shell to resume it (in a container, under ssh -t), the command keeps running."""
     with (
         open(console.name, "r+b", buffering=0) as tty,
         subprocess.Popen(

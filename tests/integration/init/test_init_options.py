@@ -42,7 +42,7 @@ def start(*command):
     return process
 
 
-# A shell runs its trap only when what it has in the foreground ends.
+# A shell runs its trap only after its foreground command exits.
 TRAPPED = "trap 'echo bye; exit 5' TERM; sh -c 'echo up; exec sleep 6'; exit 6"
 
 
@@ -118,7 +118,7 @@ def test_exit_codes_become_success(tool, options, script, code):
 @pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
 def test_death_of_the_parent_is_a_signal(tool, name):
     program = only(tool, "tini")
-    # The parent ends once the init says that the command runs, and so has asked for the signal.
+    # The parent exits once the command runs; by then the init has set its parent-death signal.
     script = f'"$1" -s -p {name} -- sh -c "echo up; exec sleep 99" & read x; exit'
     with subprocess.Popen(
         ["sh", "-c", script, "sh", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -130,7 +130,7 @@ def test_death_of_the_parent_is_a_signal(tool, name):
             shell.stdin.write(b"\n")
             shell.stdin.flush()
             assert select.select([init], [], [], DEADLINE)[0]
-            if name == "SIGTERM":  # it goes on to the command
+            if name == "SIGTERM":  # forwarded to the command
                 assert select.select([command], [], [], DEADLINE)[0]
             else:
                 signal.pidfd_send_signal(command, signal.SIGKILL)

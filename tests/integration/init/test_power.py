@@ -59,7 +59,7 @@ class Appliance:
         return self.console.expect(pattern)
 
     def run(self, *words):
-        """Run lowsuper in it; return the exit status and what it says."""
+        """Run lowsuper in the namespace; return its exit status and output."""
         (first,) = children_of(self._process.pid)
         command = ("nsenter", f"--target={first}", "--all", "/etc/lowsuper/start", *words)
         done = subprocess.run(

@@ -68,7 +68,7 @@ def master(masters, root):
     return masters.start(jail(root))
 
 
-# What the command is and sees.
+# Identity and environment of the command.
 
 
 def test_command_sees_the_jail_alone(master):
@@ -169,7 +169,7 @@ def test_command_cannot_have_more_than_the_process_that_it_joins(masters):
     assert "Operation not permitted" in refused.stderr
 
 
-# How it ends.
+# Termination.
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ def test_stopped_enter_does_not_keep_the_jail_from_ending(master):
     process.stderr.close()
 
 
-# Where there is nothing to enter.
+# No jail to enter.
 
 
 def test_process_without_a_jail_is_refused(masters):

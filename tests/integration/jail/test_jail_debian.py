@@ -36,7 +36,7 @@ def tree(tmp_path_factory):
         program = shutil.which("debootstrap", path=TOOLS)
         need(program is not None, "mmdebstrap or debootstrap")
         command = [program, "--variant=minbase", suite, path]
-    # What it mounts meanwhile is not to be seen by other tests.
+    # Hide the command's temporary mounts from other tests.
     command = [find_program("unshare"), "--mount", *command]
     try:
         made = subprocess.run(
@@ -99,7 +99,7 @@ def test_debian_runs_in_a_jail_and_is_left_as_it_was(masters, tree, overlay, use
 
 
 def test_debian_that_is_read_only_is_left_alone_to_the_byte(masters, tree):
-    """Without an overlay nothing may be made: /proc and /dev are there already."""
+    """Without an overlay no file may be created: /proc and /dev already exist."""
     before = list_tree(tree)
     assert (tree / "proc").is_dir()
     master = masters.start(

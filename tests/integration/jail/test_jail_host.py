@@ -170,7 +170,7 @@ def count_fds(pid: int) -> int:
 
 @pytest.mark.parametrize("users", ["false", "true"])
 def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users):
-    """Of ten, nine by a reload, which ends one jail and makes another, and one by a new master."""
+    """Nine of every ten jails are created by a reload, and one by a new master."""
     table = host.read()
     text = jail(root, "namespace-net = true", f"namespace-user = {users}")
     kinds: set[str] = set()

@@ -18,7 +18,7 @@ from tests.support.masters import children_of, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
-NULL = "namespace-keep-mount = /dev/null"  # a shell wants it for what it puts in the background
+NULL = "namespace-keep-mount = /dev/null"  # the shell needs it for background jobs
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_jail_shows_its_own_processes_name_and_files(masters, root):
 
 
 def test_jailed_master_is_process_1_and_reaps_orphans_of_others(masters, root):
-    # An orphan of a hook that ended long ago has nobody but process 1.
+    # Only PID 1 can reap the orphan of a hook that has already exited.
     hook = "exec-as-root = sleep 0.2 & echo $! > /tmp/orphan"
     master = masters.start(jail(root, NULL, hook, "attach-daemon = sleep 1000"))
     first = find_jail_init(master)
@@ -154,7 +154,7 @@ def test_uid_of_the_master_is_a_user_of_the_jail(masters, root):
     master.expect_silence("ASKED FOR")
 
 
-# What the process outside does.
+# The process outside the jail.
 
 
 def test_exit_status_is_that_of_the_control_daemon(masters, root):
@@ -193,7 +193,7 @@ def test_third_stop_kills_a_jail_that_hangs(masters, root):
     os.kill(find_jail_init(master), signal.SIGSTOP)
     for _ in range(2):
         master.signal(signal.SIGTERM)
-    # The two may have come as one.
+    # The two signals may have been coalesced.
     master.signal(signal.SIGINT)
     master.signal(signal.SIGQUIT)
     master.wait_line("killing the jail")
@@ -583,7 +583,7 @@ def test_second_jailed_master_of_other_masters_daemons_is_independent(masters, r
     second = masters.start(text + "instance = other\n", name="other.ini")
     assert find_jail_init(first) != find_jail_init(second)
     assert first.stop() == 0
-    # The removal of the first one's mount point would unmount what is on it in the second.
+    # Removing the first jail's mount point would detach the mount in the second jail.
     first.wait_line("/proc: in use by another jail")
     proc = Path(f"/proc/{find_jail_init(second)}/root/proc/1")
     assert proc.is_dir()

@@ -224,7 +224,7 @@ def test_stop_during_a_post_jail_hook_that_hangs(masters):
     master.wait_family_gone()
 
 
-# Ends.
+# Termination.
 
 WAYS = ["chroot = {root}", "pivot-root = {root}", "unshare = net", "unshare = pid", "unshare = ipc"]
 DEEP = (
@@ -237,7 +237,7 @@ DEEP = (
 @pytest.mark.parametrize("whom", ["outer", "inner"])
 def test_kill_leaves_nothing(masters, root, way, whom):
     (root / "dev").mkdir()
-    (root / "dev" / "null").touch()  # a shell wants it for what it puts in the background
+    (root / "dev" / "null").touch()  # the shell needs it for background jobs
     master = masters.start(text_of(way.format(root=root), DEEP))
     master.wait_output("^up$")
     inner = find_inner(master)
@@ -249,7 +249,7 @@ def test_kill_leaves_nothing(masters, root, way, whom):
         before = master.family()
         os.kill(inner, signal.SIGKILL)
         master.wait_line(r"jail died .*SIGKILL .* after .*; recreating it in 1 s")
-        # By then all of it is gone.
+        # By now all of the old processes have exited.
         assert not before & master.family()
         master.wait_ready()
         assert find_inner(master) != inner

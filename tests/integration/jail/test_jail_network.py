@@ -362,7 +362,7 @@ def test_helper_reports_missing_pyroute2(masters, host, root, tmp_path):
     assert master.wait() == 125
 
 
-# Networks that are there.
+# Existing networks.
 
 
 def test_jail_joins_a_network_by_path(masters, hosts, root):

@@ -31,7 +31,7 @@ def begin(masters, lines):
 
 
 def ask(masters, *words):
-    """Run a verb of the command line; return what it says."""
+    """Run a subcommand and return its output."""
     made = subprocess.run(
         [sys.executable, "-m", "lowsuper", *words],
         check=False,

@@ -31,5 +31,5 @@ def test_login_has_a_terminal_where_the_root_has_no_devices(devices, master, con
     session.type("tty; ls /dev")
     session.expect(r"^/dev/pts/\d+\nptmx +pts\b")
     assert master.stop() == 0
-    # What was made for it is gone with the jail.
+    # The file created for the jail is removed along with the jail.
     assert "ptmx" not in [path.name for path in devices.iterdir()]

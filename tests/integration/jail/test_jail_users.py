@@ -120,7 +120,7 @@ def test_root_of_the_jail_gets_at_nothing_of_the_host(masters, root, tmp_path):
     lines = [f"namespace-keep-mount = {keep}" for keep in keeps]
     master = masters.start(jail(root, *lines, run_inside(root, REFUSED)))
     assert "over" in master.lines
-    # What is the jail's own business goes on working.
+    # Operations that affect only the jail still work.
     done = ["mount -t tmpfs none /tmp", "sh -c echo x > /dev/null", "touch /owned/new"]
     done += ["sh -c echo x > /dev/stderr"]
     assert [line[5:] for line in master.lines if line.startswith("DONE")] == done

@@ -194,7 +194,7 @@ def test_agent_of_two_legions_leaves_both(agents):
 
 def test_agent_with_threads_ends_in_order_while_they_are_blocked(agents):
     with socket.socket() as server:
-        # It takes connections, and never answers.
+        # The server accepts connections but never responds.
         server.bind(("127.0.0.1", 0))
         server.listen()
         url = f"http://localhost:{server.getsockname()[1]}"
@@ -235,7 +235,7 @@ def test_scroll_that_is_too_long_is_not_shown(agents):
     assert second.last(messages.LegionStatus).nodes[1].scroll == ""
 
 
-# Its place between master and network.
+# The agent's interfaces to the master and the network.
 
 
 def test_view_comes_every_freq_and_not_all_the_time(agents):
@@ -258,7 +258,7 @@ def test_agent_ends_at_once_when_its_master_is_gone(agents):
     high.channel.close()
     high.is_closed = True
     assert high.wait() == 1
-    # It has said no goodbye: smart daemons may live on until the lease is over.
+    # The node did not announce its departure: smart daemons may run until the lease expires.
     agents.wait(lambda: "node-left" in low.occurred())
     assert any(text.startswith("node1 (valor 11) left: no packet received") for text in low.told())
 
@@ -291,7 +291,7 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     agents.wait(lambda: agent.leads)
     time_up = time.monotonic() + 3 * TOLERANCE / SECOND
     while time.monotonic() < time_up:
-        # It is not heard, only seen to live.
+        # The agent's output is not read; check only that it is alive.
         assert agent.process.poll() is None
         select.select([], [], [], 0.1)
     before = now()
@@ -345,7 +345,7 @@ def test_cipher_that_is_not_to_be_had_ends_the_agent_with_a_word(agents):
     assert agent.wait() == 1
 
 
-# What it has given up.
+# Dropped privileges.
 
 
 @needs_root
@@ -362,7 +362,7 @@ def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
     assert agent.status("Threads") == "1"
     if os.uname().machine in ("x86_64", "aarch64"):
         assert agent.status("Seccomp") == "2"
-    # Nobody but root may look into it, not even another process of its user.
+    # Only root may inspect the agent; other processes of the same user may not.
     assert os.stat(f"/proc/{agent.pid}/mem").st_uid == 0
     links = {
         int(fd): os.readlink(f"/proc/{agent.pid}/fd/{fd}")
@@ -503,7 +503,7 @@ def test_system_call_that_is_not_needed_is_an_error(threads, wanted):
 
 
 class Attacker:
-    """Sends what it likes to an agent."""
+    """Sends arbitrary packets to an agent."""
 
     def __init__(self, legion):
         self.legion, self.seal = legion, create_cipher(legion)
@@ -520,7 +520,7 @@ class Attacker:
         return self.seal.encrypt(encode(packet.replace(**fields)))
 
     def kinds(self, valid: list[bytes]) -> list[bytes]:
-        """Return one packet of each kind that says nothing."""
+        """Return one meaningless packet of each kind."""
         draw = self.random
         flipped = bytearray(draw.choice(valid))
         flipped[draw.randrange(4, len(flipped))] ^= 1 << draw.randrange(8)
@@ -627,7 +627,7 @@ def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
         case _:
             mallory.send(b"GET / HTTP/1.0\r\n\r\n")
             mallory.send(b"")
-    mallory.send(b"m????")  # it has taken the one before when it tells of this one
+    mallory.send(b"m????")  # once this packet is reported, the previous one has been handled
     agents.wait(lambda: len(agent.told()) == 2)
     assert "length does not match" in agent.told()[1]
     assert len(agent.last(messages.LegionStatus).nodes) == 1
@@ -661,7 +661,7 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
         killed = now()
         agents.wait(lambda: middle.leads)
         assert now() - killed < TOLERANCE + 6 * FREQ + 4 * SECOND
-        # It is the flood that is still there, and the title stays.
+        # The flood is still running, and the lord is unchanged.
         assert all(each.poll() is None for each in floods)
         agents.hear(2 * TOLERANCE / SECOND)
         assert middle.leads
@@ -778,7 +778,7 @@ def make_two(address, other, now_used, taken, **fields):
 
 
 def test_cipher_that_uwsgi_cannot_share_is_named_with_the_way_out(agents, tmp_path):
-    """Its counter goes on over all packets, so that no two uWSGI get along with it either."""
+    """The cipher's counter continues across packets, so it fails between uWSGI nodes too."""
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="aes-256-ctr"))
     words = [

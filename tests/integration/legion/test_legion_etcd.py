@@ -51,7 +51,7 @@ def arena(cluster, tmp_path):
 
 
 def enter_two(arena, **options):
-    """Have a lord and one that could be the next."""
+    """Set up a lord and a candidate to succeed it."""
     first = arena.enter(node="first", **options)
     assert arena.wait(1)["node"] == "first"
     second = arena.enter(node="second", **options)
@@ -140,7 +140,8 @@ def test_higher_valor_gets_leadership_when_the_daemon_has_ended(arena):
     low.wait("Resign", why="high has a higher valor")
     assert arena.wait(2)["node"] == "high"
     down, up = arena.of("down")[0]["at"], arena.of("up")[1]["at"]
-    assert down <= up < down + int(TTL * SECOND)  # nobody waits for the end of a lease
+    # The takeover does not wait for the lease to expire.
+    assert down <= up < down + int(TTL * SECOND)
 
 
 def test_lord_hook_that_fails_yields_leadership(arena):
@@ -229,7 +230,7 @@ def test_server_that_goes_deaf_costs_no_leadership(cluster, arena):
 
 
 def test_slow_server_is_no_lie(cluster, arena):
-    """Answers that are late prove what they prove from when they were asked for."""
+    """The validity of a late response is counted from the time of the request."""
     proxy = FaultyProxy(cluster.members[0].port)
     try:
         first = arena.enter(node="first", servers=[proxy.url])
@@ -364,7 +365,7 @@ def test_users_that_are_made_while_a_legion_runs_do_not_end_it(tmp_path):
         node = arena.enter(user="beat", password="of-beat", ttl=10.0)
         arena.wait(1)
         set_up_users(cluster.members[0])
-        # It goes on with a lease that was asked for after that: it ends a second before its ttl.
+        # The node continues with a lease requested later, which ends one second before its TTL.
         end = now_boot() + 9 * SECOND
         while node.wait("Lease")["until"] < end:
             pass
@@ -384,7 +385,7 @@ OLD_TOKEN = "etcdserver: invalid auth token"
 
 
 class Mock(BaseHTTPRequestHandler):
-    """A server that gives prepared answers, and notes what it was asked."""
+    """A server that sends canned responses and records the requests."""
 
     def do_POST(self):
         size = int(self.headers["Content-Length"])
@@ -412,7 +413,7 @@ def mock():
 
 
 def ask_mock(mock, request, **answers):
-    """Return what is made of an answer; `lease_revoke` is that to lease/revoke."""
+    """Return the parsed result of a response; `lease_revoke` is the one for lease/revoke."""
     mock.answers = {name.replace("_", "/"): list(each) for name, each in answers.items()}
     etcd = EtcdSpec(
         (f"http://127.0.0.1:{mock.server_port}",), 15 * SECOND, user="u", password=Secret("p")

@@ -115,7 +115,7 @@ def test_lord_hook_that_takes_longer_than_the_tolerance_costs_no_leadership(legi
     assert legion.lord() == 1
 
 
-# The same daemons where etcd elects: one line is another one.
+# The same daemons with etcd election; only one configuration line differs.
 
 
 @pytest.fixture
@@ -193,7 +193,7 @@ def test_node_joins_its_group_on_the_link_that_the_way_there_goes_by_later(legio
 
 
 def test_lord_that_is_restarted_while_another_node_is_away_need_not_listen_first(legion):
-    """The next life knows what the last one has promised."""
+    """The restarted node remembers the promises of its previous run."""
     for number in (1, 2, 3):
         legion.start(number, valor=40 - number, freq=3, tolerance=15)
     legion.journal.wait(1)

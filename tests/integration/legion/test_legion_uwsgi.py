@@ -81,7 +81,7 @@ def test_higher_valor_takes_over_from_a_lowsuper_lord_without_an_overlap(legion)
 
 @pytest.mark.parametrize("third", ["l", "u"])
 def test_higher_valor_takes_over_from_a_uwsgi_lord_without_an_overlap(legion, third):
-    """uWSGI starts a daemon when it wins; a lowsuper waits for the end of the one before."""
+    """uWSGI starts a daemon as soon as it wins; lowsuper waits for the old instance to exit."""
     legion.start_uwsgi(2, valor=20)
     (legion.start if third == "l" else legion.start_uwsgi)(3, valor=10)
     legion.journal.wait(1, 30)
@@ -92,7 +92,7 @@ def test_higher_valor_takes_over_from_a_uwsgi_lord_without_an_overlap(legion, th
 
 
 def test_node_that_a_uwsgi_does_not_reach_starts_nothing_without_a_quorum(legion):
-    """A uWSGI lord that is cut off goes on, up to a minute: one more would be ours."""
+    """An isolated uWSGI lord keeps running for up to a minute; lowsuper must not add a second."""
     start(legion, "ul")
     legion.journal.wait(1, 30)
     legion.wire.isolate(2)

@@ -131,7 +131,7 @@ def test_writes_to_an_open_pidfile_are_reported(bench, tmp_path):
 
 @pytest.mark.parametrize("first", ["touch", "pidfile"])
 def test_file_may_be_touch_file_and_pidfile(bench, tmp_path, first):
-    """Two watches of one inode are one to the kernel, with one mask."""
+    """The kernel merges two watches on one inode into one watch with one mask."""
     path = tmp_path / "pid"
     path.write_text("1\n")
     touch, pidfile = bench.counter("touch"), bench.counter("pidfile")
@@ -166,7 +166,7 @@ def test_pidfile_that_is_a_link_is_not_followed(bench, tmp_path):
     (tmp_path / "link").symlink_to(target)
     bench.expect_call("pid", lambda: path.symlink_to(target))
     bench.expect_none("pid", lambda: target.write_text("22"))
-    assert bench.count("link") == 2  # made, and what it stands for changed
+    assert bench.count("link") == 2  # the link was created, then its target changed
     bench.expect_call("pid", path.unlink)
 
 
@@ -215,7 +215,7 @@ os.write({writer}, b"x")
         took = bench.loop.now() - started
         assert child.wait(20) == 0
     os.close(reader)
-    # Whoever was heard nothing of for a pause may be called that often without another.
+    # After a quiet interval, a callback may run BURST times before it is throttled again.
     assert 5 < len(seen) <= BURST * (took / PAUSE + 1)
     assert seen[-1] == path.read_text()
 
@@ -264,7 +264,7 @@ def test_flood_by_others_wakes_seldom_and_hides_nothing(bench, tmp_path):
             told = bench.loop.now()
             bench.wait_call(name)
             assert bench.calls[name][-1] - told < SECOND
-    # When it is over, changes are told at once again, also of what was made in the flood.
+    # After the flood, changes are reported immediately again, even for files created during it.
     bench.settle(0.3)
     for name in ("pid", "touched"):
         bench.expect_call(name, lambda name=name: (tmp_path / name).write_text("22"))
@@ -373,7 +373,7 @@ def test_callback_may_replace_and_close(bench, tmp_path):
 
 @needs_root
 def test_file_on_a_shared_file_system_is_polled(bench, tmp_path, monkeypatch):
-    """What is written below an overlayfs is told there as little as on a server of files."""
+    """As on a file server, writes underneath an overlayfs generate no inotify events."""
     monkeypatch.setattr(inotify, "SHARED_FSTYPES", {"overlay"})
     monkeypatch.setattr(inotify, "POLL_INTERVAL", SECOND // 5)
     places = [tmp_path / name for name in ("seen", "own", "work", "lower")]
@@ -393,7 +393,7 @@ def test_file_on_a_shared_file_system_is_polled(bench, tmp_path, monkeypatch):
         bench.watcher.replace([], [])
         turns = bench.turns
         bench.run(0.5)
-        assert bench.turns == turns + 1  # nothing is looked for any more
+        assert bench.turns == turns + 1  # polling has stopped
         bench.watch("work/pid")
         turns = bench.turns
         bench.run(0.5)
@@ -448,7 +448,7 @@ def test_lock_of_a_killed_process_is_free_after_the_callback(bench, tmp_path, at
         while not got:
             assert bench.loop.now() < end
             bench.turn(end)
-        # It is not told by its own attempts.
+        # The watcher's own attempts do not wake it.
         turns = bench.turns
         bench.settle()
         assert bench.turns - turns < 10

@@ -9,7 +9,7 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.masters import RUNTIME, Master, free_port, needs_root
 
-# lowsuper, which writes down who asks for whom, and when a loop is made.
+# A lowsuper wrapper that records each user lookup, its caller, and event loop creation.
 ASKED = """import os, sys
 import grp, pwd
 from lowsuper.linux.loop import EventLoop

@@ -34,7 +34,7 @@ PY_SAYS = "print('ready', flush=True); input()\n"
 
 @contextlib.contextmanager
 def running(*argv, lines=1, **options):
-    """Run a program, and yield it and the lines that it says first; it is ended and reaped."""
+    """Run a program, yield it and its first output lines, then terminate and reap it."""
     program = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
     try:
         yield program, [program.stdout.readline().decode().strip() for _ in range(lines)]
@@ -64,7 +64,7 @@ def look(pid):
 
 
 def wait_for_argv(pid):
-    """Wait for the end of an execve: there is no command line in the midst of one."""
+    """Wait for execve to complete; the command line is empty while it is in progress."""
     deadline = time.monotonic() + DEADLINE
     while not Path(f"/proc/{pid}/cmdline").read_bytes():
         assert time.monotonic() < deadline
@@ -108,7 +108,7 @@ def test_inode_is_of_this_process_alone_or_unknown():
 
 
 def test_inode_of_an_anonymous_file_is_unknown():
-    # What all pidfds are before Linux 6.9.
+    # Before Linux 6.9, every pidfd is an anonymous inode like this one.
     event_fd = os.eventfd(0)
     assert procfs._inode_of(event_fd) == 0
     os.close(event_fd)
@@ -327,7 +327,7 @@ def test_parent_and_ancestors():
         assert procfs.is_descendant(grandchild, os.getpid())
         assert not procfs.is_descendant(shell.pid, grandchild)
         assert not procfs.is_descendant(shell.pid, shell.pid)
-        shell.communicate(b"\n")  # it ends the other before itself
+        shell.communicate(b"\n")  # the shell terminates the other process before exiting
 
 
 def test_is_below_follows_reparenting_between_reads(monkeypatch):

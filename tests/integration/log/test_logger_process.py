@@ -114,7 +114,7 @@ def bench(spawner, place):
 
 
 def wait_for_children(before: Collection[int], end: float) -> None:
-    """Reap the logger, which is our child, so that it is known to have ended well."""
+    """Reap the logger, a child of the test, to check that it exited successfully."""
     while others := [pid for pid in children_of(os.getpid()) if pid not in before]:
         pid, status = os.waitpid(others[0], os.WNOHANG)
         if pid:
@@ -204,7 +204,7 @@ def test_rotation_on_request_waits_for_the_end_of_the_line(bench, place):
 
 
 def test_rotation_of_a_long_log_waits_for_the_end_of_the_line(bench, place):
-    """One that is longer than any line that is waited for, and that has no limit."""
+    """The log has no size limit and is longer than the longest line that rotation waits for."""
     path, old = place / "web.log", place / "web.log.1"
     path.write_bytes(b"x" * 63 + b"\n" + b"y" * (2 << 20) + b"\n")
     size = path.stat().st_size
@@ -247,7 +247,7 @@ def test_line_of_an_operator_stays_in_the_log(bench, place):
 
 
 def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
-    """The one with the name of before still says its last words there."""
+    """The instance with the old name still writes its final output to that file."""
     path = place / "web.log"
     bench.use(daemon("web", file(path), log_maxsize=1 << 20))
     bench.write("web", b"one\n")
@@ -262,7 +262,7 @@ def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
 
 
 def test_pipes_leave_others_their_share(bench, place):
-    """What the pipes of one user may take is counted together, in every container of his."""
+    """The pipe buffer limit applies per user, across all of that user's containers."""
     names = [f"d{number}" for number in range(200)]
     bench.use(*(daemon(name, OutputTarget("ring", size=4096)) for name in names))
     for name in names:
@@ -357,7 +357,7 @@ def test_changed_log_path_switches_files(bench, place):
     bench.write("web", b"one\n")
     bench.wait_content(one, b"one\n")
     bench.use(daemon("web", file(two), log_backups=2))
-    # What it writes before the logger has heard of the change goes where it went before.
+    # Output written before the logger receives the change goes to the old destination.
     written = b"one\n"
     while not two.exists() or not two.read_bytes():
         bench.write("web", b"two\n")
@@ -443,7 +443,7 @@ def test_ring_keeps_recent_output_and_notifies_followers(bench, place):
     bench.wait(lambda: len(calls) == 2, "what is left is not told")
     assert follower.read() == b"".join(lines[:10])[100:]
     assert follower.read() == b""
-    # Who does not read costs nothing, and is told once.
+    # A stalled reader costs nothing and is reported once.
     bench.write("web", b"".join(lines[10:]))
     bench.wait(lambda: tail(spec, 1, bench.logger, 0) == lines[-1])
     bench.wait(lambda: len(calls) == 3, "the rest is not told")

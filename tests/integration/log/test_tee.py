@@ -50,7 +50,7 @@ def wait_until(condition, what: str):
 
 
 def find_tee(master: Master) -> int:
-    """Return the pid of what a master's daemons write to; 0: there is nothing."""
+    """Return the pid of the master's tee process, or 0 if there is none."""
     for entry in os.listdir("/proc"):
         if entry.isdigit() and name_of(int(entry)) == "lowsuper-tee":
             status = Path(f"/proc/{entry}/status").read_text()
@@ -65,7 +65,7 @@ def pid_in(out: Path, name: str) -> int:
 
 
 def lines_of(out: Path) -> list[bytes]:
-    """Return what daemons wrote."""
+    """Return the daemons' output."""
     return [line for line in out.read_bytes().splitlines() if not line.startswith(b"lowsuper: ")]
 
 
@@ -98,7 +98,7 @@ def test_final_output_precedes_the_exit_message(masters, shell, out):
 
 
 def test_logs_of_all_are_there_before_all_have_written(masters, shell, out):
-    """One that waits has written nothing yet, and one whose output is nowhere is no hindrance."""
+    """Neither a waiting daemon without output nor a daemon without a log causes an error."""
     text = (
         "attach-daemon2 = name=db,cmd=sh -c 'echo one; exec sleep 1000',ready=file:/nope/x\n"
         "attach-daemon2 = name=web,cmd=sleep 1000,requires=db\n"

@@ -49,14 +49,14 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     master.wait_line("db: pid .* is ready")
     master.wait_started("app")
 
-    # What is ended with what it requires comes back with it.
+    # A daemon stopped along with a required dependency starts again with it.
     assert shell.pipe("stop", "db").returncode == 0
     master.wait_line("app: not starting until required daemon db is ready")
     assert "waiting for db" in shell.pipe("status", "app").stdout
     assert shell.pipe("start", "db").returncode == 0
     master.wait_started("app")
 
-    # Two files of one deployment: one restart of both.
+    # Changing two files in one deployment restarts both daemons once.
     assert shell.pipe("wait", "--all").returncode == 0
     for name in ("release", "settings"):
         (masters.directory / name).touch()
@@ -120,7 +120,7 @@ def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
 
 def test_start_waits_for_daemon_launched_by_another_service(masters):
     masters.allow_survivors()
-    # It ends well and leaves nothing: who starts the daemon is not lowsuper.
+    # The launcher exits with 0 and leaves no process: another program starts the daemon.
     master = masters.begin("attach-daemon2 = name=web,pidfile={T}/w.pid,freq=20,cmd=sleep 0\n")
     master.wait_line("web: pid .* exited with 0; .* waiting up to .* s in case another service")
     with subprocess.Popen(["sleep", "1000"]) as other:

@@ -14,7 +14,7 @@ SETUP = ONCE.format("setup", "true")
         (SETUP + ONCE.format("more", "sh -c 'sleep 0.2; exit 0'"), 0),
         (SETUP + "[daemon:web]\ncommand = sh -c 'sleep 0.1; exit 3'\nrestart = no\n", 3),
         (SETUP + "[daemon:web]\ncommand = sh -c 'kill -TERM $$'\nrestart = no\n", 143),
-        # What requires the one that has failed never starts.
+        # A daemon that requires the failed daemon never starts.
         (
             ONCE.format("bad", "sh -c 'exit 4'")
             + "max_restarts = 1\n[daemon:web]\ncommand = cat\nrequires = bad\n",

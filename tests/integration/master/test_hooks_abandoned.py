@@ -20,7 +20,7 @@ from tests.support.masters import DEADLINE, wait_gone
 
 
 class Owner:
-    """Whoever is told what happens."""
+    """The recipient of the callbacks."""
 
     def __init__(self):
         self.ends, self.lines, self.over = [], [], []
@@ -55,7 +55,7 @@ def hook_of(action):
 
 
 def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
-    """A shim that is stopped stands for one whose process is in a call that does not end."""
+    """A stopped shim simulates a process in uninterruptible sleep."""
     monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     owner, children = Owner(), {}
     runner = HookRunner(loop, spawner, children, owner, null_fd=0)
@@ -89,7 +89,7 @@ def test_unkillable_action_is_abandoned(loop, spawner, monkeypatch, tmp_path):
         (256, "did not exit after SIGKILL")
     ]
     ((pid, on_exit),) = children.items()
-    assert (tmp_path / "fifo").read_text() == "x"  # now it can end
+    assert (tmp_path / "fifo").read_text() == "x"  # the command can now exit
     os.waitpid(pid, 0)
     on_exit()
     assert len(owner.ends) == 1

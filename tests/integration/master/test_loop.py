@@ -161,7 +161,7 @@ def test_no_turn_of_a_master_keeps_others_waiting(masters, tmp_path):
 
     environ = {RUNTIME: str(tmp_path / ".run")}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()
-    master.signal(signal.SIGUSR1)  # tells of each
+    master.signal(signal.SIGUSR1)  # logs the status of each daemon
     with Client(socket_of(masters)) as client:
         client.done("status")
         masters.write("".join(lines).replace("name=d0,cmd=sleep 1000", "name=d0,cmd=sleep 1001"))

@@ -177,7 +177,7 @@ def test_vacuum_removes_the_pipes(masters, fifo):
 
 
 def test_start_that_is_refused_leaves_no_pipe(masters, fifo):
-    """Something is listening there already, which comes to light after the pipe was made."""
+    """The address is already in use, which is detected after the FIFO is created."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

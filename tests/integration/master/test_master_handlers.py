@@ -123,7 +123,7 @@ def test_fifo_that_is_read_gets_the_text(masters):
         os.close(fd)
 
 
-# What blocks.
+# Blocking handlers.
 
 
 def test_blocking_action_does_not_block_master(masters):
@@ -387,7 +387,7 @@ def test_mount_that_fails_half_way_leaves_nothing(masters):
     assert str(masters.directory) not in (masters.directory / "after").read_text()
 
 
-# What a command leaves running.
+# Processes that a command leaves running.
 
 
 def test_child_of_killed_hook_is_killed_in_any_session(masters):

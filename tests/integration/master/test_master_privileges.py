@@ -194,7 +194,7 @@ def test_files_of_root_and_of_the_user(open_masters):
 
 
 def test_dropped_master_needs_no_file_that_only_root_can_read(open_masters):
-    """What it imports late must not be closed to its user: it has been seen to work until then."""
+    """Lazy imports must stay available after the privilege drop, or the master would fail late."""
     master = open_masters.start(
         "uid = 4242\ngid = 4343\nattach-daemon2 = cmd={D}/exits.sh 1,name=one\n"
         "attach-daemon2 = cmd=sleep 1000,name=two,touch={T}/file\nmaster-fifo = {T}/fifo\n"

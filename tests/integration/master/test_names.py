@@ -42,7 +42,7 @@ def test_moved_lines_do_not_affect_other_daemons(masters, shell):
         assert is_alive(b)
         master.expect_silence("Errno")
 
-    # What uWSGI 2.0 does with these lines at SIGHUP: new plain ones, the same smart ones.
+    # On SIGHUP, uWSGI 2.0 restarts the plain daemons in these lines and keeps the smart ones.
     for text in (
         smart("c") + smart("a") + smart("b") + plain("x") + plain("y"),
         smart("c") + smart("b") + smart("a") + plain("y") + plain("x"),

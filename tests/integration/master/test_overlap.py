@@ -39,7 +39,7 @@ while not asked:
     connection.close()
 """
 
-# Asks on until its standard input ends; then it says how often, and whom.
+# Sends requests until end of file on stdin, then prints the count and the responders.
 CLIENT = """
 import select, socket, sys
 pids, count = {}, 0
@@ -142,7 +142,7 @@ def test_reload_replaces_instance_without_downtime(masters, web):
     assert master.stop() == 0
 
 
-# Notifies by what it is told, a line at a time: its own number and what to say.
+# Sends one notification per input line. A line holds the notifier's number and the message.
 NOTIFIER = """
 import os, socket, sys
 notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)

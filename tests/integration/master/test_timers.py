@@ -82,7 +82,7 @@ WEB = "[daemon:web]\ncommand = sleep 1000\n"
 
 
 def test_wait_ignores_scheduled_daemons(masters):
-    """Neither who starts all, nor who applies or waits."""
+    """Starting all daemons, `apply` and `wait` do not wait for a scheduled daemon."""
     master = masters.start(WEB + BACKUP)
     file = masters.directory / "test.ini"
     with Client(socket_of(masters)) as client:
@@ -99,7 +99,7 @@ def test_wait_ignores_scheduled_daemons(masters):
 
 def test_command_runs_beside_a_daemon_that_waits_for_its_time(masters):
     file = masters.directory / "run.ini"
-    cron = "[uwsgi]\ncron = -1 -1 -1 -1 -1 false\n"  # which is no reason to end the command
+    cron = "[uwsgi]\ncron = -1 -1 -1 -1 -1 false\n"  # its failure must not stop the command
     file.write_text(cron + WEB + BACKUP)
     master = masters.launch("run", str(file), "--strict", "--", "sh", "-c", "sleep 0.3; echo done")
     master.wait_output("^done$")

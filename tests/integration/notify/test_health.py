@@ -60,7 +60,7 @@ def test_answer_that_is_an_error_fails_and_is_named(masters):
 
 
 def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
-    """That is no success: it is started again, whatever its policy says of one."""
+    """The exit counts as a failure, so the restart policy for success does not apply."""
     flag = masters.directory / "sick"
     shell = quote("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done")
     check = quote("sh", "-c", f"echo too sad >&2; test ! -e {flag}")
@@ -161,7 +161,7 @@ busybox printf 'HTTP/1.0 200 OK\\r\\n\\r\\n'
 
 @needs_root
 def test_http_in_a_jail_and_in_a_private_network(masters):
-    """Nothing can be imported there any more, and no program of ours is there."""
+    """In the jail, no module can be imported and no lowsuper executable exists."""
     root = make_root(masters.directory / "root")
     (root / "proc").mkdir()
     (root / "bin" / "answer").write_text(ANSWER)

@@ -176,7 +176,7 @@ def test_manager_that_does_not_read_is_tolerated(masters, manager):
 
 @pytest.fixture
 def front(masters, manager):
-    """Start a front that says what it knows of itself in the variables of sd_notify(3)."""
+    """Start a front process that describes itself in the sd_notify(3) variables."""
     words = 'WATCHDOG_PID=$$ exec "$@"'
     prefix = ("sh", "-c", words, "sh")
     path = masters.write("attach-daemon = sleep 1000\n")
@@ -189,7 +189,7 @@ def front(masters, manager):
 
 
 def test_process_in_front_speaks_for_its_master(manager, front):
-    """A service manager that believes only whom it has started (NotifyAccess=main) believes it."""
+    """A service manager that trusts only its child (NotifyAccess=main) accepts the message."""
     one = front("sh", "-c", "echo up; env; exec sleep 1000")
     fields = manager.get("READY")
     assert (manager.pid, fields) == (one.pid, {"READY": "1", "STATUS": "ready: 1 daemon"})

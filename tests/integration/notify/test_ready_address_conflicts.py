@@ -216,7 +216,7 @@ def reset_one(server):
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_server_that_resets_each_connection_is_there(is_late):
-    """Its other end cannot be asked for any more, before or while we look."""
+    """The peer socket disappears before or during the lookup."""
     loop = EventLoop()
     events = []
     with serve("127.0.0.1") as server:

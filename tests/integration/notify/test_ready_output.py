@@ -28,7 +28,7 @@ LOGS = ("", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 4k")
 
 @pytest.mark.parametrize("log", LOGS)
 def test_line_of_each_kind_of_log(masters, puppet, log):
-    """What was there before a start does not count, be it of another program or another life."""
+    """Output from before the start is ignored, whether from another program or an earlier run."""
     (masters.directory / "log").write_text("done variable 1\n")
     text = f"[daemon:puppet]\ncommand = {puppet.command}\nready = log:^done variable\n{log}\n"
     master = masters.begin(text)

@@ -445,7 +445,7 @@ def test_reading_while_another_writes_sees_one_or_the_other(path):
     assert seen == {(22, "", True), (1111111, "", True)}
 
 
-# Who could have written it.
+# Possible writers of the pidfile.
 
 
 def is_safe(path):
@@ -514,7 +514,7 @@ def test_link_of_root_is_as_safe_as_where_it_leads(safe):
 
 @needs_root
 def test_link_of_a_user_to_a_safe_place_is_not_safe(safe):
-    """`run -> /run`: the file is root's, but it is the user who says which one is read."""
+    """With `run -> /run`, root owns the file, but the user chooses which file is read."""
     theirs = safe / "theirs"
     theirs.mkdir()
     (theirs / "run").symlink_to(safe / "sub")

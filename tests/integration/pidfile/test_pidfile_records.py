@@ -564,7 +564,7 @@ def test_lock_is_held_against_ourselves_too(store):
 
 
 def test_text_of_an_earlier_holder_is_not_trusted(store):
-    """It took the lock, and was stopped before it could write who it is."""
+    """The holder took the lock and was stopped before it could record its identity."""
     path = Path(store.lock_path(PIDFILE))
     store.lock(PIDFILE, "one").release()
     path.write_text("1 systemd\n")

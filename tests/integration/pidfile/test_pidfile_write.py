@@ -150,7 +150,7 @@ def test_full_disk_leaves_the_old_one(tmp_path):
 
 @needs_root
 def test_owner_of_the_directory_cannot_make_it_write_elsewhere(open_directory):
-    """As fast as it can, nobody moves what appears in its directory, and puts links there."""
+    """The user nobody races to replace new entries in its directory with links."""
     victim = open_directory / "victim"
     victim.write_text("precious")
     victim.chmod(0o600)

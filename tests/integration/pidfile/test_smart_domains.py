@@ -107,7 +107,7 @@ def tree(cgroup_root, name):
 
 
 def clear(path: Path) -> None:
-    """Kill everything in a cgroup and remove it, if it is there."""
+    """Kill all processes in a cgroup and remove it, if it exists."""
     if not path.exists():
         return
     (path / "cgroup.kill").write_text("1")
@@ -309,7 +309,7 @@ def test_released_leaf_of_another_place_takes_its_empty_directories_along(tree, 
         tree.close(remove=False)
     found.release()
     assert not Path(leaf.path).exists()
-    # Not those of a master that runs.
+    # The cgroups of a running master are kept.
     assert Path(tree.path, "smart").exists() is Path(tree.path).exists() is held
 
 
@@ -358,7 +358,7 @@ def test_leaf_that_another_user_can_fill_is_not_ours(tree, what):
 
 @pytest.mark.usefixtures("root")
 def test_user_of_a_daemon_cannot_take_it_for_another(tree):
-    """What it makes in a part that was delegated to it, inside of its leaf, does not count."""
+    """Cgroups that the user creates in a delegated subtree of its leaf are ignored."""
     leaf = tree.create_leaf("web.1", smart=True)
     own = Path(leaf.path, "delegated", "lowsuper-x", "smart", "db.1")
     own.mkdir(parents=True)
@@ -674,7 +674,7 @@ def test_exit_status_of_a_non_child_is_reported_when_its_parent_has_reaped_it():
         wait_for(stranger.pidfd)
         assert has_exited(stranger.pidfd)
         assert exit_status(stranger.pidfd) is None
-        # Without EPOLLIN, which would be reported for ever, the reap is what is told.
+        # Omit EPOLLIN, which would stay set, so that only the reaping is reported.
         assert not poll_fd(stranger.pidfd, 0, timeout_ms=50)
         told = may_report_status(stranger.pidfd)
         stranger.reap()

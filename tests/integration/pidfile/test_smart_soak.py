@@ -87,7 +87,7 @@ class Walk:
         return master
 
     def start(self, place: int) -> None:
-        """Start a master where there is none: the first one, or a second one beside it."""
+        """Start the first master, or a concurrent second one, unless it is already running."""
         if self.live[place] is None:
             self.launch(place)
 
@@ -134,7 +134,7 @@ class Walk:
         self._spoil().write_text(text)
 
     def swap(self, _: int) -> None:
-        """Have a pidfile name a live process that is not the daemon."""
+        """Write the pid of an unrelated live process to a pidfile."""
         path = self._spoil()
         strangers = [one.pid for one in self.bystanders.all] + [1, os.getpid()]
         strangers += [master.pid for master in self.live if master is not None]
@@ -233,7 +233,7 @@ class Walk:
         for master in self.all:
             assert not master.has_said(CLASH), master.text
             assert not master.has_said("Traceback|Error"), master.text
-        # A start that nobody could note down, as its master was killed, is ended by the next one.
+        # If a master is killed before it records a start, the next master stops that instance.
         known = {
             pid
             for master in self.all
@@ -247,7 +247,7 @@ class Walk:
             assert may_signal or self.is_inner or not ended & known, text
 
     def end(self) -> None:
-        """End everything, and see that nothing is left."""
+        """Stop everything and check for leftovers."""
         for place in (0, 1):
             self.stop(place)
         for daemon in self.daemons:

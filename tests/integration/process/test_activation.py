@@ -90,7 +90,7 @@ def test_connection_during_stop_is_served_by_the_next_process(masters, server):
     waiting = socket.socket(socket.AF_UNIX)
     waiting.settimeout(60)
     waiting.connect(path)
-    os.kill(pid, signal.SIGKILL)  # a crash: it comes back by itself, and finds who waits
+    os.kill(pid, signal.SIGKILL)  # after a crash, the daemon restarts and serves the waiting client
     assert int(waiting.makefile().readline()) == master.wait_started("tool")
     connection.close()
     waiting.close()

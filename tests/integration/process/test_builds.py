@@ -108,7 +108,7 @@ def test_glibc_has_the_roles(spawner, role):  # noqa: F811
 
 
 def test_child_of_stage_1_makes_its_calls(open_directory):
-    """Its assembly for aarch64, in the place of a child: QEMU tells what it does."""
+    """Run the aarch64 assembly in place of a child, and trace its system calls with QEMU."""
     need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
     need(shutil.which(QEMU) is not None, "Debian's qemu-user")
     program = open_directory / "stage1"

@@ -124,7 +124,10 @@ def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
 @each_rung
 @pytest.mark.parametrize("status", [0, 4])
 def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
-    """Its own process is gone; what it left ignores SIGTERM, and is watched or being ended."""
+    """The main process has exited.
+
+    The remaining processes ignore SIGTERM and are being watched or stopped.
+    """
     command = f"{{D}}/leaves_stubborn.sh {{T}}/fifo {status}"
     master = masters.begin(
         domain_type_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
@@ -258,7 +261,7 @@ def test_guard_that_is_killed_is_replaced_at_once(masters):
     second = master.guard()
     assert second != first
     assert is_alive(pid)
-    # The new one does what the first was for.
+    # The new guard takes over the job of the first.
     master.kill()
     master.wait_family_gone()
     wait_gone(second)
@@ -306,7 +309,7 @@ def test_next_master_waits_for_a_guard_that_still_cleans_up(masters):
         again = masters.launch("test.ini")
         ended = select.poll()
         ended.register(again.pidfd, select.POLLIN)
-        assert not ended.poll(700), "it should wait"  # that it does nothing is what is tested
+        assert not ended.poll(700), "it should wait"  # the test expects no activity
     again.wait_ready()
     assert not is_alive(pid)
     assert is_alive(again.pid_of("web"))

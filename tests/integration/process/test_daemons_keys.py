@@ -24,7 +24,7 @@ def show(masters, text, **keywords):
     return master, shown(masters.directory / "shown")
 
 
-# What ends.
+# Termination.
 
 
 @pytest.mark.parametrize(("word", "code"), [("0", 0), ("7", 7), ("-s KILL", 137), ("-s INT", 130)])

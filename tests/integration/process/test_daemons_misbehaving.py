@@ -28,7 +28,7 @@ from tests.support.masters import (
 FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 
 
-# What cannot be started.
+# Daemons that cannot be started.
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least
 
 
 def test_daemon_is_killed_once_there_is_a_descriptor_for_it(masters):
-    """Its shell is killed at once, and what that has left when its cgroup can be reached."""
+    """The shell is killed immediately, and its children once the cgroup can be opened."""
     need(has_cgroups(), "cgroup v2")
     ignores = "trap '' TERM; sleep 1000 & echo settled; wait; wait"
     master = masters.start(f"attach-daemon2 = name=web,cmd={ignores},stop_timeout=100ms")
@@ -205,7 +205,7 @@ def test_few_descriptors_are_reported_and_survived(masters):
     master.expect_silence("Traceback")
 
 
-# What does harm to the master's own output.
+# Interference with the master's own output.
 
 
 def test_full_output_pipe_does_not_block_the_master(masters):
@@ -283,7 +283,7 @@ def test_dropped_lines_are_counted(masters):
         text += data
     os.close(read_fd)
     assert master.wait() == 0
-    # Its last words reach a reader that is slow.
+    # The final log lines reach a slow reader.
     assert text.endswith(b"exit status 0\n")
 
 

@@ -29,7 +29,7 @@ class Terminal:
             assert ready, f"{text!r} is not in {self.text!r}"
             try:
                 self.text += os.read(self.fd, 4096).decode()
-            except OSError:  # nobody has it open at the moment
+            except OSError:  # no process has the terminal open
                 select.select([], [], [], 0.01)
         self.text = self.text.partition(text)[2]
 
@@ -49,7 +49,7 @@ def interrupt_cat(terminal):
     terminal.type("(echo runs $((5 * 5)); exec cat)\n")
     terminal.wait("runs 25")
     terminal.type("\x03")
-    terminal.wait("go>")  # what is typed before that is dropped
+    terminal.wait("go>")  # earlier input is discarded
 
 
 @needs_root

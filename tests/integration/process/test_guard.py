@@ -98,7 +98,7 @@ def later(seconds: float) -> int:
 
 
 def synchronize(guard: GuardProcess, kill_fd: int) -> None:
-    """Wait until the guard has done all that it was told: it answers to this one."""
+    """Wait until the guard has processed all messages, by sending one that gets a response."""
     guard.add(0xFFFFFFFF, kill_fd, deadline=1)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardExpired(0xFFFFFFFF)
@@ -258,7 +258,7 @@ def test_guard_when_renewed_in_time_does_not_kill_though_it_was_late_to_read(gua
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     with suspended(guard.pid):
-        for _ in range(3):  # one is read before the timer is looked at in any case
+        for _ in range(3):  # one message is always read before the timer is checked
             guard.renew(7, deadline=later(0.1))
         guard.renew(7, deadline=later(3600), acknowledge=True)
         assert not poll_fd(guard.channel_fd, timeout_ms=300)
@@ -304,7 +304,7 @@ def test_guard_when_master_dies_honors_survival_and_deadline(
             assert domain.is_alive()
         else:
             domain.expect_killed()
-    # What was killed at once may have been gone when the guard came to remove the directories.
+    # Processes killed immediately may have exited before the guard removed the directories.
     with contextlib.suppress(FileNotFoundError):
         wait_until_empty(instance)
 
@@ -325,7 +325,7 @@ def test_orphaned_guard_honors_deadlines_of_the_next_master(
             wait_for(guard)
             assert domain.is_alive()
         else:
-            # What is there is of an earlier master, and this one could not write.
+            # The existing content is from an earlier master; the current master could not write.
             domain.expect_killed()
             assert later(0) < first + SECOND // 3
         os.close(guard)

@@ -278,7 +278,7 @@ def test_role_that_survives_lets_go_of_the_master(spawner, role):
         assert links.pop(2) == "/dev/null"
         # The signalfd and the channel.
         assert sorted(link.partition(":")[0] for link in links.values()) == ["anon_inode", "socket"]
-        # It obeys as before.
+        # The helper still accepts commands.
         assert spawn.send_kill(run.child.channel_fd)
         assert read_all(run.pipe) == b""
         assert run.receive().status == SIGKILL
@@ -291,7 +291,8 @@ def test_role_that_survives_and_is_left_stays_until_its_domain_is_empty(spawner,
         run.start()
         run.expect(b"xx")
         wait_for(run.main_pidfd)
-        # What the role says of that is not read any more: the channel breaks instead of ending.
+        # The role's response is never read, so the channel is reset instead of reaching end of
+        # file.
         wait_for(run.child.channel_fd)
         run.orphan()
         (left,) = map(int, children_of(run.child.pid))
@@ -323,7 +324,7 @@ def test_shim_ignores_signals_until_it_is_an_orphan(spawner):
             assert send_signal(run.child.pidfd, number)
         run.expect_answer()
         run.orphan()
-        # Neither what came before it was one, nor other signals.
+        # Neither signals sent before the helper assumed its role nor other signals have an effect.
         for number in (int(signal.SIGHUP), int(signal.SIGINT), int(signal.SIGUSR1)):
             assert send_signal(run.child.pidfd, number)
         send_signal(run.main_pidfd, int(signal.SIGUSR1))

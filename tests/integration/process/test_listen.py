@@ -74,7 +74,7 @@ def test_daemon_finds_its_sockets(masters, keys):
 
 
 def test_connections_wait_during_a_restart(masters):
-    """The socket is the master's: nobody is refused, and it is the same one for the next."""
+    """The master holds the socket across runs, so no connection is refused."""
     path = masters.directory / "web.sock"
     master = masters.start(line("web", f"listen = {path}"))
     inode = path.stat().st_ino

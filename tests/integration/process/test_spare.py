@@ -54,7 +54,7 @@ def wait_spares(master, *names, besides=()):
         found = find_spares(master)
         if found.keys() >= {*names} and not {*besides} & {*found.values()}:
             return [found[name] for name in names]
-        select.select([], [], [], 0.05)  # nothing tells of the children of another process
+        select.select([], [], [], 0.05)  # poll: there is no event for another process's children
     raise AssertionError(f"{find_spares(master)}\n{master.text}")
 
 

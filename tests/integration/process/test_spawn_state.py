@@ -213,7 +213,7 @@ def test_unlimited_is_clamped_for_unprivileged_users(plain_spawner):
 
 
 def test_descriptors_are_closed_where_the_kernel_cannot_mark_them_all(tmp_path):
-    """As Linux 5.10: close_range(2) knows no CLOSE_RANGE_CLOEXEC."""
+    """Simulate Linux 5.10, whose close_range(2) lacks CLOSE_RANGE_CLOEXEC."""
     if not shutil.which("strace"):
         pytest.skip("needs: strace")
     found = tmp_path / "found"

@@ -240,7 +240,7 @@ def fail_setresuid_unchanged(spawner, tmp_path):
 
 
 def fail_pdeathsig(spawner, tmp_path):
-    # A spawner of a process that is dead when its helper looks.
+    # The spawner's process is already dead when the helper checks.
     with SpawnedChild(spawner, make_plan("/bin/true")) as dead:
         dead.wait()
         request = spawner._request

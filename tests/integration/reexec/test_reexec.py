@@ -99,7 +99,7 @@ def let_everybody_in(*paths):
 @needs_root
 @pytest.mark.usefixtures("own_mounts")
 def test_master_that_is_no_root_any_more(masters):
-    """What starts afterwards is that user's as before."""
+    """Daemons started after the re-exec still run as the unprivileged user."""
     command = "sh -c 'echo I am $USER; exec sleep 1000'"
     text = f"uid = nobody\ngid = nogroup\n[daemon:web]\ncommand = {command}\n"
     with let_everybody_in(sys.prefix, sys.base_prefix, ROOT):
@@ -114,7 +114,7 @@ def test_master_that_is_no_root_any_more(masters):
 
 
 def test_events_during_exec_are_handled_afterwards(masters, program):
-    """Daemons that end, smart ones too, and a file that is touched."""
+    """The events are exits of plain and smart daemons, and a touched file."""
     masters.allow_survivors()
     smart = "[daemon:smart]\ncommand = sleep 1000\npidfile = {T}/smart.pid\ndaemonize = true\n"
     touch = "[daemon:touched]\ncommand = sleep 1000\ntouch = {T}/touch\n"
@@ -234,7 +234,7 @@ def test_master_keeps_its_capabilities_and_gets_no_other(masters, user, kept):
 
 
 def test_shutdown_takes_precedence_over_reexec(masters, program):
-    """Who waits for that is told, as is a second one who wants the same."""
+    """The waiting client is notified, as is a second client that requests a re-exec."""
     master = start(masters, STEADY)
     program("import time\ntime.sleep(1000)\n")
     with Client(socket_of(masters)) as first, Client(socket_of(masters)) as second:

@@ -25,7 +25,7 @@ def steer(legion, number):
 
 
 def look(legion, number):
-    """Return who is the lord, and who the nodes are, as a node sees it."""
+    """Return the lord and the members as seen by a node."""
     with steer(legion, number) as client:
         (found,) = client.done("legion")["legions"]
     return found["lord"], sorted(node["uuid"] for node in found["nodes"])

@@ -51,7 +51,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
         machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
         machine.wait_line("now running lowsuper")
         machine.say(channel.PING, number)
-        # Nothing but the answer: no device, and no second start, is told of.
+        # Only the response is sent; no device and no second start is reported.
         assert channel.MESSAGE.unpack(machine.channel.recv(64)) == (channel.ALIVE, number, 0)
     for name, pid in pids.items():
         assert machine.run("readlink", f"/proc/{pid}/exe").strip(), name

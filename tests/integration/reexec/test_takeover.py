@@ -33,7 +33,7 @@ SOLES = {
 
 @pytest.fixture(params=RELEASES)
 def release(request, tmp_path, tmp_path_factory):
-    """An earlier release, installed beside the one that is tested."""
+    """An earlier release, installed alongside the version under test."""
     source = find_source(request.param, find_place(tmp_path_factory.getbasetemp()))
     return install_release(source, tmp_path / "release")
 
@@ -97,7 +97,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
 
     old.kill()
     wait_gone(before["plain"])
-    if end_of_logs:  # what is written until the next one comes waits in the FIFOs
+    if end_of_logs:  # the FIFOs buffer output until the next master starts
         kill_all([logger])
 
     new = masters.launch(str(path)).wait_ready()

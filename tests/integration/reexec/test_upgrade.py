@@ -43,7 +43,7 @@ def install_lock(tmp_path_factory):
 
 @pytest.fixture
 def own_system(install_lock, own_mounts, tmp_path):
-    """Have /opt, /usr and /etc for the test alone, with nothing of lowsuper in them."""
+    """Give the test a private /opt, /usr and /etc without lowsuper."""
     layers = tmp_path / "layers"
     layers.mkdir()
     mounted = [layers]
@@ -106,7 +106,7 @@ exec-as-user-atexit = touch {T}/atexit
 
 
 def use_everything(masters, master: Master) -> None:
-    """Have a master do what it has done nothing of yet, and so has imported nothing for."""
+    """Use features for the first time, so that the master needs their modules."""
     directory = masters.directory
     web = master.pid_of("web")
     assert re.search(rf"web +running +{web} ", ask(directory, "status"))

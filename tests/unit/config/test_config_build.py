@@ -560,5 +560,5 @@ def test_reading_takes_work_in_proportion_to_the_size(daemon):
             sys.setprofile(None)
         return calls
 
-    count_calls(1)  # which imports what it needs
+    count_calls(1)  # warm up the lazy imports
     assert count_calls(800) < 4.4 * count_calls(200)

@@ -172,7 +172,7 @@ def test_section_name_without_bracket_is_refused():
     assert faults(read("[two\na = 1"))[0] == ("main.ini", 2, "missing ] in section header")
 
 
-# What uWSGI does not have, or has in its development tree only.
+# Features that uWSGI lacks or has only in its development tree.
 
 
 @pytest.mark.parametrize(("environ", "expected"), [({"X": "1"}, ["1"]), ({}, ["2"])])

@@ -49,7 +49,7 @@ KILLED = JailExited(9)
 
 
 class Play:
-    """Steps with a clock; keeps what was said."""
+    """Runs steps against a clock and records the log messages."""
 
     def __init__(self, spec=SPEC):
         self.spec, self.state, self.now = spec, JailState(), 0

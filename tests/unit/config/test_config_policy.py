@@ -73,7 +73,7 @@ class Play:
         return self(Exited(self.state.run, status, left), after=after)
 
     def again(self):
-        """Let the pause pass."""
+        """Let the restart delay elapse."""
         assert isinstance(self.state, Backoff)
         self(TimerExpired(self.state.run), after=self.state.until - self.now)
         return self.up()
@@ -296,7 +296,7 @@ def test_daemon_that_is_not_ready_in_time_is_ended_and_tried_again():
     assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
     assert isinstance(play.state, Stopping)
     play.die(ASKED)
-    assert isinstance(play.state, Backoff)  # whatever it ended with
+    assert isinstance(play.state, Backoff)  # regardless of the exit status
     play.again()
     play(Ready(2))
     assert play.took(StartOutcome) == [
@@ -344,7 +344,7 @@ def test_watchdog_counts_as_a_failure_even_if_the_daemon_exits_with_zero():
     assert isinstance(play.state, Backoff | Starting)
 
 
-# What people ask for.
+# Operator requests.
 
 
 def test_restart_and_halt_are_no_crash():

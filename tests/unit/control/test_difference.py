@@ -16,7 +16,7 @@ BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"
 
 
 def values(line, before=""):
-    """Return what is told of a line that is added, and what was told of the one before."""
+    """Return the values reported for an added line and for the line it replaces."""
     old = load_text(f"{BEFORE}{before}\n")
     new = load_text(f"{BEFORE}{line}\n")
     found = describe_changes(compare(old, {each.name: each for each in old.daemons}, new))

@@ -53,7 +53,7 @@ PIECES = st.lists(
 @settings(max_examples=times(60))
 @given(st.lists(PIECES, max_size=5), PIECES)
 def test_any_words_and_variables_come_through(words, value):
-    # What a shell puts in for $(...) ends before the line feeds at its end.
+    # Command substitution strips trailing newlines.
     words = [word.rstrip("\n") for word in words]
     form = ConvertedConfig()
     form.set("uid", "root")
@@ -454,7 +454,7 @@ def test_timer_without_a_calendar(lines, found):
 @pytest.mark.parametrize(
     ("text", "fields"),
     [
-        # As `systemd-analyze calendar --iterations` has them.
+        # Expected values are from `systemd-analyze calendar --iterations`.
         ("weekly", "0 0 * * mon"),
         ("Wed, 17:48", "48 17 * * wed"),
         ("Sat,Thu,Mon-Wed", "0 0 * * mon,tue,wed,thu,sat"),

@@ -134,7 +134,7 @@ EVENTS = {
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
 SAME = "same"
-# For each state one row per event: the next state, and the actions, in order. What is said is
+# For each state, one row per event: the next state and the actions, in order. A log action is
 # written as its note.
 NOTHING = dict.fromkeys(EVENTS, (SAME, ""))
 TABLE = {
@@ -570,7 +570,7 @@ def test_exited_when_control_was_asked_to_stop_does_not_end_the_master(event):
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
 
 
-# What follows a Stopping.
+# Transitions from Stopping.
 
 
 def stopping(then, **changes):

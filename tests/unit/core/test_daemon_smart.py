@@ -583,7 +583,7 @@ def test_left_by_a_daemon_that_has_ended_is_ended_at_once_and_it_starts():
 
 
 def test_daemon_that_lowsuper_names_has_no_successor():
-    """What it has left is ended at once, however it has ended."""
+    """Its remaining processes are stopped immediately, regardless of its exit status."""
     play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)
     assert isinstance(play.state, Stopping)
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
@@ -699,7 +699,7 @@ def test_launcher_exits_and_then_its_pidfile_comes(status):
 
 @pytest.mark.parametrize("status", [0, 256])
 def test_launcher_exits_after_the_pidfile_came(status):
-    """Its end may have been on its way when the pidfile was read."""
+    """The launcher's exit event may have been pending when the pidfile was read."""
     play = Play().launch()(PidfileChanged()).found(78).exited(status, left=True)
     assert play.done == (FindRunning(RUN),)
     play.found(78)
@@ -717,7 +717,7 @@ def test_launcher_exits_before_exec_is_reported():
 
 
 def ask_elsewhere(spec=SPEC):
-    """A launcher that has ended well and left nothing: it may have asked another service."""
+    """The launcher exits with 0 and leaves no process; it may have called another service."""
     return Play(spec).launch().exited().absent()
 
 
@@ -783,7 +783,7 @@ def test_deadline_stops_remaining_processes_before_restarting(launcher):
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
     assert only(play.done, SetTimer) == SetTimer(RUN, play.now + TIMEOUT)
     play(ProcessFound(RUN, 78, 0, 0, "cgroup", NOW, WHY), PidfileChanged(), Reaped(RUN, 9))
-    assert not play.done  # it is ended, whatever comes of it now
+    assert not play.done  # the daemon is being stopped regardless
     play(TimerExpired(RUN), after=TIMEOUT)
     assert only(play.done, KillProcesses) == KillProcesses(RUN)
     assert play.count(Spawn) == 1
@@ -869,7 +869,7 @@ def test_awaiting_when_touched_is_ended_and_looked_for_again(gone):
     assert play.state == CheckingPidfile(RUN + 1, 0)
 
 
-# Its end.
+# Daemon exit.
 
 
 def test_oom_kill_is_reported_without_a_successor():
@@ -904,7 +904,7 @@ def test_end_with_0_and_others_left_waits_for_a_successor():
     assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ)]
     assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + FREQ)]
     play(PidfileChanged(), after=SECOND).absent(left=True)
-    assert play.done == ()  # said once
+    assert play.done == ()  # logged only once
     play(PidfileChanged()).found(78, "in the domain")
     assert notes(play.done) == [MainPidChanged("db", 77, 78, "in the domain")]
     assert (play.kind, play.state.pid) == (Up, 78)
@@ -992,7 +992,7 @@ def test_end_whose_failure_is_reported_late_shortens_the_wait_and_ends_the_rest(
     play(Reaped(RUN, status), after=SECOND)
     assert play.done == (FindRunning(RUN),)
     play.absent(left=True)
-    assert play.done == (SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT),)  # said already
+    assert play.done == (SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT),)  # already logged
     play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT).absent(left=True)
     assert notes(play.done) == [DaemonDied("db", 77, status, 62 * SECOND, True, 0, False)]
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
@@ -1244,7 +1244,7 @@ def test_reload_when_notified_and_it_has_a_reload_signal_uses_that():
 @pytest.mark.parametrize("signal", [None, 12])
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
 def test_reload_that_changes_supervision_ends_it(spec, signal):
-    """Its next instance would not find it, and run beside it."""
+    """Otherwise the old instance would not be found, and two instances would run."""
     play = up(spec.replace(reload_signal=signal))(Reload(pidfile_changed=True))
     asked = 2 if signal is None else signal
     assert (play.kind, play.state.then) == (Stopping, RELOADED)
@@ -1393,7 +1393,7 @@ def test_backoff_when_asked_to_stop_lets_go(event):
 
 
 def test_crashed_when_its_rest_is_gone_looks_before_it_starts():
-    """Somebody may have started it while its rest was ended."""
+    """The daemon may have been started externally while its remaining processes were stopping."""
     play = up().exited(9, left=True).absent(left=True)(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT)
     play.absent(left=True)(KillDomainEmpty(RUN), after=SECOND)
     assert play.state == CheckingPidfile(RUN + 1, 0)
@@ -1450,7 +1450,7 @@ def test_end_when_it_cannot_be_checked_until_the_deadline_ends_the_rest():
 
 
 def test_failed_lookup_prevents_a_start():
-    """It may well run: a second one would be started."""
+    """The daemon may be running, so a start could create a second instance."""
     play = Play()(Start())(LookupFailed(RUN, "the pidfile /p could not be looked at: EMFILE"))
     assert play.kind is Backoff
     assert notes(play.done) == [

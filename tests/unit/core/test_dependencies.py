@@ -15,11 +15,11 @@ MOST = 2.0  # seconds of processor time for all that happens to a group; it take
 
 
 def run(action, names):
-    """Do it for one daemon after the other; return whom the last one has told something."""
+    """Process each daemon in turn; return the daemons that the last step dispatched to."""
     began = time.process_time()
     for name in names:
         done = action(name)
-        # Not at the end: what is more than linear takes minutes.
+        # Check at every step: a superlinear algorithm would take minutes to finish.
         assert time.process_time() - began < MOST, f"too slow, at {name}"
     return [action for action in done if isinstance(action, Dispatch)]
 
@@ -34,7 +34,7 @@ def test_group_that_waits_for_a_group_takes_no_time(key):
     assert run(play.settle, first) == [Dispatch(name, Start()) for name in second]
     run(play.settle, second)
     assert play.state.phase == RUNNING
-    # They end the other way round.
+    # The daemons stop in reverse order.
     assert len(run(play.step, [SignalReceived(15)])) == COUNT
     assert len(run(play.down, second)) == COUNT
     run(play.down, first)

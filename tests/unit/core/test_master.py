@@ -143,7 +143,7 @@ class Play:
 
 
 def going(then="down"):
-    """A daemon that has been told to end."""
+    """A daemon that is stopping."""
     return Stopping(1, 0, 0, 0, 1, 7, then)
 
 
@@ -365,7 +365,7 @@ def test_stop_during_a_hook_kills_it_and_starts_nothing():
 
 @pytest.mark.parametrize(("phase", "cleans"), [("as-root", False), ("as-user", True)])
 def test_stop_before_the_drop_runs_no_exit_hook(phase, cleans):
-    """What is for the unprivileged user must not run as root."""
+    """A hook meant for the unprivileged user must not run as root."""
     play = Play(config(hooks=(hook(phase), hook("as-user-atexit")), user="www"))
     play.step(Boot())
     play.step(SignalReceived(TERM))
@@ -731,7 +731,7 @@ def test_reload_when_reloading_is_remembered_once():
 
 
 def test_reload_when_the_files_are_being_read_has_them_read_again():
-    """Who asks for it has just mended what is wrong with them."""
+    """The operator may have corrected the files just before the second request."""
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     assert play.step(SignalReceived(HUP)) == play.step(FifoCommand("r")) == []
@@ -869,7 +869,7 @@ def test_dependents_of_a_daemon_that_is_given_up_are_ended_or_not_started():
     assert play.down("b") == [Log(note) for note in wait]
     assert play.state.active_count == 0
     assert play.state.phase == RUNNING
-    # They come back with it.
+    # The dependents start again with the daemon.
     assert ask(play, "start", "a") == [Dispatch("a", Start())]
     assert play.settle("a") == [Dispatch("b", Start())]
     assert play.settle("b") == [Dispatch("c", Start())]
@@ -907,7 +907,7 @@ def test_oneshot_that_is_done_lets_those_that_require_it_start():
     assert play.state.active_count == 1
 
 
-# What people ask of single daemons.
+# Operator requests for individual daemons.
 
 
 def ask(play, verb, *names):
@@ -1563,7 +1563,7 @@ def test_master_with_a_daemon_that_can_be_called_is_never_done():
     assert play.state.phase == RUNNING
 
 
-# Daemons of which the next instance is ready before the last one ends.
+# Overlapping restarts: the new instance is ready before the old one stops.
 
 WEB = daemon("web", overlap=True)
 

@@ -47,19 +47,19 @@ def names(before, after):
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
-        # What is smart is its pidfile, whatever it runs and wherever it stands.
+        # A smart daemon is identified by its pidfile, regardless of command and position.
         (("/a:p 1", "/b:p 2"), ("/c:p 3", "/a:p 1", "/b:p 2"), ["p-3", "p", "p-2"]),
         (("/a:p 1", "/b:p 2"), ("/b:p 2", "/a:p 1"), ["p-2", "p"]),
         (("/a:p 1", "/b:p 2", "/c:p 3"), ("/a:p 1", "/c:p 3"), ["p", "p-3"]),
         (("/a:p 1",), ("/a:q 9",), ["p"]),
         (("a:p",), ("a:p",), ["p"]),
-        # What is plain is its text, the n-th among equals.
+        # A plain daemon is identified by its text and its position among identical lines.
         (("p 1", "p 2"), ("p 0", "p 2", "p 1"), ["p-3", "p-2", "p"]),
         (("p", "p", "q"), ("q", "p", "p", "p"), ["q", "p", "p-2", "p-3"]),
         (("p", "p", "p"), ("p",), ["p"]),
         # Another text in the place of one that has gone gets its name...
         (("p 1", "p 2"), ("p 2", "p 3"), ["p-2", "p"]),
-        # ...but not that of a smart one, which lives on.
+        # ...but not the name of a smart daemon, which keeps running.
         (("/a:p 1", "/b:p 2"), ("/b:p 2", "/c:p 3"), ["p-2", "p-3"]),
         (("/a:p 1",), ("p 1",), ["p-2"]),
         # A number that belongs to the program stays.

@@ -17,7 +17,7 @@ def typed(line):
     return parse(line.split())
 
 
-# What is a request to a master, and what runs one.
+# Distinguishing subcommands from arguments that start a master.
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ DEVICES = (("/dev/vda1", "254:1"), ("/dev/vda2", "254:2"))
 
 
 def go_on(wanted, lines, *mounts):
-    """Return the deeds that are left of a machine, after what the record of its boot says."""
+    """Return the boot actions that remain according to the boot record."""
     record = "".join(f"{line}\n" for line in lines)
     facts = SystemState((*COMMON, *mounts), DEVICES, parse_progress(record))
     return [step.action for step in plan_machine(wanted, facts)]
@@ -123,7 +123,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     done = [f"done {key}" for key in keys(wanted)]
     again = [*done, "over ", "again "]
     assert go_on(wanted, again, DATA) == []
-    assert go_on(wanted, again) == [mount]  # somebody has unmounted it
+    assert go_on(wanted, again) == [mount]  # it has been unmounted since
     read_only = mount.replace(flags=1)
     changed = wanted.replace(mounts=(read_only,))
     assert go_on(changed, again, DATA) == [read_only.replace(flags=1 | REMOUNT)]
@@ -131,7 +131,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     assert go_on(wanted, ["again "], by_hand)[1] == mount.replace(flags=REMOUNT)
     changed = wanted.replace(mounts=(mount.replace(source="/dev/vda3"),))
     assert go_on(changed, again, DATA) == [FailStep("/dev/vda2 is already mounted there")]
-    # What every machine has there is no earlier try.
+    # The standard mount on that path is not mistaken for an earlier attempt.
     over_tmp = wanted.replace(mounts=(mount.replace(target="/tmp"),))
     assert go_on(over_tmp, again) == [*over_tmp.mounts]
 

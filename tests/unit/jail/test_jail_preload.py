@@ -44,7 +44,7 @@ COMES_ALONG = {
 BUILT_IN = {*sys.builtin_module_names, "_frozen_importlib"}
 NOT_ASKED = {
     *("pwd", "grp"),  # `passwd.use_files` comes first
-    *("_json", "json"),  # `jsonline` calls for what it needs when it is imported itself
+    *("_json", "json"),  # `jsonline` loads its dependencies at import time
 }
 
 
@@ -80,7 +80,7 @@ def test_everything_that_is_imported_late_is_preloaded():
         if name not in NEVER_IN_A_JAIL and name.partition(".")[0] not in NEVER_IN_A_JAIL
     }
     assert missing == set()
-    # What another need brings along is not there for a master without that need.
+    # Modules preloaded for another feature are missing in a master without that feature.
     always = {name.removeprefix("lowsuper.") for name in preload.MODULES["master"]} & ours
     loaded, late, _ = reach({*ROOTS, *always})
     missing = {name for name in late - loaded - ours if name not in NEVER_IN_A_JAIL}

@@ -41,7 +41,7 @@ def legion(cipher, secret="a secret", *, iv=None, name="web"):
 
 SEALS = {name: create_cipher(legion(name)) for name in SUITES}
 
-# What uWSGI 2.0.31 sent, with a secret that is too long or too short, and the same of the IV.
+# Packets from uWSGI 2.0.31, with secrets and IVs that are too long or too short.
 OF_UWSGI = [
     (
         legion("aes-128-cbc", "a_secret_that_is_cut_at_sixteen", iv="myiv"),
@@ -182,7 +182,7 @@ def test_modern_datagram_of_another_secret_or_legion_is_refused(name, secret, le
 def test_suites_have_keys_of_their_own_though_the_secret_is_one():
     first, second = MODERN
     data = SEALS[first].encrypt(TEXT)
-    # As if somebody had changed the suite: even without authentication it would be of no use.
+    # Simulate a tampered cipher suite, which would be rejected even without authentication.
     with pytest.raises(ValueError, match=r"^wrong cipher"):
         SEALS[second].decrypt(data)
     with pytest.raises(ValueError, match=r"^authentication failed"):

@@ -19,7 +19,7 @@ from lowsuper.legion.udp.packet import (
 
 UUID = "ab0437a6-ae41-4cdd-abb8-4c2907905d12"
 
-# What uWSGI 2.0.31 sent, deciphered: first, as the lord, and as its last one.
+# Decrypted packets from uWSGI 2.0.31: its first, one sent as lord, and its last.
 FIRST = (
     b"\x06\x00legion\x03\x00web\x05\x00valor\x02\x0098\x04\x00unix\n\x001795488587"
     b"\x04\x00lord\x01\x000\x04\x00name\x02\x00h1\x03\x00pid\x05\x0026246"

@@ -56,7 +56,7 @@ def test_only_listed_system_calls_are_allowed(machine, threads):
     for number in {*range(600)} - partly:
         answer = run(code, ARCH[machine], number)
         assert answer == (ALLOW if number in allowed else FAIL | EPERM), number
-    # Not those of other machines, nor those of 32 bits on this one.
+    # System calls of other architectures and of the 32-bit ABI are denied.
     for arch in (0, 0x40000003, *({*ARCH.values()} - {ARCH[machine]})):
         assert run(code, arch, min(allowed)) == FAIL | EPERM
     assert run(code, ARCH[machine], 0x40000000 | min(allowed)) == FAIL | EPERM

@@ -24,7 +24,7 @@ LAYERS = (
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the one module of `config` that does
-EXTENSIONS = {"_native", "_record"}  # made of csrc/
+EXTENSIONS = {"_native", "_record"}  # built from csrc/
 OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
 """Who alone imports what is dear, or dangerous."""
 
@@ -67,7 +67,7 @@ MODULES = {module_of(path): path for path in sorted(ROOT.rglob("*.py"))}
 
 
 class Imports(ast.NodeVisitor):
-    """What a module imports: at once, when a function is called, and for types only."""
+    """The imports of a module: top-level, function-level, and for type checking only."""
 
     def __init__(self):
         self.found = {"now": set(), "called": set(), "types": set()}

@@ -34,7 +34,7 @@ HUP, INT, QUIT, KILL, TERM = 1, 2, 3, 9, 15
 
 
 def play(*events, strict=False):
-    """Return the state after these events, and what was done but said."""
+    """Return the state after these events, and the actions other than log messages."""
     state, done = RunnerState(), []
     for event in events:
         state, actions = step(state, event, strict=strict)

@@ -35,7 +35,7 @@ def at(text):
         ("0 0 29 2 *", "2026-12-23 03:30:00", "2028-02-28 23:00"),
         # In spring 02:30 is left out.
         ("30 2 * * *", "2026-03-28 12:00:00", "2026-03-29 01:00"),
-        # In autumn it comes twice; what runs every hour does so in both.
+        # In autumn the hour repeats; an hourly job runs both times.
         ("30 2 * * *", "2026-10-24 12:00:00", "2026-10-25 00:30"),
         ("30 2 * * *", "2026-10-25 00:30:00", "2026-10-26 01:30"),
         ("30 * * * *", "2026-10-25 00:30:00", "2026-10-25 01:30"),
@@ -191,7 +191,7 @@ def test_clock_that_is_set_by_little(begin):
 
 
 def test_clock_that_is_set_back_a_little_delays_only_fixed_hour_timers(begin):
-    """As cron(8): what runs every so many minutes follows the new time at once."""
+    """As in cron(8), a job that runs every N minutes follows the new time immediately."""
     table, clock, owner = begin(daemon(at=("*/5 * * * *",)), daemon("b", at=("5 12 * * *",)))
     clock.sleep_until_alarm()
     assert owner.due == ["a", "b"]
