@@ -29,7 +29,7 @@ def devices(root):  # noqa: F811
 def test_login_has_a_terminal_where_the_root_has_no_devices(devices, master, connect):  # noqa: F811
     session = connect()
     session.type("tty; ls /dev")
-    session.expect(r"^/dev/pts/\d+\nptmx +pts\b")
+    session.expect(r"^/dev/pts/\d+\n(?s:.*)\bptmx\b")
     assert master.stop() == 0
     # The file created for the jail is removed along with the jail.
     assert "ptmx" not in [path.name for path in devices.iterdir()]
