@@ -185,7 +185,8 @@ def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
     if not problem.is_error:
         return problem
     return problem.replace(
-        advice="this may not apply on the system that boots this file", is_error=False
+        advice="the problem may not exist on the system that boots this configuration",
+        is_error=False,
     )
 
 

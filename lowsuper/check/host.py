@@ -146,7 +146,7 @@ def _check_capabilities(status: dict[str, str]) -> Iterator[ReportRow]:
         OK,
         "all required capabilities are present"
         if not missing
-        else "all present except the following",
+        else "the capabilities listed below are missing",
     )
     for each in missing:
         effect = f"required for {_CAPABILITY_USES[each]}"
@@ -310,7 +310,7 @@ def _check_runtime_directory() -> ReportRow:
     if not path:
         effect = "no control socket: subcommands such as status cannot reach the master"
         advice = "set XDG_RUNTIME_DIR, LOWSUPER_RUNTIME_DIR or the runtime-dir option"
-        return ReportRow(name, DEGRADED, "none for this user", effect, advice)
+        return ReportRow(name, DEGRADED, "this user has no runtime directory", effect, advice)
     reason = _check_directory(path)
     if reason:
         effect = "no control socket: subcommands such as status cannot reach the master"

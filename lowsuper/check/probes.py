@@ -322,7 +322,7 @@ def probe_domains(rows: list[ReportRow]) -> Iterator[ReportRow]:
         state = DEGRADED
         effect = "each daemon runs under a small parent process that kills its leftover processes"
     ns_pid = "is available" if pids.state == OK else "is unavailable"
-    advice = "" if cgroups.is_usable else "see the cgroup v2 row"
+    advice = "" if cgroups.is_usable else "see the cgroup v2 row of this report"
     if not cgroups.is_usable and pids.state == OK:
         advice += ", or set ns_pid = true for each daemon"
     yield ReportRow(
@@ -374,7 +374,7 @@ class _CgroupProbe:
     def probe_clone_into(self) -> ReportRow:
         name = "birth in a cgroup"
         if not self.is_usable:
-            return ReportRow(name, DEGRADED, "no cgroup", "see the cgroup v2 row")
+            return ReportRow(name, DEGRADED, "no cgroup", "see the cgroup v2 row of this report")
         if self._can_clone_into:
             return ReportRow(name, OK, WORKS)
         effect = "joining the cgroup after clone adds 7 to 15 ms to each start"

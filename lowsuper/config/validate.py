@@ -83,7 +83,7 @@ class SpecValidator:
             is_shared = is_below(daemon.pidfile, (bind.source for bind in daemon.mounts))
             if daemon.root is None and hides(daemon, daemon.pidfile) and not is_shared:
                 origin = self._daemons.find_origin(daemon.name, "pidfile")
-                reason = "the daemon has a private file system here, which the master cannot see"
+                reason = "the pidfile is on a private file system, which the master cannot see"
                 advice = "move the pidfile to /run, or share its directory with mounts"
                 self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
 

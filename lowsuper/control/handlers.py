@@ -87,7 +87,7 @@ class RequestHandler:
 
     def forward_connection(self, connection: object, peer: object, data: bytes) -> None:
         """Raise AssertionError, because a master handles every request itself."""
-        raise AssertionError("a master never forwards connections")
+        raise AssertionError("the master does not support forwarding connections")
 
     def on_state_change(self, name: str, state: State) -> None:
         """Invalidate a daemon's cached status and notify clients of its new state."""

@@ -34,7 +34,7 @@ _CONVERTERS = {
 }
 _HOST_PORTS = "ports are not mapped; every port that the daemon listens on is a port of the host"
 _REASONS = {
-    "extends": "cannot read the other file; merge the files with docker compose config",
+    "extends": "cannot read the referenced file; merge the files with docker compose config",
     "include": "cannot resolve this entry; merge the files with docker compose config",
     "image": "the image's files, user and isolation are not used; see --images",
     "build": "images are not built; provide an image, or install the programs on the host",
@@ -125,7 +125,7 @@ class _Project:
         config.set("reload-mercy", "10")
         for name in ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_PROFILES"):
             if self.find_variables(os.path.dirname(self.path)).get(name):
-                config.comment_on(name, None, "this variable is set, but it is not applied")
+                config.comment_on(name, None, "the conversion ignores this environment variable")
         for key, value in document.items():
             if value and key not in ("services", "version", "name") and not key.startswith("x-"):
                 locate(config, key)
@@ -243,10 +243,10 @@ class _Service:
         if user:
             self._daemon.set("uid", user)
         elif text:
-            self._daemon.require_user("user", format_value(text), "the user is empty")
+            self._daemon.require_user("user", format_value(text), "the user name is empty")
         elif "extends" in self._service:
             self._get("extends")
-            self._daemon.require_user("extends", None, "the other file may set a user")
+            self._daemon.require_user("extends", None, "the extended service may set a user")
         elif not self._has_image:
             builder = self._find_dockerfile_user()
             is_root = builder in _ROOT
@@ -323,7 +323,9 @@ class _Service:
         if restart != "always":
             self._daemon.set("restart", restart)
         if count.strip("0"):
-            values.report("restart", f"{policy}:{count}", "the limit applies per day, not in total")
+            values.report(
+                "restart", f"{policy}:{count}", "the restart limit applies per day, not in total"
+            )
             self._daemon.set("max_restarts", f"{count}/1d")
         return restart != "never"
 

@@ -101,7 +101,7 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
     for pattern in dict.fromkeys(include.text("files").split()):
         full_pattern = os.path.join(os.path.dirname(path), pattern)
         if REFERENCE.search(pattern):
-            include.report("files", "the files were selected with the current environment")
+            include.report("files", "the file patterns were expanded using the current environment")
         files = read_matching(os.path.join(os.path.dirname(path), resolve(pattern)))
         if not files:
             missing.append(display_text(full_pattern))
@@ -192,7 +192,9 @@ class _SupervisordConverter:
         priority = section.number("priority", _DEFAULT_PRIORITY)
         programs = section.text("programs")
         if REFERENCE.search(programs):
-            section.report("programs", "the members were selected with the current environment")
+            section.report(
+                "programs", "the program list was expanded using the current environment"
+            )
         for program in resolve(programs).replace(",", " ").split():
             self._groups.setdefault(program, {})[name] = priority
         _report_unread(section)
@@ -257,7 +259,7 @@ class _SupervisordConverter:
             if group or count > 1:
                 daemon.set("groups", sanitize_name(group or name))
             if count > 1 and number == first:
-                daemon.note(f"numprocs: one section with replicas = {count} can replace these.")
+                daemon.note(f"numprocs: these sections can be merged with replicas = {count}.")
             _report_unread(section)
             self._priorities[daemon.name] = (
                 self._groups[name][group] if group else priority,
@@ -382,7 +384,9 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
         return
     daemon.set("restart", "never")
     if startsecs and retries:
-        section.report("autorestart", "no restart, even after an exit within startsecs")
+        section.report(
+            "autorestart", "the daemon is not restarted, even after an exit within startsecs"
+        )
 
 
 def _convert_retries(daemon: DaemonSection, section: Section, retries: int, startsecs: int) -> None:
@@ -403,7 +407,7 @@ def _convert_retries(daemon: DaemonSection, section: Section, retries: int, star
         daemon.set("max_restarts", f"{count}/{count * max_cycle_seconds}s")
         if count != retries and "startretries" in section.entries:
             section.report(
-                "startretries", f"replaced by retries one second apart, {count} in total"
+                "startretries", f"converted to a retry limit of {count}, with a delay of one second"
             )
 
 

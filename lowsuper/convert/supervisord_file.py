@@ -120,7 +120,7 @@ class Section:
             advice = f"; run {names} lowsuper convert ..." if names else ""
             raise ConvertError(f"{key} = {display_text(text)}: expected {expected}{advice}")
         if names:
-            self.report(key, f"fixed at its current value, {value}")
+            self.report(key, f"variable replaced by its current value, {value}")
         return value
 
 

@@ -30,8 +30,8 @@ _LSB_CODES = "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINS
 _EXIT_NAMES = (*_LSB_CODES.split(), "NOTCONFIGURED", "NOTRUNNING")
 _MIN_RESTART_DELAY, _NO_TIMEOUT = "10ms", "365d"
 _REASONS = {
-    "ExecStop": "not run for a completed oneshot",
-    "ExecReload": "not run for a completed oneshot",
+    "ExecStop": "the command is not run after a oneshot daemon has completed",
+    "ExecReload": "the command is not run after a oneshot daemon has completed",
     "ExecStartPost": "run the command as a oneshot daemon with requires = NAME instead",
     "SyslogIdentifier": "the daemon writes to lowsuper's output; use log = FILE to redirect it",
     "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
@@ -304,7 +304,7 @@ def _convert_restart(unit: Unit, *, ignores_failure: bool) -> None:
             # systemd also counts the first start, but only until the interval has passed.
             daemon.set("max_restarts", f"{max(1, int(starts) - 1)}/{window}")
             if int(starts) == 1:
-                unit.report("StartLimitBurst", "the first start is not counted")
+                unit.report("StartLimitBurst", "the first start is not counted toward the limit")
 
 
 def _read_timeout(unit: Unit, key: str, default: str) -> str:

@@ -85,9 +85,11 @@ def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
     if unit.is_user_unit:
         daemon.require_user("User", None, "a user unit runs as the owner of its service manager")
     elif INSTANCE in user:
-        daemon.require_user("User", unit.raw("User"), "the user depends on the instance")
+        daemon.require_user(
+            "User", unit.raw("User"), "the user name depends on the template instance"
+        )
     elif unit.flag("DynamicUser") and (user in ("root", "0") or _find_home(user) is None):
-        daemon.require_user("DynamicUser", "yes", "lowsuper does not allocate users")
+        daemon.require_user("DynamicUser", "yes", "dynamic users are not supported")
     else:
         if user and not is_bypassed:
             daemon.set("uid", user)
@@ -176,7 +178,9 @@ def _convert_environment(unit: Unit, directories: dict[str, list[str]]) -> None:
             continue
         if re.search(r"[*?[]", path):
             daemon.comment_on(
-                "EnvironmentFile", value, "no wildcards; add an envfile for each file"
+                "EnvironmentFile",
+                value,
+                "wildcards are not supported; add an envfile for each file",
             )
         daemon.set("envfile", path)
     if has_files:

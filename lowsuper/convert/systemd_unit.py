@@ -221,7 +221,7 @@ class Unit:
         value = self._specifiers.get(found[1])
         if value is None:
             value = _host_specifier(found[1], self._read)
-            reason = "specifier fixed at its current value"
+            reason = "specifier replaced by its current value"
             if value is None:
                 value, reason = found[0], "cannot resolve this specifier; replace it by hand"
             self.daemon.comment_on(found[0], None, reason)

@@ -60,7 +60,7 @@ _SERVER_OPTIONS = frozenset(
 """Options that create, bind or modify a file or address that the running uWSGI owns."""
 _OWNED = "in use by the running uWSGI; choose another path or address for lowsuper"
 _LEGION_ADDRESS = "remove this legion from uWSGI before starting lowsuper, which binds its address"
-_RUNS_TWICE = "copied, so uWSGI and lowsuper would both run it; keep it in only one of the files"
+_RUNS_TWICE = "uWSGI and lowsuper would both run this command; keep it in only one of the files"
 _INCLUDED = "not converted; uWSGI and lowsuper would both run the daemons and hooks in this file"
 _DEBIAN_DIRECTORIES = (
     "/etc/uwsgi/apps-available",

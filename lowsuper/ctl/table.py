@@ -271,8 +271,8 @@ def format_legion_state(legion: dict[str, Any]) -> str:
     if legion["lord"] is None:
         state = f"no lord: {legion['note']}" if legion["note"] else "no lord"
     elif legion["lease"] is not None:
-        role = "is resigning as lord, in" if legion["state"] == "resigning" else "is the lord, for"
-        state = f"this node {role} {legion['lease']:.1f} s at most"
+        role = "is resigning as lord" if legion["state"] == "resigning" else "is the lord"
+        state = f"this node {role}; its lease expires in {legion['lease']:.1f} s"
     else:
         state = f"{legion['lord']} is the lord"
     if legion["state"] == "suspended":

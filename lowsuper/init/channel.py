@@ -108,7 +108,7 @@ class InitChannel:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
         if self._shutdown_kind:
             return "the system is shutting down"
-        return "a daemon's exit status is pending" if self._awaited else ""
+        return "init has not yet reported a daemon's exit status" if self._awaited else ""
 
     def pause_refusal_reason(self, duration: Ns) -> str:
         """Return an error if a pause of this length could trigger the watchdog, or else ""."""

@@ -42,7 +42,7 @@ def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
     if not os.path.exists(DEGRADED):
         return arguments
     if is_trial_boot():
-        raise RebootRequiredError("the updated root cannot start with its configuration")
+        raise RebootRequiredError("cannot start with the configuration of the updated system")
     boot.report_failure(f"degraded boot: using {FALLBACK}; see {DEGRADED}")
     return (FALLBACK,)
 

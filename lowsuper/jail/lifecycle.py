@@ -533,7 +533,7 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
     state = state.replace(spawns=spawns)
     outcome = "setup failed" if event.failure else f"died ({format_status(event.status)})"
     if event.code == 0:
-        outcome = "exited with its shared PID namespace"
+        outcome = "lost its shared PID namespace"
     after = f"in {format_duration(delay)}" if delay else "now"
     queued.append(LogLine(f"jail {outcome} after {format_duration(age)}; recreating it {after}"))
     if state.hook is None and not delay:

@@ -49,7 +49,7 @@ class DrainTimeout:
         """The reason why `wait` returned False, for use in a log message."""
         if self._is_forced:
             return "stop requested a second time"
-        return f"the reader made no progress for {self._timeout:g}s"
+        return f"the log reader made no progress for {self._timeout:g}s"
 
     def wait(self, position: object) -> bool:
         """Sleep briefly, or return False if it is time to give up.

@@ -98,7 +98,7 @@ class NonBlockingWriter:
             while self.unwritten:
                 self.unwritten = self.unwritten[self._write(self.unwritten) :]
             if self.dropped:
-                reason = self.error or "the reader did not keep up"
+                reason = self.error or "the log reader did not keep up"
                 line = self._format_line(f"{self.dropped} lines were lost: {reason}")
                 report = f"{line}\n".encode("utf-8", "surrogateescape")
                 self.unwritten = report[self._write(report) :]

@@ -317,7 +317,7 @@ class LoggerClient:
                 )
                 return channel  # commands stay queued until the logger recovers
             channel.close()
-            raise KernelError("logger", ETIMEDOUT, name, "it may be blocked on disk I/O")
+            raise KernelError("logger", ETIMEDOUT, name, "the logger may be blocked on disk I/O")
         message = self._message
         size = lib.lowsuper_receive(channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
         if size != _MESSAGE_SIZE or message.op != lib.LOWSUPER_LOG_READY:
@@ -461,7 +461,7 @@ class LoggerClient:
         try:
             self._channel.sendmsg([data], ancillary, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
         except OSError as error:
-            advice = "it may be blocked on disk I/O" if error.errno == EAGAIN else ""
+            advice = "the logger may be blocked on disk I/O" if error.errno == EAGAIN else ""
             raise KernelError("logger", error.errno or 0, "", advice) from error
 
     def _on_message(self) -> None:

@@ -104,7 +104,7 @@ class CommandRunner:
     def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
         """Start a daemon's `reload_command`. The callback receives the error, or ""."""
         if not spec.reload_command:
-            on_finished("the key was removed from the configuration")
+            on_finished("the command was removed from the configuration")
             return
         deadline = self._loop.now() + commands.start_timeout(spec)
         self.run(spec, RunCommands(state.run, RELOAD_COMMAND, deadline, state.pid), on_finished)

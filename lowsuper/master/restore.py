@@ -93,13 +93,13 @@ class MasterRestorer:
             master.runtime.exec_context.resume(spec, saved["surroundings"])
         with self._step("the kill domains"):
             master.domains.resume(spec, saved["domains"])
-        with self._step("the output of daemons"):
+        with self._step("daemon logging"):
             master.logs.resume(saved["tee"])
         with self._step("the history"):
             master.report.resume(saved["chronicles"])
         with self._step("the configuration"):
             master.config.configure(spec)
-        with self._step("the channel to init"):
+        with self._step("the connection to init"):
             if self._init_channel is not None:
                 self._init_channel.attach(master, self.supervisor)
 

@@ -97,17 +97,17 @@ def ownership_conflict(alias: str, own_alias: str) -> str:
     instance, _, owner = alias.rpartition(":")
     if instance != own_alias.rpartition(":")[0]:
         return (
-            f"it belongs to {instance}"
+            f"belongs to {instance}"
             if alias.startswith(ALIAS_PREFIX)
-            else "it was not created by lowsuper"
+            else "was not created by lowsuper"
         )
     if alias == own_alias:
         return ""
     pid, _, rest = owner.partition(".")
     start, _, namespace = rest.partition(".")
     if namespace != own_alias.rpartition(".")[2]:
-        return "it belongs to the same instance in another pid namespace"
-    return f"it belongs to the running master with pid {pid}" if is_alive(pid, start) else ""
+        return "belongs to the same instance in another pid namespace"
+    return f"belongs to the running master with pid {pid}" if is_alive(pid, start) else ""
 
 
 class LinkBuilder:
@@ -284,7 +284,7 @@ class LinkBuilder:
             return ownership_conflict(alias, self._own_alias)
         # An earlier helper may have died between creating the link and setting its alias.
         is_same = link.mac is not None and found.get_attr("IFLA_ADDRESS") == host_mac(link.mac)
-        return "" if is_same else "it was not created by lowsuper"
+        return "" if is_same else "was not created by lowsuper"
 
     def _remove_stale(self, name: str, link: NetworkLink) -> None:
         """Remove a stale link left by a killed master; fail if the link has another owner."""

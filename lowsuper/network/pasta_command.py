@@ -50,7 +50,7 @@ def _check_udp_mappings(path: str, ports: Sequence[PublishedPort]) -> None:
                 if b"map-host-loopback" in program.read():
                     return
             raise UnsupportedError(
-                f"this pasta cannot forward UDP port {port.host_port} to the lower port "
+                f"this pasta version cannot forward UDP port {port.host_port} to the lower port "
                 f"{port.port}; use the same port on both sides, or passt 2024_08_21 or later"
             )
 

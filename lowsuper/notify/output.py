@@ -181,7 +181,7 @@ class OutputProbe:
     def on_worker_exit(self) -> None:
         """Start again with a new worker, which is sent all unacknowledged lines."""
         self._job_id, self._sent, self._is_registered = 0, 0, False
-        self._prober.unknown("the log matcher exited", self._start)
+        self._prober.unknown("the log matcher exited unexpectedly", self._start)
 
     def _close_source(self) -> None:
         if self._fd >= 0:

@@ -524,7 +524,7 @@ class SmartDaemonManager:
             opened = procfs.open_process(first) if first else None
             if opened is not None:
                 # The pidfile was removed, or the master was killed before writing it.
-                reason = f"it is the first process of its kill domain, though {decision.finding}"
+                reason = f"found in the daemon's cgroup, although {decision.finding}"
                 return self._adopt(entry, opened, decision.replace(reason=reason))
             has_exited = has_exited or entry.spec.daemonize  # only lowsuper writes this pidfile
         has_remaining = entry.daemon_run is not None and not entry.daemon_run.over

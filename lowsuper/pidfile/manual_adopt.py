@@ -115,17 +115,17 @@ class ManualAdoptions:
         if refusal or in_domain:
             return refusal
         if procfs.is_descendant(master_pid, process.id.pid):
-            return "it is an ancestor of the master"
+            return "the process is an ancestor of the master"
         if process.id.pid in self._children:
-            return "it is already managed by this master"
+            return "the process is already managed by this master"
         other = self._find_other(spec, process) or self._find_keeper_of(process)
         if other:
-            return f"it belongs to {other}"
+            return f"the process belongs to {other}"
         for recorded in self._registry.store.load_all():
             if matches(recorded, process, records.boot_id()):
                 yield
                 if os.path.abspath(recorded.pidfile) != path:
-                    return f"it is the daemon with pidfile {recorded.pidfile}"
+                    return f"the process is the daemon with pidfile {recorded.pidfile}"
             yield
         return ""
 

@@ -84,10 +84,10 @@ class VerificationResult(Record):
     """Whether a process is accepted as the daemon, and why."""
 
     trusted: bool
-    reason: str  # such as "it runs /usr/bin/memcached"
+    reason: str  # such as "the process runs /usr/bin/memcached"
 
 
-IN_DOMAIN = "it is in the daemon's kill domain"
+IN_DOMAIN = "the process is in the daemon's kill domain"
 RECORDED = "recorded by lowsuper"
 _CLOCK_SLACK = 5_000_000_000
 """Nanoseconds by which a process may be newer than its pidfile, to allow for clock changes."""
@@ -124,9 +124,11 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
         other_writer = f" and uid {reading.owner}" if reading.owner > 0 else ""
         return VerificationResult(True, f"only root{other_writer} can write the pidfile")
     if _is_uwsgi_shell(process, claim.text):
-        return VerificationResult(True, "it is a shell running the configured command")
+        return VerificationResult(True, "the process is a shell running the configured command")
     mismatch = _find_mismatch(process, claim.program)
-    return VerificationResult(not mismatch, mismatch or f"it runs {_name_of(claim.program)}")
+    return VerificationResult(
+        not mismatch, mismatch or f"the process runs {_name_of(claim.program)}"
+    )
 
 
 def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
@@ -134,12 +136,12 @@ def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
     owner, is_init = claim.reading.owner, claim.has_init and process.inner_pid == 1
     owner_mismatch = f"the file belongs to uid {owner}, the process to uid {process.uid}"
     rules = (
-        (process.id.pid == 1, "it is pid 1"),
-        (process.id.pid == claim.own_pid, "it is lowsuper itself"),
-        (process.is_kernel, "it is a kernel thread"),
-        (is_init, "it is the init of the daemon's pid namespace"),
-        (process.exe_id in claim.helpers, "it is a lowsuper helper process"),
-        (bool(claim.other), f"it belongs to {claim.other}"),
+        (process.id.pid == 1, "the process is pid 1"),
+        (process.id.pid == claim.own_pid, "the process is lowsuper itself"),
+        (process.is_kernel, "the process is a kernel thread"),
+        (is_init, "the process is the init of the daemon's pid namespace"),
+        (process.exe_id in claim.helpers, "the process is a lowsuper helper process"),
+        (bool(claim.other), f"the process belongs to {claim.other}"),
         (owner not in (0, process.uid, *claim.owners), owner_mismatch),
     )
     return next((reason for applies, reason in rules if applies), "")
@@ -162,18 +164,18 @@ def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
 def _find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
     """Return why a process does not match the configured program, or ""."""
     if process.exe_id is None:
-        return "its executable cannot be determined"
+        return "the process's executable cannot be determined"
     exe = _sanitize(process.exe) or "an unnamed executable"
     if program is None:
-        return f"it runs {exe}, and the configured program cannot be determined"
+        return f"the process runs {exe}, and the configured program cannot be determined"
     if process.exe_id not in program.exe_ids:
         if process.exe == program.path:
-            return f"its executable {exe} has been replaced"
-        return f"it runs {exe}, not {_name_of(program)}"
+            return f"the process's executable {exe} has been replaced"
+        return f"the process runs {exe}, not {_name_of(program)}"
     if program.script == NO_SCRIPT:
-        return f"it runs {exe}, which is too generic to identify the daemon"
+        return f"the process runs {exe}, which is too generic to identify the daemon"
     is_right = not program.script or _runs_script(process, program)
-    return "" if is_right else f"it runs {exe}, but not {_name_of(program)}"
+    return "" if is_right else f"the process runs {exe}, but not {_name_of(program)}"
 
 
 def _runs_script(process: ProcessInfo, program: ExpectedProgram) -> bool:
@@ -229,7 +231,7 @@ def decide(
         if verdict is not None and verdict.trusted and claim.in_domain:
             return AdoptionDecision("named", IN_DOMAIN)
         if verdict is not None and verdict.trusted:
-            verdict = VerificationResult(False, "it is not in the daemon's kill domain")
+            verdict = VerificationResult(False, "the process is not in the daemon's kill domain")
         which, reason = "recorded", RECORDED
     elif verdict is not None and verdict.trusted:
         return AdoptionDecision("named", verdict.reason)

@@ -443,7 +443,7 @@ class KillDomainManager:
         if guard is None or process.peek_status(guard.pidfd) is None:
             return
         self._forget_guard(guard)
-        self._log_line("the guard was killed; starting another")
+        self._log_line("the guard was killed; starting another guard process")
         self._restart_guard("")
 
     def _restart_guard(self, last_error: str) -> None:

@@ -413,7 +413,7 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     try:
         records = os.read(error_fd, 4 * _ERROR.size)
     except BlockingIOError:
-        raise AssertionError("read_outcome before the pipe has hung up") from None
+        raise AssertionError("read_outcome called before the pipe was closed") from None
     if not records:
         return _KILLED_BEFORE_EXEC
     step, errno, arg = _ERROR.unpack_from(records, len(records) - _ERROR.size)

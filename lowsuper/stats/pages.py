@@ -227,7 +227,7 @@ _FAMILIES = (
 )
 _LEGION = (
     ("lowsuper_legion_lord", "i_am_the_lord", "Whether this node is the legion's lord (leader)."),
-    ("lowsuper_legion_votes", "votes", "Nodes that agree on the lord, as this node sees it."),
+    ("lowsuper_legion_votes", "votes", "Number of nodes known to agree on the lord (leader)."),
     ("lowsuper_legion_quorum", "quorum", "Number of votes required to elect a lord."),
 )
 _START_TIME = (

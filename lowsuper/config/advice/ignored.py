@@ -159,7 +159,7 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
         sections = " ".join(
             f"[{location.rpartition(':')[2]}]" for location in reading.unread_sections
         )
-        reason = f"{NO_DAEMON} in the selected section, but found some in {sections}"
+        reason = f"{NO_DAEMON} in the selected section, but daemons are defined in {sections}"
         advice = f"specify the section: {' or '.join(reading.unread_sections)}"
     elif reading.foreign_format:
         from lowsuper.config.advice.hints import advise_on_file

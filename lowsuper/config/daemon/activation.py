@@ -33,11 +33,11 @@ _ALIASES = {
 }
 _ON_DEMAND_CONFLICTS = ("pidfile", "legion", "stdin", "tty", "control")
 _OVERLAP_CONFLICTS = (
-    ("pidfile", "which can identify only one process"),
-    ("legion", "which allows only one running instance"),
-    ("control", "which stops the master when the daemon exits"),
-    ("tty", "which two processes cannot share"),
-    ("stdin", "which only one process can read"),
+    ("pidfile", "because a pidfile can identify only one process"),
+    ("legion", "because a legion allows only one running instance"),
+    ("control", "because the exit of the old process would stop the master"),
+    ("tty", "because two processes cannot share a terminal"),
+    ("stdin", "because only one process can read standard input"),
 )
 """The keys that conflict with `overlap`, each with the reason."""
 

@@ -295,7 +295,7 @@ class DaemonBuilder:
                         "duplicate daemon name; first defined at "
                         f"{first_origin.file}:{first_origin.line}"
                     ),
-                    f"replicas also creates {draft.name}, so rename one of the daemons"
+                    f"a replica is also named {draft.name}; rename one of the daemons"
                     if draft.replica or by_name[draft.name].replica
                     else "",
                 )

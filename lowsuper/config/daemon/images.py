@@ -87,7 +87,7 @@ def _find_conflicts(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[tuple[str,
         reason = "a daemon with an image cannot outlive the master"
         yield "pidfile", reason, "run the program in the foreground"
     if daemon.start == EARLY:
-        yield "start", "images are unavailable before the master runs", "use start = auto"
+        yield "start", "images are unavailable during early boot", "use start = auto"
     if spec.jail is not None:
         yield "image", "not supported in a jail", "use namespace-image, or a separate file"
     elif spec.user not in (None, "0", "root") and not spec.master_as_root:

@@ -395,7 +395,7 @@ def add_jail(
         jail = add_ports(jail, by_field["published"], problems)
     if jail is not None and not jail.has_cgroups and spec.kill_domain == "cgroup":
         origin = next(each for each in reversed(spec.origins) if each.key == "kill-domain")
-        reason = "cgroups cannot be the kill domain in a jail"
+        reason = "per-daemon cgroups are unavailable in this jail"
         problems.append(ConfigProblem(origin, reason, advice="remove it"))
     if jail is not None and jail.users is not None and spec.setns_socket is not None:
         origin = next(each for each in reversed(spec.origins) if each.key == "setns-socket")

@@ -61,7 +61,7 @@ def add_ports(
         # pasta identifies a mapping by its port, whatever the address.
         if ports.setdefault((port.host_port, port.protocol), port) is not port:
             reason = f"host port {port.host_port} is already published"
-            advice = "use another port, or the address 0.0.0.0 once"
+            advice = "use another port, or publish this port only once, on 0.0.0.0"
             problems.append(ConfigProblem(option.origin, reason, advice=advice))
     return jail.replace(published=tuple(ports.values()))
 

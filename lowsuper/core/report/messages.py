@@ -44,6 +44,12 @@ ERRNO_HINTS = {
     ): "lowsuper needs the requested capabilities, and CAP_SETPCAP to drop the others",
 }
 
+# Log text for reasons whose values must remain unchanged in JSON events.
+_REASON_TEXTS = {
+    "asked for meanwhile": "deferred request",
+    "the next one is ready": "the replacement process is ready",
+}
+
 
 def format_signal(number: int) -> str:
     """Return a signal's name with its number: `SIGKILL (9)`."""
@@ -93,6 +99,7 @@ def _format_process_event(event: ProcessLogEvent) -> str:  # noqa: C901
         case log_events.DaemonDied():
             return _format_exit(event)
         case log_events.DaemonStopping(pid=pid, signal=signal, timeout=timeout, reason=reason):
+            reason = _REASON_TEXTS.get(reason, reason)
             target = f"pid {pid}" if pid else "all its processes"
             if not signal:
                 return f"{reason}: waiting up to {format_duration(timeout)} for {target} to exit"
@@ -287,6 +294,7 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
         case log_events.ShutdownForced(reason=why):
             return f"{why} again: sending SIGKILL to all stopping daemons"
         case log_events.ReloadStarted(reason=why, brutal=brutal):
+            why = _REASON_TEXTS.get(why, why)
             description = " without a graceful stop" if brutal else ""
             return f"{why}: reloading{description}; restarting all plain daemons"
         case log_events.ApplyStarted():

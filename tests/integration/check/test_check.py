@@ -204,7 +204,7 @@ def test_file_of_another_machine_gets_warnings(check):
     status, shown = check(text)
     assert status == 0
     assert shown.endswith("a: 1 daemon, no errors, 2 warnings\n")
-    assert shown.count("; this may not apply on the system that boots this file\n") == 2
+    assert shown.count(" on the system that boots this configuration\n") == 2
     status, shown = check(text.partition("[lowsuper]\n")[2].join(("[lowsuper]\n", "")))
     assert status == 78
 

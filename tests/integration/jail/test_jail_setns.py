@@ -82,7 +82,7 @@ def test_join_a_jail_with_its_root_and_processes(masters, path, tmp_path):
     # The jail takes with it whoever is in its pid namespace; then one waits for the next.
     assert first.stop() == 0
     wait_gone(inner)
-    second.wait_line("jail (died .*SIGKILL|exited with its shared PID namespace)")
+    second.wait_line("jail (died .*SIGKILL|lost its shared PID namespace)")
     second.wait_line(f"waiting for the namespaces of {path}: No such file or directory")
     third = masters.start(
         text_of(f"namespace = {root}:again", f"setns-socket = {path}", SLEEP), name="a.ini"

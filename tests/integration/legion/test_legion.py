@@ -319,7 +319,7 @@ def test_legion_is_shown(legion):
     begin(legion)
     assert ask(legion, "legion", "--is-lord", "l") == "l: lord\n"
     text = ask(legion, "legion")
-    assert text.startswith("l: this node is the lord, for "), text
+    assert text.startswith("l: this node is the lord; its lease expires in "), text
     assert "(votes: 3, 2 needed)" in text
     lines = text.splitlines()
     assert len(lines) == 5, text

@@ -138,7 +138,7 @@ def test_reload_during_reload_is_queued(masters):
     master.wait_line("one: reload: sending SIGTERM")
     master.signal(signal.SIGHUP)
     master.wait_line("reloaded")
-    master.wait_line("asked for meanwhile: reloading")
+    master.wait_line("deferred request: reloading")
     master.wait_line("reloaded")
     assert master.stop() == 0
 

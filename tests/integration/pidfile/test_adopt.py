@@ -128,11 +128,14 @@ def a_dead_one(scene, _master) -> int:
 
 
 NEVER = {
-    "pid 1": (lambda *_: 1, "it is pid 1"),
-    "the master": (lambda _, master: master.pid, "it is lowsuper itself"),
-    "its guard": (lambda _, master: master.guard(), "it is a lowsuper helper process"),
-    "who started it": (lambda *_: os.getpid(), "it is an ancestor of the master"),
-    "a plain daemon": (lambda _, master: master.pid_of("plain"), "it belongs to plain of test"),
+    "pid 1": (lambda *_: 1, "the process is pid 1"),
+    "the master": (lambda _, master: master.pid, "the process is lowsuper itself"),
+    "its guard": (lambda _, master: master.guard(), "the process is a lowsuper helper process"),
+    "who started it": (lambda *_: os.getpid(), "the process is an ancestor of the master"),
+    "a plain daemon": (
+        lambda _, master: master.pid_of("plain"),
+        "the process belongs to plain of test",
+    ),
     "nobody": (a_dead_one, "is not running"),
 }
 
@@ -160,7 +163,7 @@ def test_daemon_of_another_pidfile_is_not_this_one(scene):
     pid = master.pid_of("other")
     with scene.client() as client:
         wait_failed(client)
-        assert "it belongs to other" in client.refused("adopt", name="web", pid=pid)[1]
+        assert "the process belongs to other" in client.refused("adopt", name="web", pid=pid)[1]
     master.kill()
     master = scene.start()  # without it
     with scene.client() as client:

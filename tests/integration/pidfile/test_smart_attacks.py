@@ -189,19 +189,19 @@ def a_process_of_root(scene):
 
 
 def a_process_of_nobody(scene):
-    return scene.bystanders.add("own", uid=NOBODY).pid, "it runs "
+    return scene.bystanders.add("own", uid=NOBODY).pid, "the process runs "
 
 
 VICTIMS = {
-    "pid-1": lambda scene: (1, "it is pid 1"),
-    "the-master": lambda scene: (scene.master.pid, "it (is lowsuper itself|runs )"),
-    "the-guard": lambda scene: (scene.master.guard(), "it is a lowsuper helper process"),
-    "a-kernel-thread": lambda scene: (2, "it is a kernel thread"),
+    "pid-1": lambda scene: (1, "the process is pid 1"),
+    "the-master": lambda scene: (scene.master.pid, "the process (is lowsuper itself|runs )"),
+    "the-guard": lambda scene: (scene.master.guard(), "the process is a lowsuper helper process"),
+    "a-kernel-thread": lambda scene: (2, "the process is a kernel thread"),
     "another-user": a_process_of_another_user,
     "root": a_process_of_root,
     "the-attacker": a_process_of_nobody,
-    "a-plain-daemon": lambda scene: (scene.master.pid_of("plain"), "it belongs to "),
-    "a-smart-daemon": lambda scene: (scene.master.pid_of("other"), "it belongs to other"),
+    "a-plain-daemon": lambda scene: (scene.master.pid_of("plain"), "the process belongs to "),
+    "a-smart-daemon": lambda scene: (scene.master.pid_of("other"), "the process belongs to other"),
 }
 
 

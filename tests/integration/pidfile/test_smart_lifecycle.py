@@ -334,7 +334,10 @@ NOT_READY = {
         "foreground write=never",
         r"does not exist; .* is still running .*daemonize = true",
     ),
-    "wrong": ("write=1", r"refers to pid 1 \(\S+, uid 0\), which is not trusted: it is pid 1"),
+    "wrong": (
+        "write=1",
+        r"refers to pid 1 \(\S+, uid 0\), which is not trusted: the process is pid 1",
+    ),
     "dead": ("write=4194303", r"refers to pid 4194303, which is not running"),
 }
 
@@ -346,7 +349,8 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     words, finding = NOT_READY[case_name]
     if case_name == "wrong" and rung == "pidns":
         finding = (
-            r"refers to pid 1 .*which is not trusted: it is the init of the daemon's pid namespace"
+            r"refers to pid 1 .*which is not trusted: "
+            "the process is the init of the daemon's pid namespace"
         )
     case = Case(masters, rung, start_timeout="300ms")
     case.command = f"{SELFD} {case.pidfile} {words}"

@@ -219,7 +219,8 @@ def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
     text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     (warning,) = problems_of(text)
     assert (
-        warning.reason == "no daemons defined in the selected section, but found some in [celery]"
+        warning.reason
+        == "no daemons defined in the selected section, but daemons are defined in [celery]"
     )
     assert warning.advice == "specify the section: main.ini:celery"
     assert FakeEnvironment({MAIN: text}).load("main.ini:celery").notices == ()

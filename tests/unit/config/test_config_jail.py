@@ -115,7 +115,7 @@ def test_cgroups_cannot_be_asked_for_in_a_jail():
     with pytest.raises(ConfigError) as caught:
         load_lines("kill-domain = cgroup", "namespace = /x")
     assert [problem.reason for problem in caught.value.problems] == [
-        "cgroups cannot be the kill domain in a jail"
+        "per-daemon cgroups are unavailable in this jail"
     ]
 
 
@@ -221,7 +221,7 @@ def test_where_cgroups_can_be_asked_for(line, has_cgroups):
     with pytest.raises(ConfigError) as caught:
         load_lines(*lines)
     assert [each.reason for each in caught.value.problems] == [
-        "cgroups cannot be the kill domain in a jail"
+        "per-daemon cgroups are unavailable in this jail"
     ]
 
 

@@ -327,8 +327,8 @@ LINES = [
         ),
     ),
     (
-        MainPidChanged("web", 77, 78, "it is in the daemon's kill domain"),
-        "web: main pid changed from 77 to 78: it is in the daemon's kill domain",
+        MainPidChanged("web", 77, 78, "the process is in the daemon's kill domain"),
+        "web: main pid changed from 77 to 78: the process is in the daemon's kill domain",
     ),
     (
         PidfileMismatch("web", 77, "the pidfile /x.pid is empty", False),
@@ -372,6 +372,14 @@ LINES = [
         "SIGTERM: stopping 1 daemon, leaving 2 daemons running",
     ),
     (ShutdownForced("SIGINT"), "SIGINT again: sending SIGKILL to all stopping daemons"),
+    (
+        ReloadStarted("asked for meanwhile", False),
+        "deferred request: reloading; restarting all plain daemons",
+    ),
+    (
+        DaemonStopping("web", 77, 15, 8 * SECOND, "the next one is ready"),
+        "web: the replacement process is ready: sending SIGTERM (15) to pid 77, SIGKILL in 8 s",
+    ),
     (ReloadStarted("SIGHUP", False), "SIGHUP: reloading; restarting all plain daemons"),
     (
         ReloadStarted("master-fifo R", True),

@@ -301,7 +301,7 @@ def test_inner_configuration_omits_host_settings():
 def test_jail_that_ends_with_the_pid_namespace_of_another_is_made_again():
     play = Play().start()
     assert play.do(JailExited(0, 0, shared=True), after=10) == [SetJailTimer(None), CreateJail()]
-    assert "exited with its shared PID namespace" in play.said[-1]
+    assert "lost its shared PID namespace" in play.said[-1]
     assert Play().start().do(JailExited(0, 0), after=10)[-1] == ExitMaster(0)
     assert Play().start().do(JailExited(256, 1, shared=True), after=10)[-1] == ExitMaster(1)
     control = DaemonSpec("a", parse_command("x"), ConfigOrigin("f", 1, "", ""), control=True)

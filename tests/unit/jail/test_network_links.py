@@ -42,8 +42,7 @@ def test_alias_tells_whose_a_link_is():
     )  # the number's last
     assert "not created by lowsuper" in link_helper.ownership_conflict("somebody", own)
     assert (
-        link_helper.ownership_conflict(f"lowsuper:other:{rest}", own)
-        == "it belongs to lowsuper:other"
+        link_helper.ownership_conflict(f"lowsuper:other:{rest}", own) == "belongs to lowsuper:other"
     )
     assert "another pid namespace" in link_helper.ownership_conflict(
         f"lowsuper:web-1:{pid}.{start}.1", own

@@ -40,7 +40,7 @@ APP = ExpectedProgram(
 READING = PidfileContents(123, owner=1000, complete=True, changed=2 * SECOND)
 CLAIM = PidfileClaim(READING, MASTER, program=PROGRAM)
 SAFE = CLAIM.replace(reading=READING.replace(owner=0, safe=True))
-BELIEVED = "it is in the daemon's kill domain"
+BELIEVED = "the process is in the daemon's kill domain"
 
 
 def script(*argv: str) -> ProcessInfo:
@@ -61,67 +61,79 @@ def script(*argv: str) -> ProcessInfo:
             {"reading": READING.replace(safe=True)},
             VerificationResult(True, "only root and uid 1000 can write the pidfile"),
         ),
-        (DAEMON, {}, VerificationResult(True, "it runs /usr/bin/memcached")),
+        (DAEMON, {}, VerificationResult(True, "the process runs /usr/bin/memcached")),
         (
             DAEMON.replace(uid=1),
             {"owners": (1000,)},
-            VerificationResult(True, "it runs /usr/bin/memcached"),
+            VerificationResult(True, "the process runs /usr/bin/memcached"),
         ),
         (
             script("python3", "./app.py"),
             {"program": APP},
-            VerificationResult(True, "it runs /srv/app.py"),
+            VerificationResult(True, "the process runs /srv/app.py"),
         ),
-        (NAMED, {}, VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached")),
+        (
+            NAMED,
+            {},
+            VerificationResult(False, "the process runs /bin/sleep, not /usr/bin/memcached"),
+        ),
         (
             NAMED,
             {"reading": SAFE.reading.replace(complete=False)},
-            VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached"),
+            VerificationResult(False, "the process runs /bin/sleep, not /usr/bin/memcached"),
         ),
         (
             DAEMON.replace(exe_id=SLEEP),
             {},
-            VerificationResult(False, "its executable /usr/bin/memcached has been replaced"),
+            VerificationResult(
+                False, "the process's executable /usr/bin/memcached has been replaced"
+            ),
         ),
         (
             NAMED.replace(exe="", exe_id=None),
             {},
-            VerificationResult(False, "its executable cannot be determined"),
+            VerificationResult(False, "the process's executable cannot be determined"),
         ),
         (
             NAMED,
             {"program": None},
             VerificationResult(
-                False, "it runs /bin/sleep, and the configured program cannot be determined"
+                False,
+                "the process runs /bin/sleep, and the configured program cannot be determined",
             ),
         ),
         (
             script("python3", "other.py"),
             {"program": APP},
-            VerificationResult(False, "it runs /usr/bin/python3.11, but not /srv/app.py"),
+            VerificationResult(False, "the process runs /usr/bin/python3.11, but not /srv/app.py"),
         ),
         (
             script("python3", "other.py"),
             {"program": APP.replace(script=NO_SCRIPT, script_path="")},
             VerificationResult(
-                False, "it runs /usr/bin/python3.11, which is too generic to identify the daemon"
+                False,
+                "the process runs /usr/bin/python3.11, which is too generic to identify the daemon",
             ),
         ),
-        (NAMED, {"program": APP}, VerificationResult(False, "it runs /bin/sleep, not /srv/app.py")),
+        (
+            NAMED,
+            {"program": APP},
+            VerificationResult(False, "the process runs /bin/sleep, not /srv/app.py"),
+        ),
         (
             SHELL,
             {"text": "web  -p 1"},
-            VerificationResult(True, "it is a shell running the configured command"),
+            VerificationResult(True, "the process is a shell running the configured command"),
         ),
         (
             SHELL,
             {"text": "web"},
-            VerificationResult(False, "it runs /usr/bin/dash, not /usr/bin/memcached"),
+            VerificationResult(False, "the process runs /usr/bin/dash, not /usr/bin/memcached"),
         ),
         (
             SHELL.replace(exe="/bin/sleep"),
             {"text": "web  -p 1"},
-            VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached"),
+            VerificationResult(False, "the process runs /bin/sleep, not /usr/bin/memcached"),
         ),
     ],
 )
@@ -132,15 +144,19 @@ def test_judge(process, changes, verdict):
 @pytest.mark.parametrize(
     ("process", "changes", "why"),
     [
-        (DAEMON.replace(id=ProcessId(1, 1)), {}, "it is pid 1"),
-        (DAEMON.replace(id=ProcessId(MASTER, 1)), {}, "it is lowsuper itself"),
-        (DAEMON.replace(is_kernel=True), {}, "it is a kernel thread"),
-        (DAEMON.replace(exe_id=HELPER), {"helpers": (HELPER,)}, "it is a lowsuper helper process"),
-        (DAEMON, {"other": "db"}, "it belongs to db"),
+        (DAEMON.replace(id=ProcessId(1, 1)), {}, "the process is pid 1"),
+        (DAEMON.replace(id=ProcessId(MASTER, 1)), {}, "the process is lowsuper itself"),
+        (DAEMON.replace(is_kernel=True), {}, "the process is a kernel thread"),
+        (
+            DAEMON.replace(exe_id=HELPER),
+            {"helpers": (HELPER,)},
+            "the process is a lowsuper helper process",
+        ),
+        (DAEMON, {"other": "db"}, "the process belongs to db"),
         (
             DAEMON.replace(inner_pid=1),
             {"has_init": True},
-            "it is the init of the daemon's pid namespace",
+            "the process is the init of the daemon's pid namespace",
         ),
         (DAEMON.replace(uid=33), {}, "the file belongs to uid 1000, the process to uid 33"),
         (DAEMON.replace(uid=0), {}, "the file belongs to uid 1000, the process to uid 0"),
@@ -264,7 +280,7 @@ KEPT = "recorded by lowsuper"
                 KEPT,
                 (
                     "the pidfile /tmp/web.pid refers to pid 123 (sleep, uid 1000), which is not "
-                    "trusted: it is not in the daemon's kill domain"
+                    "trusted: the process is not in the daemon's kill domain"
                 ),
                 True,
             ),
@@ -307,7 +323,7 @@ KEPT = "recorded by lowsuper"
             AdoptionDecision("recorded", KEPT, "the pidfile /tmp/web.pid is empty", True),
         ),
         # There is no recorded one.
-        (CLAIM, DAEMON, None, AdoptionDecision("named", "it runs /usr/bin/memcached")),
+        (CLAIM, DAEMON, None, AdoptionDecision("named", "the process runs /usr/bin/memcached")),
         (
             CLAIM,
             NAMED,
@@ -317,7 +333,7 @@ KEPT = "recorded by lowsuper"
                 "",
                 (
                     "the pidfile /tmp/web.pid refers to pid 123 (sleep, uid 1000), which is not "
-                    "trusted: it runs /bin/sleep, not /usr/bin/memcached"
+                    "trusted: the process runs /bin/sleep, not /usr/bin/memcached"
                 ),
                 True,
             ),
