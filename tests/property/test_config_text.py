@@ -82,7 +82,7 @@ def test_direct_arguments_are_those_of_the_shell(words):
 
 
 @given(st.lists(VALUE.filter(lambda text: "\n" not in text), min_size=1, max_size=5))
-def test_quoted_words_come_back(words):
+def test_quoted_words_round_trip(words):
     quoted = " ".join("'" + word.replace("'", "'\\''") + "'" for word in words)
     assert parse_command(f"x {quoted}").argv == ("x", *words)
 

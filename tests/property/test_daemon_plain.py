@@ -250,7 +250,7 @@ def test_step_that_makes_ready_has_it_checked(spec, state, event, now):
 
 @given(st.lists(st.booleans(), max_size=30), st.integers(1, 5))
 @settings(max_examples=times(200), deadline=None)
-def test_checks_end_it_when_so_many_in_a_row_have_failed(outcomes, fails):
+def test_consecutive_failed_checks_stop_the_daemon(outcomes, fails):
     spec = SPEC.replace(health=ProbeSpec("tcp", "127.0.0.1:1"), health_fails=fails)
     state, row = Up(1, 0, 1, 7), 0
     for is_well in outcomes:
@@ -271,7 +271,7 @@ def test_event_of_another_run_changes_nothing(spec, state, event, now):
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
 @settings(max_examples=times(600), deadline=None)
-def test_step_starts_one_run_at_most_and_counts_it_up(spec, state, event, now):
+def test_step_starts_at_most_one_run_and_increments_the_counter(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     spawns = [action for action in actions if isinstance(action, Spawn)]
     assert spawns in ([], [Spawn(after.run)])
@@ -325,7 +325,7 @@ def test_step_settles_a_first_attempt_once(spec, state, event, now):
 
 
 @given(ANY_STATE)
-def test_state_when_stored_comes_back(state):
+def test_state_survives_serialization(state):
     assert from_plain(json.loads(json.dumps(to_plain(state))), CLASSES) == state
 
 
@@ -352,10 +352,10 @@ class DaemonMachine(RuleBasedStateMachine):
         self.may_start = False  # all that it needs is ready
         self.state, self.now, self.timer = Down(), 1000 * SECOND, None
         self.main = self.rest = False  # processes of the run that live
-        self.outcome = None  # of the start, not told yet
+        self.outcome = None  # the unreported outcome of the start
         self.exit = self.emptied = None  # reports that are under way
         self.killed = self.wanted = False
-        self.deadline = None  # until when SIGKILL must have come
+        self.deadline = None  # the latest time for SIGKILL
         self.born = self.asked = -(10**12)
         self.told = {"starts": 0, "downs": 0, "firsts": 0}
         self.trace = []
@@ -485,7 +485,7 @@ class DaemonMachine(RuleBasedStateMachine):
     def die(self, left, late):
         self.main, self.rest = False, left
         exited = Exited(self.state.run, 256, has_processes=left)
-        if late:  # its outcome, or a request, is told before
+        if late:  # its outcome or a request is reported first
             self.exit = exited
         else:
             if self.outcome == "pending":

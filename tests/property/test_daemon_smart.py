@@ -95,15 +95,15 @@ class SmartMachine(RuleBasedStateMachine):
         self.live: dict[int, int] = {}  # the daemon's processes, and when they began
         self.file = 0  # the pid in the pidfile; 0 if it holds no number
         self.writable, self.blind = True, False
-        self.absent = False  # the last Look saw that it does not run
+        self.absent = False  # the last lookup found no running instance
         self.holder = False  # another master has the lock
-        self.governed = False  # from the first Look to Leave
+        self.governed = False  # true from the first lookup until the release
         self.waits_for_lock = False
         self.launched = self.watched = 0  # pids of this run
         self.failing = False  # the helper of this run has failed, or was never cloned
         self.exec_told = True
         self.ended = False  # Exited of this run was posted
-        self.deadline = None  # until when SIGKILL must have come
+        self.deadline = None  # the latest time for SIGKILL
         self.killed = False
         self.late = []  # of runs that are over, or Reaped
         self.asked = self.born = -(10**12)
@@ -156,7 +156,8 @@ class SmartMachine(RuleBasedStateMachine):
                 self.governed = self.waits_for_lock = False
                 self.deadline = None
             case SendSignal():
-                # A Stop or Reload never signals it, but with notifypid, or to govern it otherwise.
+                # Stop and Reload signal the daemon only with notifypid or if its supervision
+                # changes.
                 if isinstance(event, Stop | Reload) and isinstance(self.state, Down):
                     assert self.spec.notify_pid
                     assert isinstance(before, Up)

@@ -39,9 +39,9 @@ machines = st.builds(
 attempts = st.tuples(
     machines,
     st.sets(st.integers(0, 9)),  # which steps fail
-    st.integers(0, 12),  # before which one the master dies
+    st.integers(0, 12),  # the step before which the master dies
     st.booleans(),  # whether there was a shell before it
-    st.none() | places,  # what is unmounted there
+    st.none() | places,  # the path to unmount at that point
 )
 
 
@@ -56,7 +56,7 @@ class World:
         return plan_machine(machine, facts)
 
     def boot(self, machine, failing=(), last=99):
-        """Take the steps as far as the master lives."""
+        """Execute the boot steps until the master dies."""
         for place, step in enumerate(self.plan(machine)):
             if place == last:
                 return
@@ -85,7 +85,7 @@ class World:
 
 @given(st.lists(attempts, min_size=1, max_size=6), machines)
 @settings(max_examples=times(100))
-def test_boot_that_goes_on_never_harms_a_disk_and_comes_to_its_end(tries, last):
+def test_resumed_boot_completes_without_damaging_a_disk(tries, last):
     world = World()
     for machine, failing, end, is_mended, place in tries:
         if is_mended:

@@ -196,8 +196,8 @@ def test_step_answers_every_event_in_every_state(rules, node, steps):
 
 @given(RULES, NODES)
 @settings(max_examples=times(200), deadline=None)
-def test_step_when_woken_when_it_asked_for_it_soon_rests(rules, node):
-    """However a node stands, it does not wake up again and again without an end."""
+def test_timer_wakeups_do_not_cause_a_busy_loop(rules, node):
+    """From any state, a node does not enter a busy loop of wakeups."""
     now = NOW
     for _ in range(60):
         node, actions = step(rules, node, TimerExpired(), now, WALL)
@@ -300,7 +300,7 @@ def test_node_becomes_lord_when_nothing_stands_against_it():
         *("quits", "daemon of a uwsgi", "no evidence"),
     ],
 )
-def test_node_does_not_become_lord_when_one_thing_stands_against_it(rules, node):
+def test_any_unmet_condition_prevents_leadership(rules, node):
     node, actions = step(rules, node, TimerExpired(), NOW, WALL)
     assert node.state != LORD
     assert not any(isinstance(action, ExtendLease) for action in actions)
@@ -356,7 +356,7 @@ def test_unreachable_lord_resigns_in_time_for_its_daemons_to_end():
     assert actions[0].until == node.until
 
 
-def test_lord_says_that_it_votes_for_itself_though_another_is_better():
+def test_lord_votes_for_itself_despite_a_better_candidate():
     node = become_lord()
     better = KNOWN_B.replace(valor=99)
     node = node.replace(members=(KNOWN_A, better), due=0)
@@ -374,7 +374,7 @@ def test_lord_whose_master_answers_after_a_while_stays_in_the_legion():
     assert not any(isinstance(a, SendPacket) and a.packet.dead for a in actions)
 
 
-def test_node_that_comes_back_believes_nothing_from_before_its_goodbye():
+def test_rejoining_node_trusts_nothing_from_before_its_departure():
     rules = PLAIN.replace(suspension=SECOND)
     node, _ = step(rules, become_lord(), HookFailed(), NOW + 1, WALL)
     node, _ = step(rules, node, BusyReported(busy=False, until=node.leased), NOW + 2, WALL)

@@ -178,7 +178,7 @@ class MasterMachine(RuleBasedStateMachine):
         self.spec, self.next_spec, self.now = spec, spec, 0
         self.state = MasterState()
         self.daemons = dict.fromkeys((d.name for d in spec.daemons), Down())
-        self.specs = {d.name: d for d in spec.daemons}  # as each was last told to start
+        self.specs = {d.name: d for d in spec.daemons}  # the spec of each daemon's last start
         self.runs = {}  # as each was really started
         self.left = []  # smart daemons whose release has not been reported yet
         self.first = set()  # whose first attempt is not settled
@@ -410,7 +410,7 @@ class MasterMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def run_unready(self, data):
-        """One runs, and is not ready, maybe for ever."""
+        """Let a daemon run without becoming ready, possibly forever."""
         coming = [name for name in self.first if isinstance(self.daemons[name], Starting)]
         if coming:
             self.daemons[data.draw(st.sampled_from(sorted(coming)))] = UNREADY
@@ -537,7 +537,7 @@ class MasterMachine(RuleBasedStateMachine):
 @given(SPECS, st.lists(SPECS, min_size=1, max_size=3), st.booleans(), st.randoms())
 @settings(max_examples=times(100), deadline=None, derandomize=os.environ.get("SEED") != "random")
 def test_successor_starts_after_its_predecessor_exits(spec, others, lord, source):
-    """`take_place` has the proof; after each change all ends and starts in any order."""
+    """`take_place` holds the assertion; daemons stop and start in any order after a change."""
     machine = MasterMachine()
     machine.begin(without_hooks(spec))
     if lord and machine.in_legion:
@@ -569,7 +569,7 @@ def move_on(machine, source, most):
 
 
 TestMasterMachine = MasterMachine.TestCase
-# The same histories in each run; `SEED=random` looks for others.
+# Every run uses the same scenarios; `SEED=random` explores others.
 TestMasterMachine.settings = settings(
     max_examples=times(150),
     stateful_step_count=60,

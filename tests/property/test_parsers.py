@@ -58,7 +58,7 @@ TIMEOUT = 5.0  # seconds of processor time for a case; most take less than a mil
 
 
 class Parser(NamedTuple):
-    """A function that reads what others wrote."""
+    """A function that parses untrusted input."""
 
     read: Callable[[bytes], object]
     refusals: tuple[type[Exception], ...] = ()
@@ -269,7 +269,7 @@ class SlowError(Exception):
 
 
 def measure(name: str, data: bytes) -> float:
-    """Have a parser read something; return the seconds of processor time that it took."""
+    """Run a parser and return its CPU time in seconds."""
 
     def stop(*_) -> None:
         raise SlowError

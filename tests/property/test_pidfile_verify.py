@@ -87,7 +87,7 @@ def may_never_be_believed(process, claim):
 
 
 @given(PROCESSES, CLAIMS)
-def test_some_processes_are_never_believed(process, claim):
+def test_some_processes_are_never_adopted(process, claim):
     verdict = verify_process(process, claim)
     assert verdict.reason
     if may_never_be_believed(process, claim):
@@ -95,7 +95,7 @@ def test_some_processes_are_never_believed(process, claim):
 
 
 @given(PROCESSES, CLAIMS)
-def test_a_strangers_file_is_never_believed(process, claim):
+def test_file_of_another_user_is_never_trusted(process, claim):
     assume(claim.reading.owner not in (0, process.uid, *claim.owners))
     assert not verify_process(process, claim).trusted
 

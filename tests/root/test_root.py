@@ -91,9 +91,9 @@ def be_host():
 
 
 def jail_and_compare(setup, jail, inside):
-    """Make a jail on a host of our own; return what `inside` saw and the places made.
+    """Create a jail on a private host; return the result of `inside` and the new mount points.
 
-    The mount table of that host is compared byte by byte at the end.
+    The host's mount table is compared byte for byte afterwards.
     """
     be_host()
     setup()
@@ -246,7 +246,7 @@ def test_link_with_dots_in_the_jail_stays_in_the_jail(tree):
 
 
 def test_link_of_another_user_leads_no_mount_anywhere(tree, tmp_path):
-    """He could have what he owns outside seen as /etc of the jail."""
+    """The user could otherwise make a directory that they own appear as the jail's /etc."""
     kept = tmp_path / "kept"
     kept.mkdir()
     (tree / "home").mkdir()
@@ -417,7 +417,7 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
     last = reached.get(step, 3)  # how often enter calls it here
 
     def setup():
-        fail_at(step, number + (step == "unshare"))  # one is the test's own
+        fail_at(step, number + (step == "unshare"))  # the test itself calls unshare once
 
     answer = play(
         JailSpec(str(tree), keeps=keeps, overlay=step == "create_filesystem"), lambda: "in", setup

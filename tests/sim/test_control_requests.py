@@ -73,7 +73,7 @@ def test_apply_matches_reload_and_touches_only_changed_daemons(old, new, seed):
         assert world.code == 0
 
 
-def test_apply_says_changed_daemons():
+def test_apply_reports_changed_daemons():
     old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
     new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
     world = apply(SimulatedMaster(old).boot().run(SECOND), new)
@@ -139,8 +139,8 @@ def test_files_are_read_when_all_is_done_that_came_before():
     assert list(world.supervisor.states) == ["c"]
 
 
-def test_reloads_that_come_one_upon_the_other_come_to_an_end():
-    """One that is never ready is no reason to wait, so the second follows the first at once."""
+def test_back_to_back_reloads_complete():
+    """A daemon that is never ready does not delay the second reload."""
     spec = config(daemon("a"), daemon("b"), daemon("endless", kind="oneshot"))
     world = SimulatedMaster(spec).boot().run(20 * SECOND)
     world.reload(spec)

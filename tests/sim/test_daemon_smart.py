@@ -82,7 +82,7 @@ def pick_daemon(source, name, *, plain):
 
 
 class History:
-    """A host, its masters, and what befalls them."""
+    """A host, its masters, and random operations on them."""
 
     def __init__(self, seed):
         self.source = source = random.Random(seed)
@@ -131,7 +131,7 @@ class History:
         return self.source.choice(self.masters) if self.masters else None
 
     def operate(self):
-        """Do one random thing."""
+        """Perform one random operation."""
         source, host, world = self.source, self.host, self.a_master()
         name = source.choice(list(self.smart))
         path = self.smart[name]
@@ -191,7 +191,7 @@ class History:
             self.host.upgrade(path, late)
 
     def is_lost_without_pidfile(self, path, upgraded):
-        """Return whether nobody could find what was started by hand, which has no kill domain."""
+        """Return whether a manually started instance, which has no kill domain, is untraceable."""
         return any(
             upgraded or self.host.records.get(path) != process.pid
             for process in self.host.living(path, ours=False)
@@ -203,7 +203,7 @@ class History:
             self.host.start_by_hand(self.smart[name])
 
     def play(self):
-        """Play some random operations, and see that all is well in the end."""
+        """Run random operations and check the final state."""
         self.start_master()
         for _ in range(self.source.randrange(3, 30)):
             self.host.at(pick(self.source, *range(80)), self.operate)
@@ -231,7 +231,7 @@ class History:
         for world in self.masters:
             world.steer("start", tuple(self.scripts))  # daemons stopped by a client
         self.host.run(400 * SECOND)
-        if not self.masters:  # a control daemon has ended meanwhile
+        if not self.masters:  # a control daemon has exited meanwhile
             self.start_master()
             self.host.run(60 * SECOND)
 
@@ -303,9 +303,9 @@ def test_random_history_when_played_again_is_the_same(seed):
 
 
 class Changes:
-    """One master whose file is changed again and again, and its daemons, smart and plain.
+    """A master with smart and plain daemons whose configuration changes repeatedly.
 
-    It is not stopped before the end, so that whatever it has left must be found by it again.
+    The master runs throughout, so it must itself rediscover any daemon that it has released.
     """
 
     PATHS = ("/a.pid", "/b.pid", "c.pid", None)
@@ -384,7 +384,7 @@ class Changes:
         self.host.run(45 * SECOND)
         for script in self.scripts.values():
             script[:] = [Behaviour(), Program()]
-        self.world.fifo("r")  # what an apply or a reload came too early for
+        self.world.fifo("r")  # picks up changes that an earlier apply or reload missed
         self.world.steer("start", ("a", "b"))
         self.host.run(60 * SECOND)
         for spec in self.daemons:  # running processes may still have scripted faults

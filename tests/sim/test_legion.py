@@ -36,7 +36,7 @@ BATCH = 20
 def pick_plan(source):
     size = source.choice([2, 3, 3, 3, 3, 4, 5])
     freq, tolerance = source.choice([(3, 15), (3, 15), (1, 4), (1, 10), (2, 8), (3, 12)])
-    highest = source.choice([0, 3, 100])  # 0: all the same, so that the uuid decides
+    highest = source.choice([0, 3, 100])  # 0: equal valors, so the uuid decides
     valors = [source.randint(min(1, highest), highest) or 5 for _ in range(size)]
     if size > 2 and source.random() < 0.2:
         valors[source.randrange(size)] = 0
@@ -185,7 +185,7 @@ class Operator(Chaos):
         self.secret = 0
 
     def write(self, delay, **changes):
-        """Change the file of each node, and have it read, one after the other."""
+        """Change and reload the configuration of each node in turn."""
         for node in self.world.nodes:
             delay += self.source.choice([0, SECOND, self.tolerance])
             self.world.at(delay, self.write_one, node, changes)
@@ -242,7 +242,7 @@ def settle(world):
 
 
 def play(seed, kind=Chaos):
-    """Play one history; return the world."""
+    """Run one scenario and return the world."""
     source = random.Random(seed)
     plan = pick_plan(source)
     world = LegionSimulation(plan, seed)
@@ -316,7 +316,7 @@ def test_no_two_daemons_run_while_the_configuration_changes(seed):
 
 
 def test_secret_that_is_changed_node_by_node_leaves_no_gap():
-    """Each reload costs what the move of the daemon costs, and nobody is left out."""
+    """Each reload causes only the downtime of one handover, and no node is excluded."""
     world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     for changes in ({"takes": frozenset([0, 1])}, {"secret": 1}, {"takes": frozenset([1])}):
@@ -379,7 +379,7 @@ def test_takeover_is_soon_and_not_too_soon(fault, batch):
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_lord_that_is_not_heard_any_more_does_not_come_back_on_its_last_promises(seed):
+def test_muted_lord_does_not_regain_leadership_from_old_promises(seed):
     world = LegionSimulation(Plan(freq=1, tolerance=5, stubborn=0, ends=MS), seed).start_all()
     assert world.run(20 * SECOND, lambda: world.running), world.tell()
     world.run(world.random.randrange(20 * SECOND))
@@ -519,7 +519,7 @@ def test_two_daemons_without_a_quorum_do_run_in_parts_of_the_network_and_one_aft
 
 
 def play_mixed(seed, faults):
-    """Play a history of a legion of both kinds, in a network that loses nothing."""
+    """Simulate a legion of uWSGI and lowsuper nodes on a lossless network."""
     source = random.Random(seed)
     size = source.choice([2, 3, 3, 3, 4])
     kinds = "".join(source.choice("lu") for _ in range(size - 2))
@@ -548,14 +548,14 @@ def play_mixed(seed, faults):
 
 
 def judge_mixed(world):
-    """Look for second daemons that lowsuper is to blame for."""
+    """Check for duplicate daemon instances caused by lowsuper."""
     kinds = world.plan.kinds
     for overlap in world.overlaps:
         first, second = kinds[overlap.first], kinds[overlap.second]
         assert (first, second) != ("l", "l"), world.tell()
         assert (first, second) != ("l", "u"), world.tell()
         if (first, second) == ("u", "l"):
-            # A uWSGI that is cut off finds that out late: see uWSGI's legions_check_nodes_step2.
+            # uWSGI detects a partition late; see its legions_check_nodes_step2.
             parted = overlap.parted >= world.plan.tolerance * SECOND
             assert overlap.wrong or parted, world.tell()
 
@@ -671,7 +671,7 @@ def test_uwsgi_lord_without_a_quorum_stays_for_up_to_a_minute():
     assert list(world.running) == [1]
 
 
-# Nodes that do not agree on who the nodes are, or do not hear each other.
+# Nodes that disagree on the membership or cannot reach each other.
 
 
 def expect_lord(world, within, *, besides=()):
@@ -684,7 +684,7 @@ def expect_lord(world, within, *, besides=()):
 @pytest.mark.parametrize("fault", ["quit", "crash"])
 @pytest.mark.parametrize("seed", range(5))
 def test_file_that_knows_three_of_five_nodes_blocks_no_election(fault, seed):
-    """It has another quorum, and its node does not send to those that it does not know."""
+    """That node has a different quorum and does not send to the nodes missing from its file."""
     plan = Plan("lllll", (5, 4, 3, 2, 1), quorum=3, quorums=(3, 2, 3, 3, 3))
     world = LegionSimulation(plan, seed)
     world.cut(1, 3)
@@ -723,7 +723,7 @@ def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_node_whose_link_is_replaced_hears_again_before_leadership_is_over(number):
+def test_node_with_replaced_link_receives_again_before_leadership_expires(number):
     world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[number].replace_link()

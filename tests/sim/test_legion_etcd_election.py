@@ -76,7 +76,7 @@ class Etcd:
         self.leases = {}  # id -> (ttl, expiry time)
         self.lord = None  # Holder
         self.nodes = {}  # uuid -> Member
-        self.watchers = []  # (what to call, its flight)
+        self.watchers = []  # (callback, pending request)
 
     def live(self, ttl):
         return self.world.time + ttl + ttl * self.rate // 1_000_000
@@ -224,7 +224,7 @@ class Low:
         self.say_busy()
 
     def crash(self):
-        """The agent is gone; what it has sent is under way, and its keys stay."""
+        """Kill the agent; its requests remain in flight, and its keys remain in etcd."""
         self.alive = False
         self.birth += 1
 
@@ -439,7 +439,7 @@ class World:
     # The network.
 
     def way(self):
-        """Return how long something is under way; None: it does not come."""
+        """Return the transit time of a message, or None if it is lost."""
         source, bad = self.random, 0 if self.calm else self.plan.bad
         if bad and source.random() < 0.05 * bad:
             return None
@@ -460,7 +460,7 @@ class World:
                 low.feed(event)
 
         def arrive():
-            # `low` may have begun anew meanwhile, but not the one that has sent this.
+            # `low` may have restarted since, but the sender of this request has not.
             sender = Sender(rules)
             if isinstance(flight.request, WatchKeys):
                 self.etcd.watch(flight, answer)

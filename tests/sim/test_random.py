@@ -226,7 +226,7 @@ def check_recovers(world, scripts):
     if not hangs:
         aside = {
             place for _, place in world.supervisor.master.old_instances
-        }  # runs beside the next ones
+        }  # runs that overlap with later ones
         names = {each.name for each in world.spec_now.daemons}
         assert set(world.supervisor.states) == names | aside
     for name, state in world.supervisor.states.items():
@@ -258,7 +258,7 @@ def tail(world):
 
 
 def play_masters(seed):
-    """Play several masters, one after the other, on one machine; most of them are killed."""
+    """Simulate successive masters on one host; most of them are killed."""
     source = random.Random(seed)
     scripts = pick_scripts(source, pick_behaviour, pick_program, pick_program)
     host, spec = SimulatedHost(seed), pick_config(source)

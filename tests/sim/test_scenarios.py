@@ -146,8 +146,8 @@ def test_second_term_kills_at_once(seed):
     assert world.said(ShutdownForced)
 
 
-def test_second_term_when_helper_hangs_after_its_failure_ends_it(seed):
-    """A helper that told its failure and then hangs has no deadline of its own."""
+def test_second_sigterm_kills_a_helper_that_hangs_after_failing(seed):
+    """A helper that reports its failure and then hangs has no separate deadline."""
     world = start(daemon("a"), seed=seed, scripts={"a": [Behaviour(exec_after=None)]})
     from lowsuper.core.events import SpawnFailed
 
@@ -520,7 +520,7 @@ def test_after_when_reloaded_starts_both_again(seed, slow):
 
 
 @pytest.mark.parametrize(("status", "code"), [(0, 0), (3 << 8, 3), (9, 137), (15 | 0x80, 143)])
-def test_control_when_it_ends_so_does_the_master_with_its_code(seed, status, code):
+def test_master_exits_with_the_code_of_the_control_daemon(seed, status, code):
     world = start(
         daemon("c", control=True),
         daemon("a"),
@@ -532,7 +532,7 @@ def test_control_when_it_ends_so_does_the_master_with_its_code(seed, status, cod
     assert world.said(ShutdownStarted) == [ShutdownStarted("c exited", 1)]
 
 
-def test_control_when_it_leaves_a_child_ends_that_first(seed):
+def test_child_left_by_control_daemon_is_stopped_first(seed):
     script = Behaviour(lives=5 * SECOND, status=7 << 8, leaves=1, leaves_stop_after=None)
     world = start(
         daemon("c", control=True, stop_timeout=SECOND),
@@ -620,7 +620,7 @@ def test_stop_when_a_hook_hangs_kills_the_hook(seed, phase):
     assert world.spawned == {}
 
 
-def test_stop_when_two_exit_hooks_hang_ends_each_with_one_more_term(seed):
+def test_each_further_sigterm_kills_one_hung_exit_hook(seed):
     hooks = (hook("as-user-atexit", "h"), hook("as-user-atexit", "i"))
     world = SimulatedMaster(
         config(daemon("a"), hooks=hooks), seed, {}, {"h": (None, 0), "i": (None, 0)}
@@ -743,7 +743,7 @@ def test_sick_daemon_is_restarted_until_it_is_well(seed):
 
 
 def test_checks_change_while_the_daemon_runs(seed):
-    """Nothing is restarted for them, and those that are new begin at once."""
+    """The daemon is not restarted, and new checks begin immediately."""
     script = {"a": [Behaviour(sick_after=0), Behaviour()]}
     world = start(daemon("a"), seed=seed, scripts=script, duration=60 * SECOND)
     spec = config(daemon("a", health=ProbeSpec("tcp", "localhost:1"), health_fails=2))

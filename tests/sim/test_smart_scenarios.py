@@ -68,7 +68,7 @@ def test_boot_is_ready_once_the_pidfile_names_it(host, program):
     assert world.said(StartupCompleted)[0].elapsed == note.pidfile_after
 
 
-def test_boot_when_a_plain_one_comes_after_it_waits_for_the_pidfile(host):
+def test_plain_dependent_waits_for_the_pidfile_at_boot(host):
     world = master(host, smart(), daemon("p", after=("d",)), program=FORKS, duration=SECOND)
     assert isinstance(world.state("p"), Down)
     host.run(2 * SECOND)
@@ -114,7 +114,7 @@ def test_master_killed_and_the_daemon_too_and_the_next_starts_it(host):
     assert host.launches == {PATH: 2}
 
 
-def test_stop_leaves_it_and_ends_the_plain_ones(host):
+def test_shutdown_leaves_smart_daemon_and_stops_plain_daemons(host):
     world = master(host, smart(), daemon("p"))
     pid = pid_of(host)
     world.terminate()
@@ -170,8 +170,8 @@ def test_brutal_reload_leaves_it_and_finds_it_again(host, notified):
 
 @pytest.mark.parametrize("brutal", [False, True])
 @pytest.mark.parametrize("program", [Program(stops_after=SECOND), FORKS, Program(stops_after=None)])
-def test_reload_with_another_pidfile_ends_it_before_the_next(host, program, brutal):
-    """The world breaks off when it is left to run beside its next instance."""
+def test_pidfile_change_stops_the_old_instance_first(host, program, brutal):
+    """The simulation fails if the old instance overlaps with the new one."""
     world = master(host, smart(stop_timeout=2 * SECOND), program=program)
     old = host.processes[pid_of(host)]
     new = smart(stop_timeout=2 * SECOND).replace(pidfile="/new.pid")
@@ -243,7 +243,7 @@ def test_reload_that_hands_a_pidfile_to_a_new_daemon_makes_that_wait(host):
 
 
 @pytest.mark.parametrize("path", ["d.pid", "/d.pid"])
-def test_reload_with_another_directory_ends_one_with_a_relative_pidfile(host, path):
+def test_directory_change_stops_a_daemon_with_a_relative_pidfile(host, path):
     spec = smart().replace(pidfile=path)
     world = master(host, spec)
     old = pid_of(host, path)
@@ -258,7 +258,7 @@ def test_reload_with_another_directory_ends_one_with_a_relative_pidfile(host, pa
     assert world.state("d").pid == pid_of(host, path)
 
 
-def test_stop_while_a_reload_ends_it_waits_until_it_is_gone(host):
+def test_shutdown_waits_for_a_daemon_that_a_reload_is_stopping(host):
     world = master(host, program=Program(stops_after=2 * SECOND))
     world.reload(config(smart().replace(pidfile="/new.pid")))
     host.run(SECOND)
@@ -380,7 +380,7 @@ def test_pidfile_of_smart2_goes_with_the_daemon(host):
 
 
 @pytest.mark.parametrize("launcher", [None, 0])
-def test_pidfile_that_never_comes_is_tried_again_but_never_beside(host, launcher):
+def test_missing_pidfile_causes_retries_without_overlap(host, launcher):
     program = Program(writes="never", forks_after=launcher, launcher_status=0)
     world = master(host, program=program, duration=30 * SECOND)
     notes = world.said(PidfileWaitFailed)
@@ -427,7 +427,7 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(host):
     assert host.launches == {PATH: 2}
 
 
-def test_stop_while_it_starts_ends_a_daemon_without_a_pidfile(host):
+def test_shutdown_stops_a_starting_daemon_without_a_pidfile(host):
     world = master(host, program=Program(exec_after=2 * SECOND), duration=SECOND)
     assert isinstance(world.state("d"), Starting)
     world.terminate()

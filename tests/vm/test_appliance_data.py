@@ -25,7 +25,7 @@ WAIT = "until grep -q 'clock was stepped' /data/log; do sleep 1; done; date +%s"
 
 
 def run(directory, network, command, *options):
-    """Run a command in the appliance, from its start to its end."""
+    """Run a command in the appliance, from boot to shutdown."""
     words = [sys.executable, PROGRAM, "run", "--output", directory]
     words += [f"--qemu={word}" for word in (*NO_BATTERY, *options)]
     done = subprocess.run(
@@ -50,7 +50,7 @@ def test_time_and_logs_outlast_a_reboot(images, tmp_path):
     subprocess.run(command, check=True, capture_output=True)
     (chronyd,) = Path(sys.prefix).glob("appliance-packages/chrony/usr/sbin/chronyd")
     network = Host()
-    # It serves the time of this machine, whose clock it leaves alone (-x).
+    # chronyd serves the host's time without adjusting its clock (-x).
     words = ("local stratum 5", "allow", "cmdport 0", f"pidfile {tmp_path}/pid", "bindcmdaddress /")
     server = subprocess.Popen(
         [*network.prefix, chronyd, "-x", "-d", "-u", "root", *words], stderr=subprocess.PIPE

@@ -121,7 +121,7 @@ def test_machine_outlives_its_master_and_reaps_ten_thousand_orphans(boot, orphan
 
 
 def make_next(directory):
-    """Return a kernel and an initramfs which say that they are there and power off."""
+    """Return a kernel and an initramfs that print a marker and power off."""
     archive = Archive()
     archive.copy(Path(shutil.which("busybox")), "busybox")
     archive.file("init", b"#!/busybox sh\necho the next kernel\n/busybox poweroff -f\n", 0o755)

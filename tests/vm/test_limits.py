@@ -46,7 +46,7 @@ def results(run_guest):
         if parts not in done:
             try:
                 found = run_guest("limits.py", *parts, files=FILES, append="cgroup_no_v1=all")
-            except AssertionError as error:  # which another guest would not end better
+            except AssertionError as error:  # retrying in another guest would not help
                 found = error
             done[parts] = found
         if isinstance(done[parts], AssertionError):
@@ -61,7 +61,7 @@ def test_hog_and_fork_bomb_harm_only_themselves(results):
     found = results(*FIRST)
     assert found["calm"] is True
     assert found["files"] == ["50000 100000", "20", str(8 * M), "0", "max"]
-    assert found["own"] == "/sys/fs/cgroup"  # which may have processes: nobody moves
+    assert found["own"] == "/sys/fs/cgroup"  # the root cgroup may hold processes, so none is moved
     assert (found["code"], found["left"]) == (0, [])
 
 

@@ -56,7 +56,7 @@ def test_machine_from_boot_to_power_off(boot_machine):
     assert clock["by_kernel"] == ""
     second = guest.wait("why", 120.0)
     assert second["survived"] is True
-    assert second["hostname2"] == "changed"  # the steps of the boot come once
+    assert second["hostname2"] == "changed"  # boot steps run only once
     guest.command("system_powerdown")
     guest.wait_off()
     assert "shutdown (lowsuper-init: reboot)" in guest.text

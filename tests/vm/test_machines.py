@@ -40,7 +40,7 @@ class Node:
         return "running" in self.run("lowsuper -n legion status beat || :")
 
     def find_beats(self):
-        """Return the first and the last sign of life of the daemon, by our clock."""
+        """Return the times of the daemon's first and last heartbeat, on the test's clock."""
         before = time.time()
         now = float(self.run("date +%s.%N"))
         # The query latency biases the result toward an overlap.
@@ -54,7 +54,7 @@ class Node:
 
 @pytest.fixture(scope="module")
 def nodes(disk, tmp_path_factory):
-    """Return three machines with addresses on one wire."""
+    """Return three machines on the same network segment."""
     wire = Segment()
     with contextlib.ExitStack() as stack:
         stack.callback(wire.close)
@@ -127,13 +127,13 @@ def test_login_from_another_machine_into_a_jail(nodes):
     assert seen.split()[0] == "testns", seen
     assert seen.split()[-1] == "lowsuper"
     assert "srv" not in seen
-    # The end of the unit is that of every session.
+    # Stopping the unit terminates every session.
     inside.run("systemctl stop lowsuper@dropbear-jail")
     assert "refused" in outside.run(f"{login} true || :")
 
 
 def test_next_node_takes_over_when_the_lord_loses_power(legion):
-    """The last: the machine does not come back."""
+    """This test must run last, because the machine is not restarted."""
     first, second, third = legion
     first.machine.qemu.command("quit")
     first.machine.qemu.wait_off()

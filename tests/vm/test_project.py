@@ -11,7 +11,7 @@ from machine import ROOT, TIMEOUT, on_demand
 pytestmark = [pytest.mark.xdist_group("machine"), on_demand]
 
 PROJECT = ROOT / "vagrant/project"
-# Vagrant's own words do nothing here; what a machine is to run is printed.
+# Stub out Vagrant's methods and print the commands that each machine would run.
 READER = """
 class Any
   def method_missing(name, *words, **options)

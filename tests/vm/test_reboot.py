@@ -40,7 +40,7 @@ def test_daemons_of_every_kind_are_back_after_a_reboot(machine):
     status = machine.run("lowsuper -n kinds status")
     assert [name for name in NAMES if f"{name} " in status] == [*NAMES], status
     assert status.count("running") == len(NAMES), status
-    # The shell complains of processes that end meanwhile.
+    # The shell prints errors for processes that exit meanwhile.
     assert int(machine.run(COUNT).split()[-1]) == len(NAMES)
     assert machine.run("cat /var/lib/kinds/once").split() == ["done", "done"]
     said = machine.run("journalctl -b -o cat -u lowsuper@kinds")
@@ -56,7 +56,7 @@ def test_pidfile_from_previous_boot_does_not_match_a_reused_pid(machine):
         "systemctl start lowsuper@kinds; systemctl stop lowsuper@kinds\n"
         "kill $(cat /var/lib/kinds/smart.pid)\n"
         "sshd=$(systemctl show --value --property=MainPID ssh)\n"
-        # As it was written before: touch(1) could not change when the file was changed.
+        # Write the file with the clock set back, because touch(1) cannot set the ctime.
         "now=$(date +%s); date -s @$((now - 86400)); echo $sshd >/var/lib/kinds/smart.pid\n"
         "date -s @$((now + 1))\n"
         "rm -rf /run/lowsuper/state; systemctl start lowsuper@kinds\n"

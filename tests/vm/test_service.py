@@ -184,7 +184,7 @@ def test_oom_kills_only_the_hog_and_why_reports_it(service):
 
 @pytest.mark.usefixtures("memory")
 def test_smart_daemon_with_limits_survives_in_a_scope(service):
-    """An older systemd than 254 starts nothing in a cgroup whose children have controllers."""
+    """Before version 254, systemd cannot start a process in a cgroup with subtree controllers."""
     service.run("kill $(cat /run/kept.pid) 2>/dev/null || :")  # it has no limits
     service.start(f"{PLAIN}cgroup_memory_max = 32M\n", "ExecStart=", f"ExecStart={SCOPE}")
     find = "pid=$(cat /run/kept.pid); place=$(cut -d : -f 3 /proc/$pid/cgroup)"

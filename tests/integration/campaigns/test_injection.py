@@ -17,7 +17,7 @@ SEED = 7
 COUNT = 2 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
 KNOWN = (
     Injection("epoll_ctl", "ENOMEM", 3),  # the first client
-    Injection("openat2", "EAGAIN", 1),  # somebody renames on the way to a pidfile
+    Injection("openat2", "EAGAIN", 1),  # a concurrent rename in the pidfile's path
     Injection("pidfd_open", "EMFILE", 5),  # the process that reads the files again
     Injection("read", "EIO", 61),  # what that process has read
 )

@@ -261,13 +261,13 @@ def test_directory_for_records(open_directory, owner, mode, holds, reason):
     assert facts.find_state_directory(path, None) == path
     assert facts.check_state_directory(path, None) == reason
     assert facts.check_state_directory(f"{path}/", None) == reason
-    # One of root's that is empty is handed to the user that the master becomes.
+    # An empty root-owned directory is chowned to the user that the master switches to.
     for_www = f"directory is owned by uid {owner}" if holds else reason
     assert facts.check_state_directory(path, WWW) == for_www
 
 
 @needs_root
-def test_directory_for_records_that_is_to_be_made(open_directory, not_root):
+def test_state_directory_that_does_not_exist_yet(open_directory, not_root):
     facts = HostFacts({})
     assert facts.check_state_directory(f"{open_directory}/a/b/c", None) == ""
     assert facts.check_state_directory("/lowsuper-none/a", None) == ""
@@ -295,7 +295,7 @@ def test_write_permission_of_a_missing_path(tmp_path):
 
 @pytest.fixture
 def open_directory():
-    """Give a directory that everybody can reach."""
+    """Provide a directory that all users can access."""
     with tempfile.TemporaryDirectory(dir="/tmp") as path:
         os.chmod(path, 0o755)
         yield path

@@ -54,12 +54,12 @@ def doctor(*words, prefix=(), **keywords):
 
 
 def refusing(errno, *calls):
-    """Return what to begin a command with so that these system calls are refused."""
+    """Return a command prefix that makes these system calls fail."""
     return (sys.executable, "-c", FILTER, ",".join(map(str, (errno, *calls))))
 
 
 def without(text):
-    """Return what to begin a command with so that it runs in a private mount namespace."""
+    """Return a command prefix that runs the command in a private mount namespace."""
     return ("unshare", "--mount", "sh", "-ec", f'{text}; exec "$@"', "sh")
 
 
@@ -294,7 +294,7 @@ def test_kernel_without_pidfds_is_reported_and_is_no_bug(masters, tmp_path, jail
 # With a configuration.
 
 
-def test_file_counts_only_what_it_needs(tmp_path, usual):
+def test_only_features_that_the_file_needs_count(tmp_path, usual):
     file = tmp_path / "test.ini"
     file.write_text("[uwsgi]\nattach-daemon = true\n")
     code, rows = doctor(file)

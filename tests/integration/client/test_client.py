@@ -129,14 +129,14 @@ def test_connect_finds_the_master_that_has_a_daemon(fakes, tmp_path, monkeypatch
         lowsuper.connect(names=["web", "mail"])
     with pytest.raises(lowsuper.NoMasterError, match="several masters have db"):
         lowsuper.connect(names=["db"])
-    monkeypatch.chdir(tmp_path)  # where the file of one of them is
+    monkeypatch.chdir(tmp_path)  # contains the file of one of the masters
     for names in (["db"], []):
         with lowsuper.connect(names=names) as master:
             assert master.name == "two"
 
 
 def test_connect_waits_for_master_to_start(fakes):
-    begun = later(lambda: time.sleep(0.2) or fakes("late"))  # not to wait for it: to come late
+    begun = later(lambda: time.sleep(0.2) or fakes("late"))  # a deliberately late start
     with lowsuper.connect(patience=20) as master:
         assert master.name == "late"
     begun.join()
@@ -234,7 +234,7 @@ def test_master_that_goes_away_is_an_error(fake, part):
 
 
 def cut(fake, part):
-    """Return an answer that ends in its middle."""
+    """Return a truncated response."""
 
     def answer(_request):
         for connection in list(fake._connections):

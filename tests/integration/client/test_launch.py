@@ -198,7 +198,7 @@ with lowsuper.launch(sys.argv[1]) as master:
 
 
 @pytest.mark.parametrize("forks", [False, True])
-def test_daemons_end_with_a_program_that_is_killed(file, forks):
+def test_daemons_stop_when_the_calling_program_is_killed(file, forks):
     reader, writer = os.pipe()
     words = [sys.executable, "-c", KILLED, str(file), *[str(reader)] * forks]
     with subprocess.Popen(
@@ -209,7 +209,7 @@ def test_daemons_end_with_a_program_that_is_killed(file, forks):
         program.kill()
         program.wait()
         wait_end(int(pid))
-    os.close(writer)  # the end of the child
+    os.close(writer)  # makes the child exit
     wait_gone(directory)
 
 
@@ -223,7 +223,7 @@ def wait_gone(path):
     raise AssertionError(f"{path} is there")
 
 
-def test_daemons_end_with_a_program_that_is_killed_while_it_waits(tmp_path):
+def test_daemons_stop_when_the_calling_program_is_killed_while_waiting(tmp_path):
     path, fifo = tmp_path / "services.ini", tmp_path / "fifo"
     os.mkfifo(fifo)
     path.write_text(LATE.format(fifo))

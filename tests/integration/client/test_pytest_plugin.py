@@ -30,14 +30,14 @@ def note(services):
 
 @pytest.fixture
 def project(tmp_path):
-    """Return a function that runs pytest on some files, and returns its end and its output."""
+    """Return a function that runs pytest on some files and returns its status and output."""
 
     def run(files, *options, code=0):
         for name, text in {"seen.py": SEEN, "pytest.ini": "[pytest]\n", **files}.items():
             path = tmp_path / name
             path.parent.mkdir(exist_ok=True)
             path.write_text(text)
-        drop = ("PYTEST_", "COV_", "CI", "BUILD_NUMBER")  # pytest says more in CI
+        drop = ("PYTEST_", "COV_", "CI", "BUILD_NUMBER")  # pytest is more verbose in CI
         env = {name: value for name, value in os.environ.items() if not name.startswith(drop)}
         env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(tmp_path)}
         plugins = ("-p", "lowsuper.pytest_plugin", "-p", "xdist", "-p", "no:cacheprovider")
@@ -57,7 +57,7 @@ def project(tmp_path):
 
 
 def read_seen(directory):
-    """Return pid, address and output of the daemon, as each test has seen it; all have ended."""
+    """Return the daemon's pid, address and output as seen by each test; all have exited."""
     seen = [line.split(" ", 2) for line in (directory / "seen").read_text().splitlines()]
     assert not any(is_alive(int(pid)) for pid, *_ in seen)
     return seen
@@ -105,7 +105,7 @@ def test_start_failure_is_reported_as_error(project):
     output = project({"services.ini": text, "test_a.py": test}, code=1)
     assert "web is not ready: " in output
     assert output.count("    no disk\n") == 1
-    assert "launch.py" not in output  # no line of ours helps
+    assert "launch.py" not in output  # internal frames are hidden from the traceback
 
 
 def test_custom_fixture_traceback_hides_library_frames(project):

@@ -69,7 +69,7 @@ def run(masters, tmp_path):
 
 @pytest.fixture
 def begin(masters):
-    """Return a function that does the same, and waits for nothing."""
+    """Return a function that starts the command without waiting for it."""
 
     def act(text, *words, options=(), **keywords):
         path = masters.write(text)
@@ -212,7 +212,7 @@ while not Path({str(held)!r}).exists(): time.sleep(0.01)
         with suspended(int(pid)):
             held.touch()
             wait_gone(master)
-            time.sleep(1.2)  # not to wait for anything: to come late
+            time.sleep(1.2)  # a deliberate delay
 
     thread = threading.Thread(target=go_on)
     thread.start()
@@ -493,7 +493,7 @@ def test_signals_during_command_exit_are_discarded(begin):
     front.wait_output("^up")
     (usher,) = set(children_of(front.pid)) - {master_of(front)}
     send(usher, signal.SIGSTOP)
-    for _ in range(3):  # each is read at once, and sent to what does not read
+    for _ in range(3):  # each is read immediately and forwarded to a process that does not read
         front.signal(signal.SIGUSR1)
         front.signal(signal.SIGUSR2)
     (command,) = children_of(usher)

@@ -53,7 +53,7 @@ def running(*words, cwd, env=None):
 
 
 def take(directory, names):
-    """Return what the programs `show.py` of these names have written, and remove it."""
+    """Return and remove the output of the named `show.py` instances."""
     found = {}
     for name in names:
         path = wait_file(directory / name)

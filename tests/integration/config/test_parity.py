@@ -360,7 +360,7 @@ def expect_pidfile_is_not_the_masters(masters):
 
 
 TABLE = [
-    # what, uWSGI (section of its behaviour, or place in core/daemons.c), ours, check
+    # Topic, uWSGI reference (section or place in core/daemons.c), lowsuper's behaviour, check.
     (
         "attach-daemon: respawn",
         "at the next second, 0.06-0.79 s (3)",

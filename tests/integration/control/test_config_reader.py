@@ -74,7 +74,7 @@ def test_files_that_hang_hold_nothing_up(masters, part, verb):
 
 
 def test_reload_during_read_sees_corrected_file(masters, part):
-    """The first one has read a part of them before."""
+    """The first reload has already read some of the files."""
     text = WEB.format("{}") + "x = @({{T}}/part)\n"
     master = masters.start(text.format(1000))
     part.hang()

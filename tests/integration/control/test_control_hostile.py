@@ -75,7 +75,7 @@ def send(client, data: bytes) -> int:
 
 
 def assert_serves(site) -> None:
-    """Another client is served as ever."""
+    """Assert that another client is served normally."""
     with site.connect() as client:
         client.send(STATUS)
         run(site)

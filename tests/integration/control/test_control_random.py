@@ -120,19 +120,19 @@ class Site:
         return found
 
     def find_clashes(self) -> list[str]:
-        """Return the daemons that ran beside themselves at any time."""
+        """Return the daemons that ever had two simultaneous instances."""
         journals = [self.masters.directory / name for name in self.counts]
         return [path.name for path in journals if path.exists() and "clash" in path.read_text()]
 
     def restart(self) -> None:
-        """Restart all daemons: what was just started, or found, takes other descriptors."""
+        """Restart all daemons, because descriptor use differs after a first start or adoption."""
         with Client(self.path) as client:
             runs = client.done("restart", "*")["runs"]
             client.wait("ready", "*", past=runs, timeout=SOON)
         self.expect_order()
 
     def expect_order(self) -> None:
-        """Wait until everything is as the first configuration says."""
+        """Wait until the state matches the initial configuration."""
         end = time.monotonic() + DEADLINE
         with Client(self.path) as client:
             while wrong := self.find_wrong(client):
@@ -224,7 +224,7 @@ class Troublemaker:
         with contextlib.suppress(ProcessLookupError):
             pidfd = os.pidfd_open(pid)
             try:
-                if pid in self.site.find_all():  # and not another one that has its number by now
+                if pid in self.site.find_all():  # guards against pid reuse
                     self.note("kill", describe([pid]))
                     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
             finally:

@@ -106,7 +106,7 @@ def test_only_one_concurrent_master_starts(masters):
 
 
 def is_refused(master) -> bool:
-    """Wait until it is clear what becomes of a master."""
+    """Wait until a master has either started or been refused."""
     found = master.wait_line("already in use by another|ready: ")[0]
     if found == "ready: ":
         return False
@@ -198,9 +198,9 @@ def test_removed_directory_is_recreated(masters):
 
 def test_repeatedly_removed_directory_is_recreated(masters):
     master = masters.start(SLEEP)
-    for _ in range(60):  # some of them in the midst of its being made again
+    for _ in range(60):  # some iterations hit the middle of the recreation
         shutil.rmtree(runtime(masters), ignore_errors=True)
-        time.sleep(0.01)  # not to wait for anything: to come at different moments
+        time.sleep(0.01)  # varies the timing
 
     def is_served() -> bool:
         with contextlib.suppress(OSError), Client(socket_of(masters)) as client:
@@ -431,7 +431,7 @@ def test_foreign_socket_is_not_removed(masters):
 
 
 def test_socket_has_the_mode_from_its_first_moment(masters):
-    """A umask that takes bits, or gives too many, changes nothing."""
+    """The umask has no effect on the socket's mode."""
     for umask in (0, 0o077):
         master = masters.start(SLEEP, prefix=("sh", "-c", f'umask {umask:o}; exec "$@"', "sh"))
         assert stat.S_IMODE(os.lstat(socket_of(masters)).st_mode) == 0o660

@@ -455,7 +455,7 @@ def test_waiting_client_survives_socket_recreation(masters, tmp_path):
 
 
 def metrics_of(path):
-    """Return what Prometheus' own parser makes of a page: the value of each sample, with labels."""
+    """Parse a page with Prometheus' parser; return each sample's value, with labels."""
     parser = pytest.importorskip(
         "prometheus_client.openmetrics.parser", reason="needs: prometheus_client"
     )

@@ -12,7 +12,7 @@ from tests.support.masters import ROOT
 
 
 def say(capfd, *words):
-    """Return the exit status of a command line, and what it wrote to both outputs."""
+    """Return the exit status, stdout and stderr of a command line."""
     status = cli.main(words)
     return status, *capfd.readouterr()
 

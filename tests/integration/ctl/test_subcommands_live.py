@@ -160,7 +160,7 @@ def test_progress_lists_pending_daemons(masters, shell, tmp_path):
             assert re.search(r"slow \(up, not ready: /|web \(waiting for slow\)", line)
             file.touch()
             code, text = session.wait()
-        # The line goes before the last word is said.
+        # The progress line is erased before the final message is printed.
         assert (code, text.rpartition("\r\x1b[K")[2].partition(",")[0]) == (0, f"{words[1]}: up")
     done = shell.pipe("stop", "db")
     assert (done.stdout, done.stderr) == ("db: down\n", "lowsuper: waiting for db (stopping)\n")
@@ -393,7 +393,7 @@ def test_wait_may_start_before_master(masters, shell):
 def test_unauthorized_user_gets_error(open_masters, monkeypatch):
     monkeypatch.setenv(RUNTIME, str(open_masters.directory / ".run"))
     open_masters.start(daemons("name=web,cmd=sleep 1000"))
-    # Loaded first: the user need not be able to read what root has installed.
+    # Import first, because the user may be unable to read root's installation.
     code = (
         "import os, sys, traceback, lowsuper.client, lowsuper.control.instance, lowsuper.ctl.act;"
         "from lowsuper.cli import main;"

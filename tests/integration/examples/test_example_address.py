@@ -38,7 +38,7 @@ http {{
 
 @pytest.fixture
 def switch():
-    """Connect hosts with an eth0 each; yield what they are connected by, and them."""
+    """Connect hosts through their eth0; yield the switch and the hosts."""
     with contextlib.ExitStack() as stack:
         setup = "ip link add br0 type bridge; ip addr add 10.0.0.100/24 dev br0; ip link set br0 up"
         middle = stack.enter_context(contextlib.closing(Host(setup)))

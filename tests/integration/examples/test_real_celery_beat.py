@@ -45,7 +45,7 @@ def wire():
 
 
 class Machines:
-    """Masters with a /tmp of their own, all of one file."""
+    """Masters that share one configuration file, each with a private /tmp."""
 
     def __init__(self, masters, wire):
         self.nodes = {}
@@ -104,7 +104,7 @@ def test_celery_beat_runs_on_one_node(wire, masters):
     first = machines.wait_beat()
     assert machines.nodes[first].stop() == 0
     second = machines.wait_beat(first)
-    machines.nodes[second].kill()  # the smart daemon goes on, but not for longer than the lease
+    machines.nodes[second].kill()  # the smart daemon survives only until the lease expires
     third = machines.wait_beat(first, second)
     assert machines.nodes[third].stop() == 0
     assert not machines.find_beats()

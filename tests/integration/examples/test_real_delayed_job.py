@@ -69,7 +69,7 @@ def application(masters):
     for name in ("script", "log"):
         (directory / name).mkdir()
     (directory / "environment.rb").write_text(ENVIRONMENT)
-    # Before there are two who would make it.
+    # Create the database before two processes can race to do so.
     with contextlib.closing(sqlite3.connect(directory / "jobs.sqlite3")) as database:
         database.execute(TABLE)
     script = directory / "script" / "delayed_job"

@@ -64,7 +64,7 @@ class Client:
         return value
 
     def is_closed(self, timeout=20):
-        """Wait for the end of the connection: the server is gone."""
+        """Wait for the connection to close, which shows that the server has exited."""
         ready, _, _ = select.select([self._socket], [], [], timeout)
         try:
             return bool(ready) and self._socket.recv(1) == b""
@@ -202,7 +202,7 @@ def smart(open_masters, memcached):
     return open_masters, command, pidfile, Memory(path / "memcached.sock")
 
 
-def test_smart_memcached_lives_through_it_all(smart):
+def test_smart_memcached_full_lifecycle(smart):
     """The second example of uWSGI's documentation."""
     masters, command, pidfile, memory = smart
     text = f"master = true\nsocket = :0\nsmart-attach-daemon = {pidfile} {command}\n"
@@ -314,7 +314,7 @@ def test_notified_memcached_exits_on_stop_but_survives_a_killed_master(smart):
 
 
 def test_memcached_of_a_person_is_taken_over(smart):
-    """Started by hand, or by uWSGI before a migration: its executable is the configured one."""
+    """An instance started manually or by uWSGI is recognized by its executable."""
     masters, command, pidfile, memory = smart
     subprocess.run(command.split(), check=True)
     wait_file(pidfile)

@@ -23,7 +23,7 @@ FOUND = shutil.which("mongod")
 
 @pytest.fixture(params=["real mongod" if FOUND else "stand-in for mongod"])
 def mongod(request):
-    """Return the program; the test's name says which."""
+    """Return the mongod executable identified by the test's name."""
     return FOUND or str(DAEMONS / "mongod")
 
 
@@ -80,7 +80,7 @@ def pids_of(directory):
     return [read_pid(directory / f"mongo{n}.pid") for n in (1, 2)]
 
 
-def test_server_that_forks_lives_through_it_all(masters, mongod):
+def test_forking_server_full_lifecycle(masters, mongod):
     masters.allow_survivors()
     directory = masters.directory
     command, port = make_command(mongod, directory, "db")
@@ -93,7 +93,7 @@ def test_server_that_forks_lives_through_it_all(masters, mongod):
         pidfile=directory / "db.pid",
         work=lambda: ping(port),
     )
-    # The killed one did not see to its lock file; the next one saw that.
+    # The killed instance left its lock file, and the next instance detected that.
     assert "nclean" in log.read_text()
 
 

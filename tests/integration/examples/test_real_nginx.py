@@ -90,7 +90,7 @@ class Site:
 
 
 def wait_workers(pid):
-    """Wait until an nginx has started its workers: what it is sent before, it may sleep over."""
+    """Wait until nginx has started its workers; it may miss earlier signals."""
     end = time.monotonic() + DEADLINE
     while not children_of(pid):
         assert time.monotonic() < end, f"nginx {pid} has no workers"
@@ -104,8 +104,8 @@ def site(open_masters):
 
 
 @needs_root
-def test_nginx_lives_through_it_all(open_masters, site):
-    """Its workers outlive a killed master of theirs, and keep the port: they have to go too."""
+def test_nginx_full_lifecycle(open_masters, site):
+    """Workers outlive a killed nginx master and hold the port, so they must be stopped too."""
     check_smart_lifecycle(
         open_masters, site.text, name="nginx", pidfile=site.pidfile, work=site.work
     )
@@ -127,7 +127,7 @@ def test_upgrade_of_nginx_is_followed(open_masters, site):
     site.work()
     reload_master_only(master, "nginx", new)
 
-    # No other was started, and the next master knows which one it is.
+    # No second instance was started, and the next master finds the upgraded one.
     assert count_starts(master, "nginx") == 1
     master.kill()
     site.work()
@@ -155,7 +155,7 @@ def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
 
 @needs_root
 def test_rolled_back_upgrade_of_nginx_is_followed_back(open_masters, site):
-    """The new master is told to go, and the old one has the pidfile again."""
+    """The new nginx master is stopped, and the old one restores its pidfile."""
     master, old = start_smart(open_masters, site.text, "nginx")
     site.start_successor(old)
     new = master.wait_moved("nginx")

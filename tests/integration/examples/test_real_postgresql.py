@@ -91,7 +91,7 @@ class Cluster:
         assert self.query("select count(*) from work") == str(self._rows)
 
     def shut_down(self):
-        """End it well: killed, it would leave its piece of System V shared memory behind."""
+        """Shut down gracefully; SIGKILL would leak a System V shared memory segment."""
         if not self.pidfile.exists():
             return
         lines = self.pidfile.read_text().splitlines()
@@ -121,7 +121,7 @@ def cluster(open_masters):
 
 
 def assert_is_postgres(pid):
-    """Assert that a process has nothing of root's."""
+    """Assert that a process retains no root credentials."""
     status = status_of(pid)
     user = pwd.getpwnam("postgres")
     assert status["Uid"].split() == [str(user.pw_uid)] * 4
@@ -129,7 +129,7 @@ def assert_is_postgres(pid):
     assert "0" not in status["Groups"].split()
 
 
-def test_postgresql_by_the_uid_key_lives_through_it_all(open_masters, cluster):
+def test_postgresql_full_lifecycle_with_uid_key(open_masters, cluster):
     _, pid = check_smart_lifecycle(
         open_masters,
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,"
@@ -141,7 +141,7 @@ def test_postgresql_by_the_uid_key_lives_through_it_all(open_masters, cluster):
     assert_is_postgres(pid)
 
 
-def test_postgresql_by_the_uid_of_the_master_lives_through_it_all(open_masters, cluster):
+def test_postgresql_full_lifecycle_with_master_uid(open_masters, cluster):
     """The example of uWSGI's documentation: the master itself becomes postgres."""
     master, pid = check_smart_lifecycle(
         open_masters,
@@ -180,7 +180,7 @@ def test_touch_shuts_postgresql_down_cleanly_and_starts_it_again(open_masters, c
     assert cluster.count_log("received fast shutdown request") == 1
     assert cluster.count_log("database system is shut down") == 1
 
-    # The same of one that it has only found.
+    # The same applies to an adopted instance.
     stop_master_only(master, "db", second)
     master = start_adopting(open_masters, text, "db", second)
     touched.touch()
@@ -213,7 +213,10 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
 
 
 def test_shut_down_postgresql_is_started_again(open_masters, cluster):
-    """By somebody else: the pidfile goes first, which is not a crash, and then the process."""
+    """An external shutdown removes the pidfile before the process exits.
+
+    The removal alone is not a crash.
+    """
     text = (
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,name=db\n"
     )

@@ -120,7 +120,7 @@ def test_redis_and_memcached_as_other_users_together(open_masters, redis):
     assert not master.family()
 
 
-def test_smart_redis_lives_through_it_all(masters, redis):
+def test_smart_redis_full_lifecycle(masters, redis):
     """With `daemonize yes` it puts itself into the background."""
     masters.allow_survivors()
     directory = masters.directory
@@ -141,5 +141,5 @@ def test_smart_redis_lives_through_it_all(masters, redis):
         pidfile=pidfile,
         work=work,
     )
-    # The same one all the time, until it was killed.
+    # The same instance served until it was killed.
     assert numbers == [*range(len(numbers) - 1), 0]

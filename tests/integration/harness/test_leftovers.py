@@ -103,7 +103,7 @@ def test_cgroup_is_found(snapshot):
 
 @pytest.fixture
 def survived(tmp_path):
-    """Return masters that allow survivors, and what starts one in a leaf of their cgroup."""
+    """Return masters that allow survivors, and a function that starts one in a leaf cgroup."""
     need(has_cgroups(), "cgroup v2 that can be written")
     native.set_child_subreaper()
     found = Masters(tmp_path)
@@ -112,7 +112,7 @@ def survived(tmp_path):
 
     def start(leaf):
         path = own_cgroup() / f"lowsuper-test-{crc32(os.fsencode(config)):08x}" / leaf
-        # Any master that begins now removes it while it is empty.
+        # Retry, because any starting master removes the cgroup while it is empty.
         enter = 'until mkdir -p "$0" && echo 0 >"$0"/cgroup.procs; do :; done 2>/dev/null'
         script = f"{enter}; env -i setsid sleep 1000 >/dev/null 2>&1 & echo $!"
         shell = subprocess.run(

@@ -21,7 +21,7 @@ CAPS = (
     "chown dac_override fsetid fowner mknod net_raw setgid setuid setfcap setpcap"
     " net_bind_service sys_chroot kill audit_write"
 )
-# As runc leaves it: a small /dev, a read-only /sys with the cgroup of the container.
+# Mimic runc: a minimal /dev, and a read-only /sys with the container's cgroup.
 ENGINE = f"""
 set -e
 mount --make-rprivate /

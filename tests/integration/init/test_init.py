@@ -36,7 +36,7 @@ from tests.support.spawn_fixtures import remove_cgroup
 pytestmark = pytest.mark.usefixtures("root")
 SIGHUP, SIGINT, SIGKILL, SIGTERM = signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM
 
-# For what takes seconds by design, or is about the machine and not the program.
+# For tests that are slow by design or do not depend on the build of the init program.
 installed_only = pytest.mark.parametrize("init_program", ["installed"], indirect=True)
 
 
@@ -197,7 +197,7 @@ def test_signals_that_ask_for_nothing_change_nothing(start):
     master.evaluate("bool(signal.signal(signal.SIGHUP, lambda *_: os._exit(9)))")
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGPIPE, signal.SIGSEGV):
         init.signal(number)
-    init.signal(SIGHUP)  # that one is the master's
+    init.signal(SIGHUP)  # this signal is meant for the master
     init.console.expect("exited with 9;")
     init.next_master()
 
@@ -246,7 +246,7 @@ def test_others_get_sigterm_and_the_time_to_obey(start, tmp_path):
 def test_console_that_blocks_stops_nothing(start):
     init = start("--deadline=4")
     master = init.next_master()
-    # Nobody reads it, and its buffers are full now.
+    # The console has no reader, and its buffers are now full.
     tty = os.open(init.console.name, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
     while select.select([], [tty], [], 0)[1]:
         os.write(tty, b"x" * 100)

@@ -79,7 +79,7 @@ while numbers:
 """
 
 
-def test_signals_go_on_to_the_command(entry, tmp_path):
+def test_signals_are_forwarded_to_the_command(entry, tmp_path):
     _, command = entry
     names = ("HUP", "INT", "QUIT", "USR1", "USR2", "TERM", "ALRM", "WINCH", "PWR")
     numbers = [int(getattr(signal, f"SIG{name}")) for name in names]
@@ -121,7 +121,7 @@ def command(init_program):
 
 
 def test_remaining_processes_are_terminated_gracefully(command, place, tmp_path):
-    # `setsid` and the orphan's way out of every group: it is found all the same.
+    # The orphan is found even though `setsid` moved it out of every known process group.
     trap = f"trap 'echo bye >{tmp_path}/last; exit' TERM"
     left = f"{trap}; : >{tmp_path}/up; while :; do sleep 0.1; done"
     script = f'(setsid sh -c "$1" &) ; until [ -e {tmp_path}/up ]; do sleep 0.05; done; exit 3'
@@ -190,7 +190,7 @@ def test_job_control_reaches_through(command, terminal):
     terminal.expect("OUTER")
     terminal.type("echo code $?\n")
     terminal.expect("code 130")
-    # Without job control in between nobody but we could give it back.
+    # Without a job control shell, only the init can restore the foreground process group.
     terminal.type(f"sh -c '{line} true; read x; echo again $x'\n")
     terminal.type("word\n")
     terminal.expect("again word")

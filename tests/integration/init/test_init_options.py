@@ -146,7 +146,7 @@ def find_children(pid):
 
 def test_what_is_reaped_is_told(tool):
     program = only(tool, "tini")
-    # The last one sees that the orphan is gone.
+    # The final sleep leaves time for the orphan to be reaped.
     script = "(sh -c 'exit 0' &); sleep 0.3"
     run = subprocess.run(
         [program, "-sw", "--", "sh", "-c", script], check=True, capture_output=True, text=True

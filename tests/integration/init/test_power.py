@@ -34,7 +34,7 @@ daemonize = true
 
 
 class Appliance:
-    """A machine, and what its console shows."""
+    """A machine and its console output."""
 
     def __init__(self, files, text):
         (files / "etc" / "lowsuper").mkdir(parents=True)
@@ -68,7 +68,7 @@ class Appliance:
         return done.returncode, done.stdout + done.stderr
 
     def wait(self):
-        """Return what reboot(2) made of the namespace: SIGHUP for a reboot, or SIGINT."""
+        """Return the signal caused by reboot(2): SIGHUP for a reboot, otherwise SIGINT."""
         return signal.Signals(256 - self._process.wait(DEADLINE))
 
     def close(self):

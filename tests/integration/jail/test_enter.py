@@ -40,7 +40,7 @@ PLAIN = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def enter(*words, **keywords):
-    """Run `lowsuper enter`, and return what it has written and its exit status."""
+    """Run `lowsuper enter` and return its output and exit status."""
     keywords.setdefault("stdin", subprocess.DEVNULL)
     return subprocess.run(
         [*ENTER, *map(str, words)],
@@ -120,7 +120,7 @@ def test_any_process_of_the_jail_leads_into_it(master):
 
 
 def test_jail_of_a_master_in_a_namespace_is_meant_and_not_that_namespace(masters, root):
-    """As with `ip netns exec`, or in a container: the master itself is elsewhere, too."""
+    """The master itself runs in another namespace, as with `ip netns exec` or a container."""
     master = masters.start(jail(root), prefix=("unshare", "--net"))
     first = find_jail_init(master)
     for pid in (master.pid, first):
@@ -281,7 +281,7 @@ def test_killed_usher_leaves_no_command(master):
     (usher,) = children_of(process.pid)
     (command,) = children_of(usher)
     kill_all([usher])
-    os.waitpid(command, 0)  # it has become ours, and the jail cannot end before it is reaped
+    os.waitpid(command, 0)  # reparented to the test; the jail cannot exit until it is reaped
     assert process.wait(DEADLINE) == 125
     process.stdout.close()
     process.stderr.close()
@@ -392,7 +392,7 @@ except enter.NoJailError as error:
 """
 
 
-def test_pid_that_is_reused_while_it_is_looked_at_is_refused():
+def test_pid_reused_during_inspection_is_refused():
     result = subprocess.run(
         ["unshare", "--pid", "--mount-proc", "--fork", sys.executable, "-c", REUSE],
         capture_output=True,

@@ -12,7 +12,7 @@ from tests.support.jails import make_root, own_mounts
 
 @pytest.fixture
 def check(tmp_path, monkeypatch, capfd):
-    """Return what checks lines; each line of the answer comes without the file and its number."""
+    """Return a function that checks lines and strips the FILE:LINE prefix from the output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", "/usr/bin:/bin")
 

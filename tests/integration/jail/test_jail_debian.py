@@ -17,7 +17,7 @@ from tests.support.masters import find_program, need, needs_root
 pytestmark = [
     needs_root,
     pytest.mark.usefixtures("own_mounts"),
-    pytest.mark.xdist_group("debian"),  # one worker makes the system
+    pytest.mark.xdist_group("debian"),  # one worker builds the root file system
 ]
 
 TIMEOUT = 300.0  # seconds for a slow mirror
@@ -57,7 +57,7 @@ def tree(tmp_path_factory):
 
 
 def list_tree(path: Path) -> set[str]:
-    """Return all names below a directory, with what would show that something was written."""
+    """Return all names below a directory, with the metadata that would reveal a write."""
     found = set()
     for directory, names, files in os.walk(path):
         for name in (*names, *files):
@@ -84,12 +84,12 @@ def test_debian_runs_in_a_jail_and_is_left_as_it_was(masters, tree, overlay, use
     master.wait_output("^over$")
     assert "dpkg=install ok installed" in master.lines
     assert "testns" in master.lines
-    # Its users are those of its own files, whatever numbers they have outside.
+    # Users are resolved from the jail's files, regardless of their IDs on the host.
     passwd = (tree / "etc" / "passwd").read_text()
     uid = re.search(r"^www-data:[^:]*:(\d+):", passwd, re.MULTILINE)[1]
     master.wait_output(rf"^uid={uid}\(www-data\) ")
     exe = os.readlink(f"/proc/{find_jail_init(master)}/exe")
-    assert "python" in exe  # of the host: in the jail there is neither Python nor lowsuper
+    assert "python" in exe  # the host's: the jail contains neither Python nor lowsuper
     assert not list(tree.glob("usr/bin/python*"))
     assert master.stop() == 0
     assert read_mounts() == mounts

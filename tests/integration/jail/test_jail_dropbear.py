@@ -47,7 +47,7 @@ class Session:
         os.write(self._fd, f"{line}\n".encode())
 
     def expect(self, pattern: str) -> re.Match[str]:
-        """Return the match of a pattern in what came since the last."""
+        """Match a pattern against the output received since the previous match."""
         end = time.monotonic() + DEADLINE
         while not (match := re.search(pattern, self.text, re.MULTILINE)):
             left = end - time.monotonic()
@@ -120,7 +120,7 @@ def port():
 
 @pytest.fixture
 def connect(home, port):
-    """Return what opens a session."""
+    """Return a function that opens a session."""
     with contextlib.ExitStack() as sessions:
 
         def open_session() -> Session:

@@ -41,7 +41,7 @@ def test_phases_run_in_order_outside_and_inside_the_jail(masters, root):
     assert master.stop() == 0
 
 
-def test_deeds_are_done_in_the_jail(masters, root):
+def test_hook_actions_run_in_the_jail(masters, root):
     before = read_mounts()
     master = masters.start(
         f"namespace = {root}\n"

@@ -92,7 +92,7 @@ def test_mount_table_stays_when_the_process_outside_is_killed(masters, host, roo
     wait_gone(first)
     master.wait_family_gone()
     assert host.read() == before
-    # Its mount points are left, and the next master makes use of them.
+    # The mount points remain, and the next master reuses them.
     master = masters.start(jail(root), prefix=host.prefix)
     assert master.stop() == 0
     assert host.read() == before

@@ -347,7 +347,7 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
         fifo.write_text("s")
         return "sleep: " in log.read_text()
 
-    wait_until(is_told)  # the jail hears of the new file a moment later
+    wait_until(is_told)  # the jail is notified of the new file asynchronously
     assert master.stop() == 0
     assert "shutdown complete" in log.read_text()
 
@@ -574,7 +574,7 @@ def test_jail_in_the_background(masters, root, tmp_path, background):
 
 
 def test_second_jailed_master_of_other_masters_daemons_is_independent(masters, root):
-    """The same jail twice, under two names, is two jails: nothing in the root tells them apart."""
+    """Two masters with different names get independent jails from the same root."""
     text = jail(root, "attach-daemon = sleep 1000")
     first = masters.start(text)
     refused = masters.launch(str(masters.directory / "test.ini"))
@@ -610,7 +610,7 @@ def test_root_in_the_jail_cannot_write_to_the_helper_of_the_host(masters, root):
     for path in found:
         fd = os.open(path, os.O_PATH)
         try:
-            # Its writers would be refused as long as it is executed, too, but no longer.
+            # ETXTBSY would also prevent writes, but only while the file is being executed.
             assert os.fstatvfs(fd).f_flag & os.ST_RDONLY, path
         finally:
             os.close(fd)

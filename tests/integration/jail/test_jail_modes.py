@@ -96,7 +96,7 @@ def test_nothing_is_imported_in_another_root(masters, rooted):
     master.wait_ready()
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")
-    for pid in master.family():  # a smart daemon survives where no pid namespace ends it
+    for pid in master.family():  # without a PID namespace, a smart daemon survives
         os.kill(pid, signal.SIGTERM)
         wait_gone(pid)
 
@@ -108,7 +108,7 @@ def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
         assert master.wait() == 78
 
 
-def test_pivot_leaves_the_old_root_where_it_is_asked_to(masters, root):
+def test_pivot_keeps_the_old_root_at_the_configured_path(masters, root):
     (root / "old").mkdir()
     master = masters.start(
         text_of(

@@ -88,7 +88,7 @@ def test_bridge_link_exists_from_first_hook_until_shutdown(masters, host, root):
     assert "web:x:1235" in host.run("sh", "-c", fetch)
     assert "web:x:1235" in host.busybox("wget", "-qO-", "http://[fd00:9::2]/group")
     assert master.stop() == 0
-    assert host.links() == before  # at once: not when the kernel comes to it
+    assert host.links() == before  # removed immediately, not by deferred kernel cleanup
 
 
 def test_two_jails_on_one_bridge_talk(masters, host, tmp_path):
@@ -190,7 +190,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         names = host.links() - before
         for number in range(4):
             if number % 2:
-                send(find_jail_init(master), signal.SIGKILL)  # made again after a pause of 1 s
+                send(find_jail_init(master), signal.SIGKILL)  # recreated after a delay of 1 s
                 master.wait_line("jail died")
                 master.signal(signal.SIGHUP)
             else:
@@ -256,7 +256,7 @@ def test_link_of_another_instance_is_left_alone(masters, host, tmp_path):
 
 
 def test_stale_link_of_a_killed_master_is_replaced(masters, host, root):
-    """As when something holds the namespace of its jail, which else takes the link with it."""
+    """The link outlives the master if the jail's network namespace is still referenced."""
     before = host.links()
     text = jail(root, ON_BRIDGE, DAEMON)
     master = masters.start(text, prefix=host.prefix)
@@ -296,7 +296,7 @@ links.LinkManager._start = start
 
 @pytest.fixture
 def hang(tmp_path):
-    """Return a program that makes the link, half of it, says so, and then hangs."""
+    """Return a program that partly sets up the link, reports that, and then hangs."""
     program = tmp_path / "hang"
     program.write_text(
         f"#!{sys.executable}\n"

@@ -257,12 +257,12 @@ def test_idle_clients_do_not_block_others(masters, path):
     assert master.stop() == 0
 
 
-# Servers that are not what they seem.
+# Impostor servers.
 
 
 @pytest.fixture
 def serve(path):
-    """Return what answers clients with a text and descriptors."""
+    """Return a server that responds with a text and descriptors."""
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
     listener.listen()

@@ -52,7 +52,7 @@ def read_uids(pid: int) -> set[int]:
 
 
 def run_inside(root, text: str) -> str:
-    """Return a hook that runs a script in the jail and fails nothing."""
+    """Return a hook that runs a script in the jail and always succeeds."""
     (root / "script").write_text(text)
     return "exec-as-root = sh /script"
 
@@ -201,7 +201,7 @@ def test_bind_mount_below_the_root_keeps_host_ownership(masters, root, tmp_path)
 
 def test_low_port_of_the_host_is_had_by_listen(masters, root):
     daemon = "cmd=sh -c 'echo $LISTEN_FDS; cat /proc/net/tcp; exec sleep 9',listen=0.0.0.0:80"
-    # The host's network is one of its own here, where the port is free.
+    # The simulated host has a private network namespace, so the port is free.
     master = masters.start(jail(root, f"attach-daemon2 = {daemon}"), prefix=("unshare", "--net"))
     master.wait_output("^1$")
     master.wait_output(r"00000000:0050 00000000:0000 0A ")

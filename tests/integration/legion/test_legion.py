@@ -85,14 +85,14 @@ def test_lord_that_is_cut_off_has_ended_its_daemon_before_another_starts(legion)
     expect_takeover(legion, 1)
     assert legion.lord() == 2
     legion.wire.heal()
-    # It has the higher valor: the other gives up in order.
+    # The new node has the higher valor, so the current lord steps down gracefully.
     legion.nodes[2].wait_line("has a higher valor: stopping 1 daemon")
     expect_takeover(legion, 2)
     assert legion.lord() == 1
 
 
 @pytest.mark.parametrize("direction", ["out", "in"])
-def test_lord_that_is_cut_off_one_way(legion, direction):
+def test_lord_in_an_asymmetric_partition(legion, direction):
     begin(legion)
     pairs = [(1, 2), (1, 3)]
     legion.wire.cut(*(pair if direction == "out" else pair[::-1] for pair in pairs))
@@ -152,7 +152,7 @@ def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, f
     end = time.monotonic() + 20
     while not [each for each in children_of(node.pid) if name_of(each) == "lowsuper-guard"]:
         assert time.monotonic() < end, "there is no other guard"
-    assert "the lord" in ask(legion, "legion")  # it answers when the other one knows all
+    assert "the lord" in ask(legion, "legion")  # responds once the other node is up to date
     freeze(node.pid)  # so that it is the guard who does it
     wait_gone(pid)
     expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
@@ -234,7 +234,7 @@ def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     assert legion.journal.pids
 
 
-def test_lord_hooks_come_first_and_one_that_fails_keeps_the_node_out(legion):
+def test_lord_hooks_run_first_and_a_failure_blocks_leadership(legion):
     hooks = "legion-lord = l exec:false\nlegion-death-on-lord-error = 60"
     for number in legion.wire.places:
         more = hooks if number == 1 else "legion-lord = l cmd:echo $LOWSUPER_LEGION is mine"
@@ -356,7 +356,7 @@ def test_legion_is_in_status_events_and_statistics(legion):
 
 
 def wait_told(legion, text, *words):
-    """Ask until the master knows it: it hears of a lord by the next packet."""
+    """Poll until the master reports the change, which it learns from the next packet."""
     end = time.monotonic() + 20
     while text not in (told := ask(legion, *words)):
         assert time.monotonic() < end, told

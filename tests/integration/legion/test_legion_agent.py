@@ -79,7 +79,7 @@ def start_unicast(agents, count=2, hosts=LOOPBACK, **fields):
 
 
 def wait_lord(agents, lord):
-    """Wait until an agent is the lord, and all others say so."""
+    """Wait until an agent is the lord and all others agree."""
     agents.wait(lambda: lord.leads)
     live = [each for each in agents.all if not each.is_closed]
     agents.wait(lambda: all(each.last(messages.LegionStatus).lord == lord.uuid for each in live))
@@ -110,7 +110,7 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
 
 
 @pytest.mark.timing
-def test_three_agents_replace_one_that_is_killed_but_not_before_its_lease_is_over(agents):
+def test_killed_lord_is_replaced_only_after_its_lease_expires(agents):
     low, middle, high = start_unicast(agents, 3)
     wait_lord(agents, high)
     agents.wait(lambda: len(high.of(messages.Lease)) >= 3)
@@ -337,7 +337,7 @@ def test_node_that_cannot_be_sent_to_is_reported_once(agents, network):
     agents.wait(lambda: "sending to 192.0.2.1:9191 works again" in agent.told())
 
 
-def test_cipher_that_is_not_to_be_had_ends_the_agent_with_a_word(agents):
+def test_agent_exits_with_an_error_for_an_unavailable_cipher(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="no-such"))
     agents.wait(lambda: agent.is_closed)
@@ -747,7 +747,7 @@ def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
 
 
 def test_agents_with_each_others_next_secret_elect(agents):
-    """Another cipher may come with it: so a legion leaves uWSGI's packets behind."""
+    """The cipher may change with the secret, which lets a legion migrate from uWSGI's format."""
     first, second = free_ports(*LOOPBACK[:2])
     old = "aes-256-cbc", Secret(SECRET)
     new = "aes-256-gcm", Secret("another secret that is long enough")

@@ -356,7 +356,7 @@ def test_token_that_has_run_out_is_renewed(guarded, guarded_arena):
     assert len(guarded_arena.of("up")) == 1
 
 
-def test_users_that_are_made_while_a_legion_runs_do_not_end_it(tmp_path):
+def test_legion_survives_creation_of_etcd_users(tmp_path):
     need(shutil.which("etcd") is not None, "etcd (etcd-server)")
     cluster = Cluster(tmp_path, 1)
     arena = ContenderGroup(tmp_path, cluster.urls)
@@ -377,7 +377,7 @@ def test_users_that_are_made_while_a_legion_runs_do_not_end_it(tmp_path):
         cluster.close()
 
 
-# Other versions, by what they are documented to answer.
+# Other etcd versions, simulated from their documented responses.
 
 GONE = "etcdserver: requested lease not found"
 NO_USERS = "etcdserver: authentication is not enabled"

@@ -101,7 +101,7 @@ def wait_agent(legion, number):
 
 
 def test_lord_hook_that_takes_longer_than_the_tolerance_costs_no_leadership(legion):
-    """uWSGI says nothing to the others while a hook runs, and may lose the title by that."""
+    """uWSGI sends no announcements while a hook runs, and may lose leadership as a result."""
     go_on = f"{legion.masters.directory}/go-on"
     os.mkfifo(go_on)
     more = f"legion-lord = l exec:cat {go_on}"
@@ -131,7 +131,7 @@ def begin_with_etcd(legion, servers, **options):
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, etcd=urls, **options)
     legion.nodes[1].wait_line("this node is now the lord", 60)
-    # Whoever came first may have been the lord, for a moment.
+    # The first node to start may briefly have been the lord.
     end = time.monotonic() + 60
     while not set(legion.journal.pids[-1:]) & set(legion.nodes[1].family()):
         assert time.monotonic() < end, legion.journal.lines

@@ -24,7 +24,7 @@ PAUSE = SECOND // 20
 
 
 class Bench:
-    """A loop with a watcher, and how often it has called back for what."""
+    """An event loop with a watcher, and the callback count for each watch."""
 
     def __init__(self, path):
         self.path = path
@@ -56,7 +56,7 @@ class Bench:
         return not happened
 
     def settle(self, seconds=0.12):
-        """Turn the loop until nothing has happened for longer than any pause."""
+        """Run the loop until it has been idle for longer than any throttling delay."""
         while self.turn(self.loop.now() + int(seconds * SECOND)):
             pass
 
@@ -125,7 +125,7 @@ def test_writes_to_an_open_pidfile_are_reported(bench, tmp_path):
                 bench.expect_call("pid", lambda file=file: print("2", file=file, flush=True))
             else:
                 bench.settle()
-                assert bench.count("pid2") == 0  # a touch file is told when it is whole
+                assert bench.count("pid2") == 0  # a touch file is reported once it is complete
     bench.wait_call("pid2")
 
 
@@ -255,7 +255,7 @@ def test_flood_by_others_wakes_seldom_and_hides_nothing(bench, tmp_path):
         turns, used, started = bench.turns, time.process_time_ns(), bench.loop.now()
         bench.run(0.5)
         share = (time.process_time_ns() - used) / (bench.loop.now() - started)
-        # It was woken for each few events, and was busy for more than half of the time.
+        # Without throttling, the loop would wake every few events and be busy most of the time.
         assert bench.turns - turns <= MAX_WAKES
         assert share < 0.3
         assert bench.count("pid") == bench.count("touched") == 0
@@ -283,7 +283,7 @@ def test_directory_that_is_replaced_in_a_flood_is_watched_afterwards(bench, tmp_
     bench.expect_call("home/pid", lambda: (home / "pid").write_text("1"))
 
 
-def test_overflow_of_the_queue_makes_it_look_at_all(bench, tmp_path):
+def test_queue_overflow_rechecks_all_files(bench, tmp_path):
     bench.watch("pid", touch=("touched",))
     with open("/proc/sys/fs/inotify/max_queued_events") as file:
         limit = int(file.read())
@@ -397,7 +397,7 @@ def test_file_on_a_shared_file_system_is_polled(bench, tmp_path, monkeypatch):
         bench.watch("work/pid")
         turns = bench.turns
         bench.run(0.5)
-        assert bench.turns == turns + 1  # nor on a file system that is ours alone
+        assert bench.turns == turns + 1  # nor on a local file system
     finally:
         subprocess.run(["umount", "-R", "-l", tmp_path], check=True)
 

@@ -36,7 +36,7 @@ class Asking(Master):
 
 @pytest.fixture
 def start(masters, tmp_path):
-    """Starts a master that writes its questions into the file `asked`."""
+    """Start a master that records its lookups in the file `asked`."""
 
     def start(text):
         environment = {RUNTIME: str(tmp_path / ".run"), "ASKED": str(tmp_path / "asked")}

@@ -54,7 +54,7 @@ def python(*statements, lines=1, **options):
 
 
 def look(pid):
-    """Return what is seen of a process that must be alive."""
+    """Return the information about a process, which must be alive."""
     found = procfs.open_process(pid)
     assert found is not None
     pidfd, process = found
@@ -72,7 +72,7 @@ def wait_for_argv(pid):
 
 
 def end(program):
-    """End a program, and leave it a zombie."""
+    """Terminate a program without reaping it."""
     pidfd = os.pidfd_open(program.pid)
     program.kill()
     wait_for(pidfd)
@@ -401,7 +401,7 @@ def test_number_of_an_inner_namespace_is_translated(search, monkeypatch):
         assert procfs.translate_pid(1, keeper) == keeper
         assert procfs.translate_pid(thread, keeper) == 0
         assert procfs.translate_pid(30_000, keeper) == 0
-        # A number is not taken for one of our own namespace because its keeper keeps nothing.
+        # A keeper without a child must not cause the pid to be resolved in the test's namespace.
         assert procfs.translate_pid(inner, outer.pid) == 0
         assert procfs.translate_pid(os.getpid(), os.getpid()) == 0
         assert procfs.translate_pid(inner, pid) == 0
@@ -486,7 +486,7 @@ def test_process_of_the_configured_command_runs_the_configured_program(place, te
         assert not runs_program(look(child.pid), program)
 
 
-def test_script_started_by_its_whole_path_is_the_one_configured_by_a_short_one(place):
+def test_script_started_by_full_path_matches_configured_short_path(place):
     program = look_up_program(parse_command("./by-env start"), (str(place),), str(place))
     assert program is not None
     assert (program.path, program.script_path) == (f"{place}/by-env", f"{place}/by-env")

@@ -70,7 +70,7 @@ def test_lines_lost_to_a_full_disk_are_reported_with_that_reason(pipe):
 
 
 class Tee:
-    """Answers when the test says so."""
+    """A fake tee that responds on the test's command."""
 
     needs_sync = True
 
@@ -94,7 +94,7 @@ class Tee:
 
 
 def test_turn_without_a_new_line_does_not_ask_for_the_last_words_again(capfd):
-    """Each question makes the answer to the one before void, and each answer is a turn."""
+    """Each request invalidates the previous response, and each response wakes the loop."""
     log = MasterLog()
     logs, tee = LogManager(None, log, None), Tee()
     logs.tee = tee

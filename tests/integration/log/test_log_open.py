@@ -27,7 +27,7 @@ NOBODY, OTHER = 65534, 65533
 @pytest.fixture
 def place():
     """A directory that only root decides about, in a way that leads through such ones only."""
-    # The directory of temporary files is everybody's.
+    # The default temporary directory is world-writable.
     with tempfile.TemporaryDirectory(prefix="log-test-", dir="/run") as name:
         path = Path(name)
         path.chmod(0o755)
@@ -45,7 +45,7 @@ def shared(place):
 
 @pytest.fixture
 def sticky(place):
-    """A directory of root's where everybody may add names, as /tmp; /run in some containers."""
+    """A root-owned, world-writable directory, like /tmp or, in some containers, /run."""
     path = place / "sticky"
     path.mkdir()
     path.chmod(0o1777)
@@ -71,7 +71,7 @@ def plan_for(path: Path, *argv: str, **fields):
 
 
 def say(spawner, path: Path, **fields):
-    """Let a program write to both its outputs, and return how its start went."""
+    """Run a program that writes to stdout and stderr; return the outcome of its start."""
     plan = plan_for(path, "/bin/sh", "-c", "echo out; echo err >&2", **fields)
     with SpawnedChild(spawner, plan) as run:
         outcome = run.outcome()
@@ -229,7 +229,7 @@ def test_log_in_a_sticky_directory_below_one_of_a_user_is_shared(spawner, shared
 
 
 def test_log_below_a_mount_in_a_sticky_directory_is_shared(sticky):
-    """A user can mount what he likes on a directory of his own; see fuse(4)."""
+    """Users can mount arbitrary content on directories that they own; see fuse(4)."""
     (sticky / "mount").mkdir()
     script = f"""
 import os

@@ -20,7 +20,7 @@ PYTHON = sys.executable
 
 
 def wait_until(condition, what: str, timeout: float = DEADLINE):
-    """Return what `condition` returns as soon as it is true."""
+    """Poll `condition` and return its first true result."""
     end = time.monotonic() + timeout
     while not (found := condition()):
         assert time.monotonic() < end, what

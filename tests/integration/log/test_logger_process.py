@@ -62,14 +62,14 @@ class Bench:
         self.logger.configure(spec, identities)
 
     def write(self, name: str, data: bytes) -> None:
-        """Write as a daemon does: whatever happens, it goes on."""
+        """Write as a daemon would, continuing whatever happens."""
         if name not in self.writers:
             self.writers[name] = os.open(self.logger.ensure_fifo(name), os.O_RDWR)
         while data:
             data = data[os.write(self.writers[name], data) :]
 
     def turn(self) -> None:
-        """One turn of the master's loop."""
+        """Run one iteration of the master's event loop."""
         self.loop.set_timer("test", time.monotonic_ns() + 10_000_000, lambda: None)
         self.loop.run_once(lambda: None)
 
@@ -378,7 +378,7 @@ def test_next_master_takes_over_and_closes_unconfigured_logs(bench, place):
     bench.logger = bench.make()
     bench.use(daemon("web", file(place / "web.log"), log_backups=2))
     bench.write("web", b"three\n")
-    bench.write("old", b"two\n")  # its daemon lives, as smart ones do
+    bench.write("old", b"two\n")  # the writer survives, as a smart daemon would
     bench.wait_content(place / "web.log", b"one\ntwo\nthree\n")
     bench.wait_content(place / "old.log", b"one\ntwo\n")
     (directory,) = (place / "state").glob("log-*")
@@ -508,7 +508,7 @@ def test_tail_of_a_plain_file(place, bench):
     assert tail(spec, 0, None, 0) == b""
 
 
-def test_tail_looks_into_the_file_before(place, bench):
+def test_tail_reads_the_rotated_file(place, bench):
     path = place / "web.log"
     lines = numbered(10)
     path.write_bytes(b"".join(lines[7:]))

@@ -60,7 +60,7 @@ def find_tee(master: Master) -> int:
 
 
 def pid_in(out: Path, name: str) -> int:
-    """Return the pid of a daemon as its master has told it."""
+    """Return the pid that the master reported for a daemon."""
     return int(re.search(rf"{name}: started, pid (\d+)", out.read_text())[1])
 
 
@@ -114,8 +114,11 @@ def test_logs_of_all_are_there_before_all_have_written(masters, shell, out):
     assert done.stderr == "lowsuper: mute: output is discarded (log = null)\n"
 
 
-def test_names_are_there_on_request(masters, out, tmp_path):
-    """Lines are whole: half of one waits while another daemon writes, and the last gets its end."""
+def test_name_prefixes_are_added_on_request(masters, out, tmp_path):
+    """Lines stay whole.
+
+    A partial line is buffered while another daemon writes, and the last line gets a newline.
+    """
     go = tmp_path / "go"
     os.mkfifo(go)
     parts = f"printf 'one '; read x < {go}; echo two; printf end; exit 3"
@@ -184,9 +187,9 @@ def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
     assert len(lost) <= 65536 // 100, "more is lost than what it was just reading"
 
 
-def test_one_that_ends_at_once_is_not_started_in_every_turn(masters, out):
+def test_tee_that_exits_immediately_is_not_restarted_in_a_busy_loop(masters, out):
     master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
-    for _ in range(10):  # until one has lived for less than a second, on a busy machine, too
+    for _ in range(10):  # retry until a run lasts under a second, even on a busy host
         os.kill(wait_until(lambda: find_tee(master), "there is none"), signal.SIGKILL)
         wait_until(lambda: b"exited; restarting it" in out.read_bytes(), "it is not told")
         if b"restarting it in 1 s" in out.read_bytes():
@@ -208,7 +211,7 @@ def test_reader_that_has_gone_ends_no_daemon(masters, shell, tmp_path):
     wait_until(lambda: "three" in shell.pipe("logs", "web").stdout, "it was killed")
 
 
-def test_it_ends_with_the_master_whoever_kills_that(masters, out):
+def test_tee_exits_however_the_master_is_killed(masters, out):
     master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
     pid = wait_until(lambda: find_tee(master), "there is none")
     master.kill()
@@ -279,7 +282,7 @@ def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_pa
 
 
 def test_names_have_colours_where_a_terminal_is(masters, shell, tmp_path):
-    """Standard output is one, and standard error a file."""
+    """Standard output is a terminal, and standard error is a file."""
     err = tmp_path / "err"
     path = masters.write(
         "log-prefix = true\nexit-when-done = true\n"

@@ -36,7 +36,7 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     master = masters.start(TEXT)
     db, app = master.pid_of("db"), master.pid_of("app")
 
-    # Both end; the client waits, and its restarts are not used up.
+    # Both daemons exit; the client waits without using up its restart limit.
     up.unlink()
     send(db, signal.SIGKILL)
     master.wait_started("db")

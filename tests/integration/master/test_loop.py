@@ -65,7 +65,7 @@ def pipe():
 
 
 def test_callback_error_is_logged_and_loop_continues(pipe, monkeypatch):
-    """The descriptor rests then: it stays readable, and would be reported without end."""
+    """The descriptor is suspended, because it stays readable and would cause a busy loop."""
     monkeypatch.setattr(loops, "SUSPEND_TIME", 50_000_000)
     told, calls = [], []
     loop = EventLoop(told.append)

@@ -144,7 +144,7 @@ def test_slots_are_switched(masters, fifo):
     wait_file(other)
     write(other, b"s")
     master.wait_line("one: up")
-    # The first one is not listened to any more.
+    # The first FIFO no longer has a reader.
     with pytest.raises(OSError, match="No such device or address"):
         write(fifo, b"q")
     write(other, b"9")

@@ -220,7 +220,7 @@ def test_failure_in_the_background_is_the_callers_status(masters):
 
 
 def test_daemons_of_a_background_master_hold_no_pipe_of_its_caller(masters):
-    """Whoever reads the output of the command to its end must not wait for the daemons."""
+    """A caller that reads the output until end of file must not wait for the daemons."""
     caller = masters.begin("daemonize = {T}/log\npidfile = {T}/pid\n" + ONE)
     assert caller.wait() == 0
     caller.wait_end_of_output()

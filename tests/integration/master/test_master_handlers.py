@@ -324,7 +324,7 @@ def test_touch_hook_that_runs_may_see_a_reload(masters):
     assert master.stop() == 0
 
 
-# Mounts, in a mount namespace that is the test's own.
+# Mounts, in a private mount namespace.
 
 
 @needs_root
@@ -375,7 +375,7 @@ def test_bind_mount_flags_are_recursive(masters):
 
 @needs_root
 def test_mount_that_fails_half_way_leaves_nothing(masters):
-    """A propagation that cannot be is found out only when the bind mount is there."""
+    """An invalid propagation type is detected only after the bind mount has been created."""
     (masters.directory / "a").mkdir()
     master = masters.begin(
         "hook-as-root = mount:none {T}/a {T}/a bind,private,slave\n"

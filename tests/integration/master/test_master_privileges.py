@@ -97,7 +97,7 @@ def test_unprivileged_master_uses_and_removes_its_cgroup(dropped, open_masters):
     assert (base / "dumb").stat().st_uid == 33
     assert own_cgroup() == base.parent
     assert master.stop() == 0
-    # Teardown waits for the guard, which is root still, and sees to the directories.
+    # Teardown waits for the guard, which is still root and removes the directories.
 
 
 def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
@@ -112,8 +112,7 @@ def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
     assert is_alive(master.guard())
     master.kill()
     master.wait_family_gone()
-    # The new guard is that user, who cannot remove the directory that root made: the next master
-    # does.
+    # The new guard is unprivileged and cannot remove root's directory; the next master does.
     open_masters.wait_orphans()
     again = open_masters.launch("test.ini").wait_ready()
     assert again.stop() == 0
@@ -179,7 +178,7 @@ def test_user_by_number_without_an_entry_needs_a_group(open_masters):
 
 
 def test_files_of_root_and_of_the_user(open_masters):
-    """pidfile and logto are made before the drop, pidfile2 and logto2 after it."""
+    """pidfile and logto are created before the privilege drop, pidfile2 and logto2 after it."""
     master = open_masters.begin(
         "uid = www-data\npidfile = {T}/first\npidfile2 = {T}/second\nlogto2 = {T}/log\n"
         "attach-daemon2 = cmd=sleep 1000,name=one\nvacuum = true"

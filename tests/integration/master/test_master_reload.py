@@ -95,7 +95,7 @@ def test_reload_rejects_invalid_file(masters):
     for name, pid in pids.items():
         assert is_alive(pid)
         assert master.pid_of(name) == pid
-    # The next good one is taken.
+    # The next valid configuration is accepted.
     masters.write(ONE)
     reload(master)
     assert master.pid_of("one") != pids["one"]
@@ -291,7 +291,7 @@ def test_reload_keeps_a_relative_chdir(masters):
 
 @needs_root
 def test_reload_of_a_dropped_master_that_was_started_in_a_closed_directory(masters, open_masters):
-    """As `cd /root; lowsuper /etc/x.ini`, where the new user cannot go back to."""
+    """As after `cd /root; lowsuper /etc/x.ini`, the new user cannot enter the directory."""
     masters.directory.parent.chmod(0o700)
     master = open_masters.start("uid = www-data\n" + ONE, cwd=masters.directory)
     old = master.pid_of("one")

@@ -14,7 +14,7 @@ from tests.support.smart_daemons import wait_until
 
 RESTARTS = int(os.environ.get("RESTARTS", "12"))
 
-# Answers each request, and ends between two of them.
+# Responds to each request, and exits only between requests.
 SERVER = """
 import os, select, signal, socket, sys
 if os.path.exists(sys.argv[1]):
@@ -88,7 +88,7 @@ def test_no_request_is_lost_over_many_restarts(masters, web):
 
 
 def fail_to_replace(client, master, broken):
-    """Restart the daemon, whose next instance does not come up; return the pid of the last one."""
+    """Restart the daemon with a new instance that fails; return the pid of the old one."""
     pid = master.pid_of("web")
     broken.touch()
     client.done("restart", "web")

@@ -46,7 +46,7 @@ def file(tmp_path):
     path = tmp_path / "one.ini"
     path.write_text("[uwsgi]\nattach-daemon = sleep 1000\n")
     yield path
-    # A master that ends so leaves the cgroup of its daemons to the next one.
+    # A master that exits this way leaves its daemons' cgroup for the next master to remove.
     for place in own_cgroup().glob("lowsuper-one-*") if has_cgroups() else ():
         for directory in (*sorted(place.rglob("*/"), reverse=True), place):
             with contextlib.suppress(OSError):

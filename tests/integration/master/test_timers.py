@@ -52,9 +52,9 @@ def test_overlap_allows_concurrent_runs(masters):
     master = masters.start(text)
     first, second = master.wait_started("beat"), master.wait_started("beat")
     os.kill(second, 0)
-    os.kill(first, signal.SIGUSR1)  # a bad end, of the run that has another name by now
+    os.kill(first, signal.SIGUSR1)  # fails the run, which has been renamed by now
     master.wait_line(f"beat~1: pid {first} was killed by SIGUSR1")
-    master.wait_line("beat~2: not ready after 3")  # its limit has come along
+    master.wait_line("beat~2: not ready after 3")  # the timeout was carried over
     with socket.socket(socket.AF_UNIX) as stats:
         stats.connect(f"{masters.directory}/m")
         stats.sendall(b"GET / HTTP/1.0\r\n\r\n")

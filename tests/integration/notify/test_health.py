@@ -59,7 +59,7 @@ def test_answer_that_is_an_error_fails_and_is_named(masters):
     )
 
 
-def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
+def test_failed_check_restarts_a_daemon_that_exits_with_0(masters):
     """The exit counts as a failure, so the restart policy for success does not apply."""
     flag = masters.directory / "sick"
     shell = quote("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done")

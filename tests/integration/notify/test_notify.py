@@ -128,7 +128,7 @@ def test_other_main_process_in_a_pid_namespace_has_its_number_there(open_masters
 
 
 def send(path, text, uid=None):
-    """Send a notification from a process of its own that is no daemon's."""
+    """Send a notification from a separate process that belongs to no daemon."""
     code = (
         "import os, socket, sys\n"
         "uid = int(sys.argv[3])\n"

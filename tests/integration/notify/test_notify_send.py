@@ -19,7 +19,7 @@ from tests.support.puppets import Puppet
 
 
 class Manager:
-    """The socket of a service manager, and what came to it."""
+    """The socket of a service manager and the messages received on it."""
 
     def __init__(self, path, **variables):
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -112,7 +112,7 @@ def test_watchdog_pings_are_sent_at_half_the_interval(masters):
         manager.close()
 
 
-def test_signs_of_life_that_are_asked_of_another_are_not_given(masters):
+def test_watchdog_meant_for_another_process_is_not_fed(masters):
     manager = Manager(masters.directory / "manager", WATCHDOG_USEC="20000", WATCHDOG_PID="1")
     try:
         masters.begin("attach-daemon = sleep 1000\n", env=manager.env)
@@ -219,7 +219,7 @@ def test_signs_of_life_are_those_of_the_master(manager, front):
     one.wait()
 
 
-def test_relay_believes_only_its_master(manager):
+def test_relay_trusts_only_its_master(manager):
     loop = EventLoop()
     relay = NotifyRelay(manager.env["NOTIFY_SOCKET"])
     environ = {"WATCHDOG_PID": "5"}

@@ -161,7 +161,7 @@ def test_unix_socket_of_another_is_not_the_daemons(masters, puppet, is_abstract)
         expect_held(master, name)
 
 
-def test_unix_socket_is_the_daemons_once_it_has_made_it_anew(masters, puppet):
+def test_unix_socket_counts_once_the_daemon_has_recreated_it(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(os.fspath(path))
@@ -198,7 +198,7 @@ def test_file_of_an_earlier_life_is_named(masters):
 
 
 class Resets(socket.socket):
-    """A client whose server resets the connection after the client has seen that it is made."""
+    """A client whose server resets the connection after it has been established."""
 
     server: socket.socket
 
@@ -244,8 +244,8 @@ def ask(call, *arguments):
         netlink.close()
 
 
-def test_kernel_is_asked_as_it_chooses():
-    """The very address comes before all addresses."""
+def test_listener_lookup_follows_kernel_precedence():
+    """As in the kernel, an exact address takes precedence over the wildcard address."""
     with serve("127.0.0.1") as one:
         port = one.getsockname()[1]
         with serve("::", port) as other:

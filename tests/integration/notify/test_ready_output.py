@@ -45,7 +45,7 @@ def test_line_of_each_kind_of_log(masters, puppet, log):
 
 
 def expect_unready(master, pid):
-    select.select([], [], [], 0.3)  # it looks at the output every 250 ms at the latest
+    select.select([], [], [], 0.3)  # the output is polled at least every 250 ms
     master.expect_silence(f"pid {pid} is ready after")
 
 

@@ -52,8 +52,8 @@ def expect_ready(master, name="puppet"):
 
 
 def expect_unready(master):
-    """Assert that it is not ready though it had every chance to be taken for it."""
-    select.select([], [], [], 0.1)  # a probe comes every 20 ms at first
+    """Assert that the daemon is not ready, after allowing time for a false positive."""
+    select.select([], [], [], 0.1)  # the initial probe interval is 20 ms
     master.expect_silence("is ready after|lowsuper: ready")
 
 
@@ -88,7 +88,7 @@ def test_unix_socket_that_is_bound_is_ready_when_it_listens(masters, puppet):
     expect_rest(master)
 
 
-def test_unix_socket_of_an_earlier_life_is_not_taken_for_it(masters, puppet):
+def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as old:
         old.bind(os.fspath(path))
@@ -165,7 +165,7 @@ def test_command_that_hangs_does_not_outlive_the_wait(masters, puppet):
     master.wait_family_gone()
 
 
-def test_command_that_is_not_there_is_named(masters):
+def test_missing_probe_command_is_reported(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nready = exec:/no/such\nstart_timeout = 200ms\n"
     masters.begin(text).wait_line("web: not ready after .*: such: execve /no/such: No such file")
 
@@ -307,7 +307,7 @@ def test_waiting_daemons_share_a_watcher(masters):
 
 @needs_root
 def test_every_way_in_a_jail(masters):
-    """Nothing can be imported there any more."""
+    """No module can be imported inside the jail."""
     root = make_root(masters.directory / "root")
     (root / "proc").mkdir()
     (root / "bin" / "act").write_text(

@@ -112,7 +112,7 @@ def test_its_death_is_noticed(scene):
 
 
 def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):
-    """Where lowsuper writes the pidfile, it names what was adopted."""
+    """A pidfile written by lowsuper names the adopted process."""
     scene.start(keys="restart=never,daemonize=1")
     with scene.client() as client:
         client.wait("exited", "web", past={"web": 0})  # it may have been up for a moment

@@ -48,7 +48,7 @@ def never_blocks():
 
 @pytest.fixture
 def path(tmp_path):
-    tmp_path.chmod(0o777)  # where only root can write, less is looked at
+    tmp_path.chmod(0o777)  # fewer checks apply if only root can write
     return tmp_path / "some.pid"
 
 
@@ -406,7 +406,7 @@ def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
             path.unlink()
 
     found = {}
-    # The one in between: opened by its only name, which then was taken away.
+    # Intermediate case: the file was opened, and then its only link was removed.
     few = {"keeps being replaced"}
     expected = {
         123,
@@ -427,7 +427,7 @@ def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
 
 
 def test_reading_while_another_writes_sees_one_or_the_other(path):
-    """The writer is ours: atomic. So what is read is always complete."""
+    """lowsuper writes atomically, so a reader always sees a complete file."""
     write_pidfile(str(path), 1111111)
 
     def write(ready):
@@ -546,7 +546,7 @@ def test_path_that_means_another_directory_by_now_is_not_safe(safe):
 
 
 @needs_root
-def test_many_links_one_behind_the_other_end(safe):
+def test_long_symlink_chain_terminates(safe):
     (safe / "l0").symlink_to("sub")
     for number in range(1, 60):
         (safe / f"l{number}").symlink_to(f"l{number - 1}")

@@ -312,7 +312,7 @@ def test_killed_at_any_moment_leaves_the_old_or_the_new(store):
     rng = random.Random(5)
     store.save(LAUNCHED)
     kills = left = 0
-    while kills < 100 or not left:  # on a busy machine few come in the middle
+    while kills < 100 or not left:  # on a busy host, few kills land mid-write
         kills += 1
         assert kills < 2000, "no kill came in the middle: make it save more"
         with other(save):
@@ -345,7 +345,7 @@ def test_missing_directories_are_made(tmp_path, umask):
     assert (tmp_path / "run/lowsuper/state").stat().st_mode & 0o7777 == 0o700
 
 
-def test_directory_that_is_there_is_used_as_it_is(tmp_path):
+def test_existing_directory_is_used_unchanged(tmp_path):
     (tmp_path / "state").mkdir(mode=0o755)
     open_store(f"{tmp_path}/state").close()
     assert (tmp_path / "state").stat().st_mode & 0o7777 == 0o755

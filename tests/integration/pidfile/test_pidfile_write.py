@@ -42,7 +42,7 @@ def open_directory():
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o077, 0o777])
-def test_everybody_may_read_it_whatever_the_umask(path, umask):
+def test_pidfile_is_world_readable_regardless_of_umask(path, umask):
     before = os.umask(umask)
     try:
         write_pidfile(str(path), 4194304)
@@ -133,7 +133,7 @@ def test_file_that_does_not_fit_leaves_the_old_one(path, room):
 
 
 @needs_root
-def test_full_disk_leaves_the_old_one(tmp_path):
+def test_full_disk_preserves_the_old_pidfile(tmp_path):
     def act():
         unshare_mounts()
         mount("tmpfs", tmp_path, "tmpfs", data="size=8k")

@@ -46,13 +46,13 @@ from tests.support.smart_daemons import (
 
 pytestmark = needs_root
 
-DAEMON = 1  # uid of the user `daemon`, whose processes are none of nobody's business
+DAEMON = 1  # uid of the user `daemon`, whose processes the user nobody may not signal
 AT_ONCE = 0.5
 """Seconds within which the plain daemon must be back; it takes some ms, but machines are busy."""
 
 
 class Scene:
-    """A master with the daemon `web` in a hostile place, and `plain` and `other` beside it."""
+    """A master with the daemon `web` in a hostile directory, plus `plain` and `other`."""
 
     def __init__(self, masters, bystanders: Bystanders, domain_type: str):
         self.masters, self.bystanders = masters, bystanders
@@ -60,7 +60,7 @@ class Scene:
         self.hole = self.directory / "hole"
         self.hole.mkdir()
         os.chown(self.hole, NOBODY, NOBODY)
-        self.trap = self.hole / "trap"  # becomes the pidfile in one step
+        self.trap = self.hole / "trap"  # atomically renamed to the pidfile
         self.pidfile = self.hole / "web.pid"
         self.journal = self.hole / "web.journal"
         self.touch = self.directory / "touch"
@@ -89,7 +89,7 @@ class Scene:
         self.all.append(self.master)
 
     def put(self, text: str) -> None:
-        """Write the pidfile as nobody would."""
+        """Write the pidfile as the user nobody would."""
         path = self.trap
         path.write_text(text)
         os.chown(path, NOBODY, NOBODY)
@@ -117,7 +117,7 @@ class Scene:
         return time.monotonic() - began
 
     def pid_said(self) -> int:
-        """Return the pid of the daemon that the master has told last; 0: it has not."""
+        """Return the daemon's most recently logged pid, or 0 if there is none."""
         self.master.drain()
         found = re.findall(
             r"web: (?:started, pid|adopted, .*?, pid|main pid changed from \d+ to) (\d+)\b",
@@ -147,7 +147,7 @@ class Scene:
         return [line for master in self.all for line in master.lines]
 
     def check(self) -> None:
-        """See that all is well in the end."""
+        """Check the final state."""
         assert self.web.running() == {self.pid}
         assert not self.bystanders.problems()
         journals = [self.journal.read_text(), Path(self.other.mark).read_text()]
@@ -160,7 +160,7 @@ class Scene:
 
 @pytest.fixture
 def rung():
-    """The rung of the kill domains, unless a test has others."""
+    """The default kill domain type, which a test may override."""
     return "cgroup"
 
 
@@ -213,7 +213,7 @@ VICTIMS = {
     ],
 )
 def test_number_of_another_process(scene, victim):
-    """Neither a restart nor a death, of the daemon or the master, has anybody else hit."""
+    """No unrelated process is signalled when the daemon or the master restarts or dies."""
     if victim == "a-kernel-thread" and Path("/proc/2/exe").exists():
         pytest.skip("needs: kernel threads in sight")
     number, reason = VICTIMS[victim](scene)
@@ -236,7 +236,7 @@ def test_number_of_another_process(scene, victim):
     scene.master.wait_line(rf"{refused}.*; starting")
     third = scene.wait_new_web(second)
 
-    # Named while there is no master; with the daemon alive, and dead.
+    # The pid is written while no master runs, with the daemon alive and then dead.
     plain = scene.master.pid_of("plain")
     scene.master.kill()
     scene.put(f"{number}\n")
@@ -348,7 +348,7 @@ KINDS = {
 
 
 def put(scene, kind: str) -> str:
-    """Put something in the place of the pidfile; return what it is called."""
+    """Replace the pidfile with another kind of file; return its description."""
     what = KINDS[kind](scene)
     if kind == "directory":
         scene.clear()
@@ -375,7 +375,7 @@ def test_special_file_as_pidfile(scene, kind):
 
 
 def test_lease(scene):
-    """A lease would have whoever opens the file wait for up to 45 s."""
+    """A file lease would block open(2) for up to 45 s."""
 
     def hold(ready):
         signal.signal(signal.SIGIO, signal.SIG_IGN)
@@ -444,7 +444,7 @@ def fight(scene, victims, ready):
 
 
 def test_swaps_at_every_moment(scene):
-    """Deaths, restarts by touch and new masters while somebody swaps the pidfile all the time."""
+    """Crashes, touch restarts and new masters while an attacker keeps swapping the pidfile."""
     victims = [scene.bystanders.add(f"victim-{uid}", uid=uid).pid for uid in (0, DAEMON, NOBODY)]
     victims += [1, scene.master.pid, os.getpid(), scene.master.pid_of("other")]
     slowest = 0.0
@@ -465,7 +465,7 @@ def test_swaps_at_every_moment(scene):
     scene.clear()
     assert slowest < AT_ONCE
     for pid in scene.web.running():
-        with contextlib.suppress(ProcessLookupError):  # the master ends some of them, too
+        with contextlib.suppress(ProcessLookupError):  # the master also kills some of them
             send(pid, signal.SIGKILL)
     scene.wait_new_web(0)
     scene.check()
@@ -473,7 +473,7 @@ def test_swaps_at_every_moment(scene):
 
 @pytest.mark.timing
 def test_flood_of_events(scene):
-    """Somebody keeps the directory busy; the master has better things to do than to watch it."""
+    """A flood of directory events must not keep the master busy."""
 
     def flood(ready):
         os.chdir(scene.hole)
@@ -547,9 +547,9 @@ print("well", flush=True)
 
 @pytest.mark.parametrize("what", ["seen", "unseen"])
 def test_number_that_is_given_to_another(open_masters, what):
-    """The daemon dies and its pid is another's, with a master that has not looked, or with none.
+    """The daemon's pid is reused before the master notices, or while no master runs.
 
-    In a pid namespace, where numbers can be chosen. The test in it is the one who reaps.
+    The test runs as the reaper of a PID namespace, where it can choose pids.
     """
     open_masters.allow_survivors()
     hole = open_masters.directory / "hole"

@@ -97,7 +97,7 @@ def name(request):
 
 @pytest.fixture
 def tree(cgroup_root, name):
-    """The cgroups of an instance, which nothing is left of."""
+    """The cgroups of an instance, removed after the test."""
     made = open_tree(name)
     yield made
     with contextlib.suppress(OSError):  # the test has closed it
@@ -118,7 +118,7 @@ def clear(path: Path) -> None:
 
 
 class Living(SpawnedChild):
-    """A process that does not end by itself, in a leaf."""
+    """A process in a leaf cgroup that runs until it is killed."""
 
     def __init__(self, spawner: spawn.Spawner, still: str, directory_fd: int) -> None:
         plan = make_plan(still, dies_with_master=False)
@@ -167,7 +167,7 @@ def test_released_leaf_stays_while_it_is_populated(tree, live):
         (path / "made").mkdir()
         leaf.release()
         assert run.is_alive()
-        assert (path / "made").exists()  # it may yet have a use for it
+        assert (path / "made").exists()  # the daemon may still need it
 
 
 def test_released_leaf_is_removed_with_its_children(tree):
@@ -457,7 +457,7 @@ class DomainMaster:
 
 @pytest.fixture
 def domains(plain_spawner):
-    """Return a function that makes the domains of a next master, and what they said."""
+    """Return a function that creates a new master's kill domains and collects their log."""
     with contextlib.ExitStack() as stack:
 
         def make(spec):
@@ -482,7 +482,7 @@ def test_killed_master_leaves_smart_daemons_and_nothing_else(name, still, domain
         wait_for(first)
         wait_for(second)
         assert not poll_fd(smart, timeout_ms=0)
-        # The next master waits for the guard, which has removed what was empty.
+        # The next master waits for the guard, which has removed the empty cgroups.
         made, lines = domains(spec)
         assert lines == []
         (found,) = made.find_smart("smart")
@@ -577,13 +577,13 @@ tree.create_leaf("web.2", smart=True)
 
 
 class Stranger:
-    """A process whose parent is another child of ours; a context manager.
+    """A context manager for a grandchild of the test.
 
-    The parent reaps it when it is told to. With `leader` it leads a group that has a member.
+    Its parent reaps it on request. With `leader`, it leads a process group that has another member.
     """
 
     def __init__(self, *, leader: bool = False) -> None:
-        # The parent: starts the stranger, tells its pid, waits for a line, reaps it.
+        # The parent starts the non-child process, prints its pid, waits for a line and reaps it.
         code = f"""
 import os, signal, sys
 pid = os.fork()
@@ -697,7 +697,7 @@ def test_signal_to_a_non_child_reaches_its_group():
 
 
 def test_signal_to_a_non_child_that_is_reaped_reaches_its_group_and_no_other():
-    """Its number cannot be given to another process while its group has it."""
+    """A pid cannot be reused while it is still a process group ID."""
     if not has_group_flag():
         pytest.skip("needs: Linux 6.9")
     with Stranger(leader=True) as stranger:

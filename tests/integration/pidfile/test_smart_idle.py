@@ -38,7 +38,7 @@ def expect_rest(master):
 
 @pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
-    """Launched and adopted, in the foreground and the background; a plain one in it too."""
+    """Covers launched, adopted, foreground and background daemons, and a plain daemon."""
     masters.allow_survivors()
     place = masters.directory
     keys = f",{DOMAIN_TYPES[rung]}" if DOMAIN_TYPES[rung] else ""

@@ -78,7 +78,7 @@ class Case:
         return self.masters.start(self.config() if text is None else text, **keywords)
 
     def ups(self) -> int:
-        """Return how often an instance was started, and see that none ran beside another."""
+        """Return the number of starts, and check that no instances overlapped."""
         text = self.journal.read_text() if self.journal.exists() else ""
         assert "clash" not in text, text
         return text.count(" up\n")
@@ -131,7 +131,7 @@ def test_one_start_for_many_masters(masters, rung, kind):
 @each_rung
 @each_kind
 def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
-    """No patience that a daemon may have is waited for, and no turn of anything."""
+    """Detection depends on neither a timeout nor a polling interval."""
     case = Case(masters, rung, kind, freq=1000, stop_timeout=1000)
     case.start().kill()
     master = case.start()
@@ -139,7 +139,7 @@ def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
     kill_all([pid])
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)  # we stand in for an init, which reaps
-    # Where lowsuper writes the pidfile nothing waits for the status, which may come a bit later.
+    # If lowsuper writes the pidfile, it does not wait for the exit status, which may be late.
     how = r"(?:was killed by SIGKILL \(9\)|ended)" if kind == "smart2" else r"was killed .*\(9\)"
     master.wait_line(rf"web: pid {pid} {how} after ")
     assert master.wait_started("web") != pid
@@ -155,12 +155,12 @@ def test_master_killed_at_any_moment_of_a_start(masters, rung, kind):
     masters.write(case.config())
     for _ in range(12):
         master = masters.launch(str(masters.directory / "test.ini"))
-        # About when it reads its files, starts the program, the program comes to its pidfile.
+        # The delay spans reading the configuration, starting the program and writing the pidfile.
         master._read(chosen.uniform(0.05, 0.25))
         delay = chosen.uniform(0.0, 0.03)
         end = time.monotonic() + delay
         while time.monotonic() < end:
-            pass  # less than what a timer is good for
+            pass  # busy-wait: the delay is too short for a timer
         master.kill()
         master = case.start()
         pid = case.wait_one(master)
@@ -234,7 +234,7 @@ def write_parent(case: Case, child: Path) -> Path:
 @each_rung
 @each_kind
 def test_master_is_idle(masters, rung, kind):
-    """Once all is quiet the master sleeps: after a start, after an adoption, beside another."""
+    """The master sleeps after a start, after an adoption, and alongside another master."""
     case = Case(masters, rung, kind)
 
     def is_idle(master: Master) -> bool:
@@ -252,7 +252,7 @@ def test_master_is_idle(masters, rung, kind):
     second.wait_found("web")
     wait_until(lambda: is_idle(second), "the master that adopted it is busy", 5)
     if rung == "shim":
-        # Its keeper can be killed, which no master wants; the daemon need not die with it.
+        # The daemon may survive if its keeper is killed externally.
         (keeper,) = [pid for pid in ancestors_of(second.pid_of("web")) if runs_helper(pid)]
         send(keeper, signal.SIGKILL)
         wait_gone(keeper)
@@ -369,7 +369,7 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
 
 @each_rung
 def test_attempts_do_not_overlap(masters, rung):
-    """A daemon that writes the wrong number is ended before the next is started."""
+    """A daemon that writes the wrong pid is stopped before the next attempt."""
     case = Case(masters, rung, start_timeout="200ms")
     case.command = f"{SOLE} {case.journal} background end=TERM pidfile={case.directory}/other"
     master = masters.begin(case.config())
@@ -538,7 +538,7 @@ def write_seven(case: Case) -> Path:
 
 @each_rung
 def test_upgrade_in_place(masters, rung):
-    """Another process of the domain takes over: it is followed, and it is the only one."""
+    """The master follows a successor in the same kill domain and starts no other instance."""
     case = Case(masters, rung)
     case.command = f"{SELFD} {case.pidfile} log={case.journal} atomic keep"
     case.web.mark = str(case.pidfile)

@@ -41,7 +41,7 @@ CLASH = r"clash|Address already in use|failed to listen"
 
 
 class Walk:
-    """The walk: two places for a master, the daemons that they share, and what is known."""
+    """A random walk: two master slots, their shared daemons, and the expected state."""
 
     def __init__(self, masters, bystanders: Bystanders, *, seed: int, domain_type: str):
         self.masters, self.bystanders, self.random = masters, bystanders, random.Random(seed)
@@ -60,7 +60,7 @@ class Walk:
             "self": f"{SOLE} {journals['self']} background pidfile={pidfiles['self']}",
             "fore": f"{SOLE} {journals['fore']}",
         }
-        self.is_inner = domain_type == "pidns"  # what the daemons write into their pidfiles
+        self.is_inner = domain_type == "pidns"  # which pid the daemons write to their pidfiles
         keys = f"{KEYS},{DOMAIN_TYPES[domain_type]}" if DOMAIN_TYPES[domain_type] else KEYS
         text = domain_type_options(domain_type)
         text += "".join(
@@ -170,7 +170,7 @@ class Walk:
             self.settle()
 
     def settle(self) -> None:
-        """Come to a quiet point, and see that all is as it must be."""
+        """Wait for a steady state and check the invariants."""
         end = time.monotonic() + DEADLINE
         while wrong := self.find_wrong():
             assert time.monotonic() < end, wrong
@@ -229,7 +229,7 @@ class Walk:
     # Afterwards.
 
     def check_whole(self) -> None:
-        """See what can only be seen of the whole walk."""
+        """Check the properties that apply to the walk as a whole."""
         for master in self.all:
             assert not master.has_said(CLASH), master.text
             assert not master.has_said("Traceback|Error"), master.text

@@ -26,7 +26,7 @@ while True:
 
 @pytest.fixture
 def server(masters):
-    """Return the lines of a daemon that tells each client its pid, at an address."""
+    """Return the configuration of a daemon that sends its pid to each client of an address."""
     program = masters.directory / "server.py"
     program.write_text(SERVER)
 
@@ -38,7 +38,7 @@ def server(masters):
 
 
 def ask(address):
-    """Return an open connection, and the pid of who has accepted it."""
+    """Return an open connection and the pid of the process that accepted it."""
     family = socket.AF_INET if isinstance(address, tuple) else socket.AF_UNIX
     connection = socket.socket(family)
     connection.settimeout(60)
@@ -60,7 +60,7 @@ def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
         assert client.daemon("tool")["state"] == "listening"
         first, pid = ask(address)
         assert client.daemon("tool")["pid"] == pid
-        # Longer than it may be idle: who is connected is not cut off.
+        # Exceed the idle timeout; a connected client is not disconnected.
         second, other = ask_later(address, first)
         assert other == pid
         second.close()
@@ -73,7 +73,7 @@ def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
 
 
 def ask_later(address, first):
-    """Let the first connection be open for a while, and then be followed by another."""
+    """Keep the first connection open for a while, then open another."""
     first.settimeout(2.5)
     with pytest.raises(TimeoutError):
         first.recv(1)

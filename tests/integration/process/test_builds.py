@@ -84,7 +84,7 @@ def build(open_directory):
 
 @pytest.fixture(params=["aarch64"])
 def helper(request, build):
-    """The helper of the tests that come from elsewhere."""
+    """The helper executable for the tests imported from other modules."""
     return build(request.param, "lowsuper-helper")
 
 
@@ -121,6 +121,6 @@ def test_child_of_stage_1_makes_its_calls(open_directory):
     opened = re.search(r'openat\(.*lowsuper-helper".* = (\d+)', done.stderr)[1]
     calls = done.stderr.partition("sched_yield(")[2]
     assert re.search(r"(?m)^\d+ close_range\(256,4294967295,2\) = 0$", calls)
-    # QEMU 7 has no execveat(2): the child says so to the parent, and ends.
+    # QEMU 7 lacks execveat(2), so the child reports the error and exits.
     assert re.search(rf"(?m)^\d+ execveat\({opened},(\d+,){{3}}4096,", calls)
     assert done.returncode == (127 if "Function not implemented" in calls else 0)

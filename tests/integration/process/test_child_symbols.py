@@ -28,7 +28,7 @@ WARNINGS = (
     "-Werror",
 )
 
-ALLOW = (0x06 | 0x7FFF0000 << 32).to_bytes(8, "little")  # one instruction: any call
+ALLOW = (0x06 | 0x7FFF0000 << 32).to_bytes(8, "little")  # one instruction that allows every call
 SETTINGS = (("oom_score", 500), ("nice", 5), ("umask", 0o22), ("no_new_privs", 1))
 
 ORDER = (

@@ -28,7 +28,7 @@ def key(open_masters):
 
 
 def list_places():
-    """Return where somebody outside sees such a file system."""
+    """Return the mount points of such file systems that are visible from outside."""
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     return [line for line in lines if "ramfs" in line]
 
@@ -53,7 +53,7 @@ def test_daemon_alone_finds_its_file(open_masters, key, rung):
     assert SECRET not in "\n".join(line for line in master.lines if "lowsuper: " in line)
 
 
-def test_commands_that_look_at_the_daemon_find_it_too(open_masters, key):
+def test_probe_commands_can_read_the_credential(open_masters, key):
     check = quote("sh", "-c", f'grep "{SECRET}" "$CREDENTIALS_DIRECTORY/key"')
     text = f"[daemon:web]\ncommand = sleep 1000\ncredential = key:{key}\nready = exec:{check}\n"
     master = open_masters.begin(text)
@@ -77,7 +77,7 @@ def test_smart_daemon_keeps_it_when_the_master_goes(masters):
 
 @pytest.mark.parametrize("way", ["link", "size", "missing"])
 def test_file_that_is_not_to_be_given_is_refused(open_masters, way):
-    """A user who can swap a path must not have root read another file for him."""
+    """A user who can swap a path must not be able to make root read another file."""
     place = open_masters.directory / "theirs"
     place.mkdir()
     if way == "link":

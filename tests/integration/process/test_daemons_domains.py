@@ -52,7 +52,7 @@ def test_restart_and_stop_leave_nothing(masters, rung, program):
     first = master.family()
     assert main in first
     send(main, signal.SIGKILL)
-    # The next instance starts only when nothing of the last is left.
+    # The next instance starts only after all processes of the previous one have exited.
     second = master.wait_started("web")
     assert not [pid for pid in first if is_alive(pid)]
     for _ in range(BEHAVIOURS[program]):
@@ -69,12 +69,12 @@ def test_killed_master_leaves_nothing(masters, rung, program):
     master = start(masters, rung, program)
     master.kill()
     master.wait_family_gone()
-    # Teardown sees the guard's end and the cgroup directories.
+    # Teardown checks the guard's exit and the cgroup directories.
 
 
 @each_rung
 @each_behaviour
-def test_reload_leaves_nothing_of_the_old_one(masters, rung, program):
+def test_reload_leaves_no_process_of_the_old_instance(masters, rung, program):
     master = start(masters, rung, program)
     first = master.family()
     master.wait_ready()
@@ -185,7 +185,7 @@ def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
     assert not master.family()
 
 
-def test_rungs_are_chosen_as_asked_for(masters):
+def test_kill_domain_type_follows_the_configuration(masters):
     need(has_cgroups() and os.geteuid() == 0, "root, and cgroup v2 that can be written")
     master = masters.start(
         "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -226,7 +226,7 @@ def test_daemon_without_ns_init_is_pid_1(masters):
 
 
 def test_killed_role_takes_its_daemon_along(masters):
-    """The namespace's init is killed: the daemon ends with it and starts again."""
+    """Killing the namespace's init kills the daemon, which is then restarted."""
     domain_type_options("pidns")
     master = masters.start(
         "attach-daemon2 = cmd={D}/setsid_children.sh,name=web,ns_pid=true,stop_timeout=300ms"
@@ -301,7 +301,7 @@ def test_next_master_sweeps_when_guard_and_master_were_killed(masters):
 
 
 def test_next_master_waits_for_a_guard_that_still_cleans_up(masters):
-    """The guard shares the lock of its master, and takes the directories away at its end."""
+    """The guard shares its master's lock and removes the directories before it exits."""
     master = start_guarded(masters, "attach-daemon2 = cmd=sleep 1000,name=web")
     pid = master.pid_of("web")
     with suspended(master.guard()):
@@ -325,7 +325,7 @@ def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, 
         daemon_line(rung, "{D}/double_fork.sh", name=f"web{number}") for number in range(50)
     )
     master = masters.begin(text)
-    # The moment is what is random here: between the beginning of Python and the last daemon.
+    # Choose a random moment between interpreter startup and the last daemon's start.
     select.select([], [], [], 0.07 + moment.random() * 0.12)
     master.kill()
     master.wait_family_gone()

@@ -49,7 +49,7 @@ def test_control_key_is_the_same(masters):
 
 
 def test_control_0_is_off(masters):
-    """uWSGI: a flag is on when it is there."""
+    """In uWSGI, the presence of a flag enables it regardless of its value."""
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 5,control=0,name=one")
     master.wait_line("one: .*exited with 5 .*retrying")
     assert master.stop() == 0
@@ -224,7 +224,7 @@ def test_daemon_starts_with_clean_signals(masters, rung):
 
 
 def test_shell_daemon_has_no_ignored_signal(masters):
-    """A program that leaves signals as it finds them shows what it was given."""
+    """A program that does not change its signal dispositions shows the inherited ones."""
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=one")
     with open(f"/proc/{master.pid_of('one')}/status") as file:
         status = dict(line.split(":", 1) for line in file)
@@ -433,7 +433,7 @@ def test_daemon_becomes_its_user(open_masters, keys, wanted):
     env = found["env"]
     if uid == 33:
         assert (env["USER"], env["LOGNAME"], env["HOME"]) == ("www-data", "www-data", "/var/www")
-    elif uid:  # nobody has this number
+    elif uid:  # no user has this uid
         assert env.get("USER") == os.environ.get("USER")
         assert env.get("HOME") == os.environ.get("HOME")
     assert int(found["status"]["CapEff"], 16) == 0 or uid == 0

@@ -115,7 +115,7 @@ def test_daemon_that_exits_at_once_does_not_spin(masters):
 
 @needs_root
 def test_limit_of_processes_is_reported_and_survived(masters):
-    """The master runs in a pids cgroup that is full, then the limit goes."""
+    """The master runs in a cgroup at its pids limit; the limit is then lifted."""
     base = pids_cgroup()
     need(base is not None, "the pids controller")
     path = base / f"lowsuper-test-pids-{os.getpid()}"
@@ -143,7 +143,7 @@ def both_up(master):
 
 
 def pids_cgroup():
-    """Return a cgroup below which the pids controller can be had, or None."""
+    """Return a cgroup below which the pids controller is available, or None."""
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         left, _, right = line.partition(" - ")
         kind, _, options = right.split(maxsplit=2)
@@ -158,7 +158,7 @@ def pids_cgroup():
 
 @pytest.mark.parametrize(("limit", "least"), [(256, 50), (289, 60), (400, 100)])
 def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least):
-    """Whoever is started can be ended, too: its shell leaves a process behind at each reload."""
+    """Every started daemon can still be stopped, although its shell leaves a child behind."""
     command = "cmd=sh -c 'sleep 1000; true',max_throttle=60"
     text = "\n".join(f"attach-daemon2 = name=d{number},{command}" for number in range(120))
     master = masters.start(text, prefix=("prlimit", f"--nofile={limit}:{limit}"))
@@ -258,7 +258,7 @@ def wait_full(read_fd, minimum=2048):
 
 
 def test_dropped_lines_are_counted(masters):
-    """More than the sink keeps is dropped, and how much is said when the reader comes back."""
+    """Lines that overflow the buffer are dropped; the count is logged when reading resumes."""
     read_fd, write_fd = os.pipe()
     fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 4096)
     many = "".join(f"attach-daemon2 = cmd=sleep 1000,name=d{number}\n" for number in range(60))
@@ -327,7 +327,7 @@ def test_terminal_as_standard_error_stays_blocking(masters):
 
 
 def test_closed_standard_descriptors_are_survived(masters):
-    """As some init scripts start programs: without 0, 1 and 2."""
+    """Some init scripts start programs with descriptors 0, 1 and 2 closed."""
     path = masters.write("logto = {T}/log\nattach-daemon2 = cmd={D}/show.py {T}/shown\n")
     for closed in ("<&- >&- 2>&-", "<&-", ">&-", "2>&-"):
         log = masters.directory / "log"
@@ -389,7 +389,7 @@ def test_guard_and_roles_do_not_wake_up_either(masters):
 
 
 def unprivileged():
-    """Return the words that run a program as nobody, who may still read the sources."""
+    """Return a prefix that runs a program as the user nobody, with access to the sources."""
     need(IS_ROOT, "root")
     return (
         find_program("setpriv"),
@@ -492,7 +492,7 @@ def test_namespaces_that_are_not_available_are_reported(masters):
 
 
 def test_memory_of_the_master_does_not_grow_with_restarts(masters):
-    """200 lives of a daemon: descriptors are those of the beginning."""
+    """After 200 runs of a daemon, the master has the same descriptors as at the start."""
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 0,name=one,max_throttle=1ms\n" + FINE)
     master.wait_started("one")
     for _ in range(10):

@@ -22,7 +22,7 @@ class Terminal:
         self.text = ""
 
     def wait(self, text, timeout=DEADLINE):
-        """Wait until it shows a text, and forget what came before that."""
+        """Wait until the terminal shows a text, and discard the preceding output."""
         end = time.monotonic() + timeout
         while text not in self.text:
             ready, _, _ = select.select([self.fd], [], [], max(0.0, end - time.monotonic()))
@@ -65,7 +65,7 @@ def test_shell_on_a_terminal_has_job_control_and_gets_its_keys(masters, terminal
     terminal.wait("still 42")
     terminal.type("exit 3\n")
     master.wait_line("console: pid .* exited with 3")
-    # The next one takes the terminal that the last session had.
+    # The new instance acquires the terminal of the previous session.
     assert master.wait_started("console") != pid
     terminal.type("echo again $((1 + 1))\n")
     terminal.wait("again 2")

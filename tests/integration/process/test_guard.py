@@ -225,7 +225,7 @@ def test_guard_when_full_reports_an_error(guard, harmless):
 
 
 def test_guard_when_it_cannot_open_more_reports_an_error(guard, harmless):
-    """A descriptor that cannot be received is left out, and the message comes without it."""
+    """A descriptor that cannot be received is dropped, and the message arrives without it."""
     resource.prlimit(guard.pid, resource.RLIMIT_NOFILE, (12, 12))
     for number in range(20):
         guard.add(number, harmless)
@@ -235,7 +235,7 @@ def test_guard_when_it_cannot_open_more_reports_an_error(guard, harmless):
     assert 1 < message.id < 19
 
 
-def test_guard_when_asked_confirms(guard, domain, harmless):
+def test_guard_acknowledges_on_request(guard, domain, harmless):
     guard.add(7, domain.kill_fd, deadline=later(3600), acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)

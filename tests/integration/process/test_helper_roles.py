@@ -96,11 +96,11 @@ def test_role_stays_with_what_the_daemon_left_until_it_is_killed(spawner, role, 
     with RoleRun(spawner, role, f"trap '' TERM; {left} & read line <$FIFO; exit 3", **env) as run:
         run.start()
         run.expect(b"x")
-        os.close(os.open(fifo, os.O_WRONLY))  # only now may the daemon end
+        os.close(os.open(fifo, os.O_WRONLY))  # lets the daemon exit
         message = run.receive()
         assert message == MainExited(3 << 8, True)
         assert spawn.send_signal_all(run.child.channel_fd, SIGTERM)
-        assert spawn.send_signal(run.child.channel_fd, SIGKILL)  # for the daemon, which is gone
+        assert spawn.send_signal(run.child.channel_fd, SIGKILL)  # addressed to the exited daemon
         assert not poll_fd(run.child.pidfd, timeout_ms=0)
         assert spawn.send_kill(run.child.channel_fd)
         assert read_all(run.pipe) == b""
@@ -126,7 +126,7 @@ def test_role_reaps_orphans_and_ends_only_without_children(spawner, role):
         pid = run.start()
         run.expect(b"x")
         send_signal(run.main_pidfd, SIGTERM)
-        assert run.receive().status == SIGTERM  # the orphans may not have ended yet
+        assert run.receive().status == SIGTERM  # the orphans may still be running
         assert run.wait() == (128 + SIGTERM) << 8
         assert read_all(run.pipe) == b""
         assert not Path(f"/proc/{pid}").exists()
@@ -229,9 +229,9 @@ def test_role_when_daemon_survives_the_master_stays_with_it(helper, role):
 
 
 def wait_until_told(pid):
-    """Wait until a role has read that it is to survive: it lets go of what was the master's.
+    """Wait until a role has read the survive command and released the master's resources.
 
-    A namespace's init that has not read it yet dies with the master, as it has to.
+    Until then, a namespace's init dies with the master, by design.
     """
     end = time.monotonic() + 20
     while os.readlink(f"/proc/{pid}/fd/2") != "/dev/null":
@@ -370,7 +370,7 @@ def test_orphaned_nsinit_forwards_to_the_daemon(spawner):
         run.expect(b"u")
         assert send_signal(run.child.pidfd, SIGTERM)
         wait_for(run.main_pidfd)
-        # Its child has lived on; the daemon is gone, so it is for all now.
+        # The child survived. With the daemon gone, signals now go to all remaining processes.
         assert not poll_fd(run.child.pidfd, timeout_ms=0)
         assert send_signal(run.child.pidfd, SIGTERM)
         assert read_all(run.pipe) == b""

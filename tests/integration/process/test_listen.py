@@ -154,7 +154,7 @@ def test_socket_belongs_to_the_user_of_its_daemon(open_masters):
 
 
 def environ_of(master, name: str = "web") -> dict[str, str]:
-    # A client may hear of a start before its line is written.
+    # A client may be notified of a start before the log line is written.
     on_its_way = f"{name} is still on its way to its exec"
     wait_until(lambda: name_of(master.pid_of(name)) == "sleep", on_its_way)
     pid = master.pid_of(name)

@@ -46,7 +46,7 @@ def expect_finished(master, command):
 
 @each_rung
 @pytest.mark.parametrize("way", WAYS)
-def test_each_process_is_asked_once(masters, rung, way):
+def test_each_process_is_signaled_once(masters, rung, way):
     master = start(masters, rung, WAYS[way])
     master.wait_started("web")
     assert master.stop() == 0
@@ -87,7 +87,7 @@ def test_leftovers_of_a_crash_are_signaled_once(masters, rung):
 
 @each_rung
 def test_process_started_after_the_stop_signal_is_signaled(masters, rung, tmp_path):
-    """The daemon's own process starts it on its way out, in the group that was asked."""
+    """The exiting main process starts a child in the group that was already signalled."""
     fifo, script = tmp_path / "fifo", tmp_path / "start.sh"
     os.mkfifo(fifo)
     script.write_text(
@@ -107,7 +107,7 @@ def test_process_started_after_the_stop_signal_is_signaled(masters, rung, tmp_pa
 
 @each_rung
 @pytest.mark.parametrize("adopted", [False, True])
-def test_smart_daemon_is_asked_once(masters, rung, adopted, tmp_path):
+def test_smart_daemon_is_signaled_once(masters, rung, adopted, tmp_path):
     masters.allow_survivors()
     touched = tmp_path / "touched"
     touched.touch()

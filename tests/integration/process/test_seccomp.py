@@ -35,7 +35,7 @@ TRIED = ("kexec_load", "clone3", "unshare", "setns", "listns")
 
 @pytest.fixture
 def answers(masters):
-    """Return a function that returns what a daemon with such keys is answered."""
+    """Return a function that gives the system call results of a daemon with the given keys."""
     numbers = syscalls.syscall_numbers(syscalls.MACHINES[os.uname().machine][0])
     words = " ".join(str(numbers[name]) for name in TRIED)
 

@@ -48,7 +48,7 @@ def cgroup_of(pid):
 
 
 def wait_spares(master, *names, besides=()):
-    """Wait until the next processes of these are there; return their pids, in this order."""
+    """Wait for the spare processes of these daemons; return their pids in the same order."""
     end = time.monotonic() + DEADLINE
     while time.monotonic() < end:
         found = find_spares(master)
@@ -59,7 +59,7 @@ def wait_spares(master, *names, besides=()):
 
 
 def crash(masters, master, name):
-    """Kill a daemon; return the pid of the next, and what that finds itself to be."""
+    """Kill a daemon; return the pid and the self-description of the next instance."""
     path = masters.directory / f"{name}.shown"
     path.unlink()
     os.kill(master.pid_of(name), signal.SIGKILL)

@@ -49,7 +49,7 @@ def fds_to(writer):
 
 
 def output_of(spawner, script, **fields):
-    """Run a shell script, and return what it writes and how the steps went."""
+    """Run a shell script; return its output and the outcome of the spawn steps."""
     reader, writer = os.pipe()
     plan = make_plan("/bin/busybox", "sh", "-c", script, fds=fds_to(writer), **fields)
     plan = plan.replace(envp=(b"PATH=/bin",))
@@ -69,7 +69,7 @@ def own_table():
 
 
 def share_everything():
-    """Become a host of our own, whose mounts are all shared: what is not made private gets out."""
+    """Simulate a host with shared mounts, so that any mount not made private propagates."""
     libc = ctypes.CDLL(None, use_errno=True)
     assert libc.unshare(NEWNS) == 0
     for kind in (MS_PRIVATE, MS_SHARED):  # not with those of the host, which may be shared, too

@@ -352,7 +352,7 @@ def test_cgroup_is_entered_on_every_way(cgroup, still, way, self_write):
 
 
 def refuse_clone3(errno: int) -> None:
-    """Install the seccomp filter of a container that knows nothing of clone3. See seccomp(2)."""
+    """Install the seccomp(2) filter of a container runtime that predates clone3."""
     clone3, allow, refuse = 435, 0x7FFF0000, 0x00050000 | errno
     load, equal, result = 0x20, 0x15, 0x06  # of the number; BPF_JEQ; BPF_RET
     program = struct.pack(

@@ -37,12 +37,12 @@ NO_ID = 0xFFFFFFFF  # (uid_t)-1, which the kernel takes as "do not change"
 
 def fail_plan(spawner, tmp_path):
     plan = make_plan("/bin/true")
-    torn = spawn.pack(plan)[:-1] + b"x"  # the last string has no end
+    torn = spawn.pack(plan)[:-1] + b"x"  # the last string is unterminated
     return outcome_of(spawner, plan, packed=torn)
 
 
 def fail_fork(spawner, tmp_path):
-    # A user that nobody else is: this process, the shim, and then no more.
+    # Use an otherwise unused uid, limited to this process and the shim.
     return in_child(
         lambda: outcome_of(spawner, make_plan("/bin/true", role=SHIM)),
         uid=1_000_000 + os.getpid(),
@@ -160,12 +160,12 @@ def fail_mounts(spawner, tmp_path):
 
 
 def fail_caps(spawner, tmp_path):
-    # As it has them by default, a user can take none of root's away.
+    # An ordinary user is not permitted to drop capabilities from the bounding set.
     return in_child(lambda: outcome_of(spawner, make_plan("/bin/true", caps=0)), uid=NOBODY)
 
 
 def fail_caps_missing(spawner, tmp_path):
-    # In the bounding set, which nobody changes here, but not permitted.
+    # Capabilities that are in the unchanged bounding set but not in the permitted set.
     everything = bounding_set()
     lowest = (everything & -everything).bit_length() - 1
     assert lowest == 0
@@ -187,7 +187,7 @@ def fail_caps_unbound(spawner, tmp_path):
 
 
 def bounding_set() -> int:
-    """Return the capabilities that may be had here, which in a container are not all."""
+    """Return the capability bounding set, which is reduced in a container."""
     text = Path("/proc/self/status").read_text()
     return int(text.partition("CapBnd:")[2].split()[0], 16)
 
@@ -388,7 +388,7 @@ def test_spawn_when_step_fails_child_ends_with_127(spawner):
 def test_spawn_when_killed_before_exec_reports_died_before(spawner, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
-    # The helper hangs in open(2) and the master does not: it comes back to kill it.
+    # Only the helper blocks in open(2); the master regains control and kills it.
     plan = make_plan("/bin/true", fds=(FdSource(0, path=os.fsencode(fifo)),))
     with SpawnedChild(spawner, plan) as run:
         native.pidfd_send_signal(run.child.pidfd, 9)

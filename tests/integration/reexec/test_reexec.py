@@ -27,7 +27,7 @@ STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
 
 @pytest.fixture
 def program(masters):
-    """Writes what is installed, as a script of Python; the first is lowsuper itself."""
+    """Write the installed program as a Python script, initially lowsuper itself."""
     install(masters.directory)
     return lambda text: install(masters.directory, text)
 
@@ -57,7 +57,7 @@ def test_reexec_runs_the_installed_version(masters, program):
     [
         ("sys.exit('it lacks a library')", "it lacks a library"),
         ("no such name", "SyntaxError"),
-        ("print('lowsuper 0.1.0')", "lowsuper 0.1.0"),  # which knows nothing of this
+        ("print('lowsuper 0.1.0')", "lowsuper 0.1.0"),  # a version without re-exec
         (BEGIN + "from lowsuper.master import state_file as s\ns.VERSION = 0\n" + RUN, "version"),
     ],
 )
@@ -143,7 +143,7 @@ def test_guard_cleans_up_when_master_is_killed_after_reexec(masters):
 
 @needs_root
 def test_repeated_reexec_during_crashes_and_requests(masters):
-    """No start, no end and no request is lost or done twice."""
+    """No start, exit or request is lost or handled twice."""
     text = f"""
 [daemon:crash]
 command = sh -c 'echo $$ >> {masters.directory}/crash; sleep 0.2; exit 3'
@@ -245,7 +245,7 @@ def test_shutdown_takes_precedence_over_reexec(masters, program):
         master.signal(signal.SIGTERM)
         assert master.wait() == 0
         for each in (first, second):
-            with contextlib.suppress(ConnectionResetError):  # it may not have come to its request
+            with contextlib.suppress(ConnectionResetError):  # the request may not have been read
                 told = each.next()
                 assert told is None or "stop" in told["message"]
     masters.wait_orphans()

@@ -37,7 +37,7 @@ def test_no_node_notices(legion, kind):
     legion.masters.allow_survivors()
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, **kind)
-    # So its deadline is not the first that its guard has.
+    # Restart the daemon so that its deadline is not the guard's first.
     os.kill(legion.journal.wait(1), signal.SIGKILL)
     pid = legion.journal.wait(2)
     agents = {number: legion.agent_of(number) for number in legion.nodes}
@@ -106,7 +106,7 @@ def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lo
 
 @pytest.mark.parametrize("more", ["", "kill-domain = shim"])
 def test_master_that_hangs_as_another_program_is_no_lord_for_ever(legion, more):
-    """Whoever keeps the deadline of its daemon: the guard, or the daemon's shim."""
+    """This holds whether the guard or the daemon's shim enforces the deadline."""
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, words="", more=more)
     pid = legion.journal.wait(1)

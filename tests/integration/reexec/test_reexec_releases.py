@@ -48,7 +48,7 @@ def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factor
         client.done("reexec")
         master.wait_line("daemons were not restarted")
         assert {name: client.daemon(name)["pid"] for name in names} == before
-        for name in ("web", "small"):  # it sees their ends, and starts them again
+        for name in ("web", "small"):  # the master notices the exits and restarts them
             kill_all([before[name]])
             assert master.wait_started(name) != before[name]
         with socket.socket(socket.AF_UNIX) as visitor:

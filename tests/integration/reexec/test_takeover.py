@@ -72,7 +72,7 @@ def ticks_of(lines: list[bytes]) -> list[int]:
 
 
 def read_ticks(path: Path) -> list[int]:
-    """Return what a log and its backups hold if nothing is missing; [] also during a rotation."""
+    """Return the content of a log and its backups, or [] if it is incomplete or rotating."""
     try:
         found = ticks_of(read_all(path))
     except (FileNotFoundError, AssertionError):
@@ -114,7 +114,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
         assert (tmp_path / f"{name}.journal").read_text().count(" up\n") == 1
     assert re.fullmatch(r"\d+ up\n\d+ up\n", (tmp_path / "plain.journal").read_text())
 
-    # Some more lines, and none is missing from the first one on.
+    # After more output, no line since the first is missing.
     (ring,) = (tmp_path / "state").glob("log-*/ring.ring")
     fd = os.open(ring, os.O_RDONLY)
     try:

@@ -80,7 +80,7 @@ def install(wheels: Path) -> None:
 
 
 def ask(directory: Path, *words: str) -> str:
-    """Return what the installed command answers."""
+    """Return the output of the installed command."""
     run = subprocess.run(
         [COMMAND, *words],
         env=os.environ | {RUNTIME: f"{directory}/.run"},
@@ -159,7 +159,7 @@ def test_installing_leaves_running_masters_whole(
     quiet.expect_silence("Traceback|Error")
     use_everything(masters, busy)
 
-    # The same again, and nobody runs.
+    # Reinstall the same version while no master is running.
     install(wheels)
     assert sorted(PREFIX.parent.glob("lowsuper*")) == [PREFIX, Path(f"{PREFIX}-3")]
     assert PREFIX.readlink() == Path(f"{PREFIX}-3")
@@ -168,7 +168,7 @@ def test_installing_leaves_running_masters_whole(
 
 
 def test_other_modules_in_its_place_leave_a_master_whole(masters, tmp_path, monkeypatch):
-    """As pip does it: the old modules are gone, and others have their names."""
+    """As with pip, the old modules are replaced by different ones with the same names."""
     monkeypatch.setattr(sys.modules[__name__], "COMMAND", Path(sys.executable).parent / "lowsuper")
     masters.allow_survivors()
     release = install_release(ROOT, tmp_path / "release")

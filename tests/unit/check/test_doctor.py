@@ -102,7 +102,7 @@ def test_json_has_every_field():
     assert "needed" not in json.loads(format_json(ROWS, None))["rows"][0]
 
 
-def test_configuration_looks_only_at_what_it_needs():
+def test_only_features_that_the_configuration_needs_are_probed():
     assert not all_ok(ROWS, None)
     assert all_ok(ROWS, {"pidfd_open"})
     assert not all_ok(ROWS, {"pidfd_open", "clone3"})

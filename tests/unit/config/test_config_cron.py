@@ -15,7 +15,7 @@ from tests.support.config_world import load_lines, load_text, problems_of
         ("cron = 59 2 -1 -1 -1 rm -f /x; sync", "59 2 * * *", "rm -f /x; sync"),
         ("unique-cron = -5 -2 -1 -1 -1 a", "*/5 */2 * * *", "a"),
         ("cron = 0 0 -10 -3 -1 a", "0 0 10,20,30 3,6,9,12 *", "a"),
-        ("cron = 0 0 1 -1 5 a", "0 0 1 * 5", "a"),  # one of both is enough
+        ("cron = 0 0 1 -1 5 a", "0 0 1 * 5", "a"),  # either day field may match
         ("cron = 0 0 1 -1 -2 a", "0 0 1 * */2", "a"),  # both have to fit
         ("cron = 0 0 -10 -1 7 a", "0 0 10,20,30 * */8", "a"),
         ("cron2 = minute=30,hour=4 a b", "30 4 * * *", "a b"),
@@ -39,7 +39,7 @@ def test_uwsgi_cron_is_a_timed_daemon(line, at, command):
         ("cron2 = unique=true a", False),
     ],
 )
-def test_uwsgi_cron_runs_beside_its_last_run_unless_it_is_unique(line, doubles):
+def test_uwsgi_cron_runs_overlap_unless_unique(line, doubles):
     (daemon,) = load_lines(line).daemons
     assert daemon.overlap == doubles
 

@@ -218,7 +218,7 @@ def test_magic_hash_and_inode():
     assert values(read("x = %i"), "x") == ["7"]
 
 
-def test_facts_that_no_one_wants_are_not_asked_for():
+def test_unused_facts_are_not_queried():
     world = FakeEnvironment({MAIN: "[uwsgi]\na = %n"})
     world.read("main.ini")
     assert world.requests == [ReadFile("main.ini")]

@@ -149,7 +149,7 @@ def test_invalid_text_is_refused_at_its_line(name, text, line, reason):
 
 
 def test_yaml_that_only_uwsgi_reads():
-    """It reads line by line unless it was built with libyaml, which Debian does."""
+    """uWSGI parses YAML line by line unless it was built with libyaml, as on Debian."""
     text = (
         "uwsgi:\n\tbase: /srv\n\tchdir: %(base)  # here\n\tenv: A=it's: b\n\tfor: one two\n"
         "\t\tattach-daemon: %(base)/%(_) -x '#'\n\tendfor:\n\tattach-daemon:\n\t- %(base)/three\n"

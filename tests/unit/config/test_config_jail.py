@@ -213,7 +213,7 @@ def test_options_requiring_namespace_cause_a_warning():
         ("setns = /x", False),
     ],
 )
-def test_where_cgroups_can_be_asked_for(line, has_cgroups):
+def test_jail_modes_that_allow_cgroups(line, has_cgroups):
     lines = ("kill-domain = cgroup", line)
     if has_cgroups:
         assert load_lines(*lines).kill_domain == "cgroup"

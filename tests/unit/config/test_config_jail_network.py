@@ -109,7 +109,7 @@ def test_network_is_removed_before_the_jail_is_made_again():
     assert play.do(NetworkRemoved()) == [SetJailTimer(None), CreateJail()]
 
 
-def test_network_is_removed_before_the_end():
+def test_network_is_removed_before_exit():
     play = Play().start()
     assert play.do(SignalReceived(SIGTERM)) == [SignalJail(SIGTERM)]
     assert play.do(JailExited(7 << 8, 7)) == [SetJailTimer(None), RemoveNetwork()]
@@ -134,7 +134,7 @@ def test_network_made_after_a_stop_lets_nothing_go():
     assert play.do(NetworkRemoved())[-1] == ExitMaster(0)
 
 
-def test_jail_that_dies_while_its_network_is_made_is_made_again_when_all_is_removed():
+def test_jail_that_dies_during_network_setup_is_recreated_after_cleanup():
     play = Play()
     play.do(Boot(), JailEntered())
     assert play.do(KILLED, after=60) == [SetJailTimer(None), AbortNetworkSetup()]
@@ -143,7 +143,7 @@ def test_jail_that_dies_while_its_network_is_made_is_made_again_when_all_is_remo
 
 
 @pytest.mark.parametrize("signal", [SIGTERM, SIGINT])
-def test_stop_while_the_network_is_removed_ends_when_it_is(signal):
+def test_stop_waits_for_network_removal(signal):
     play = Play().start()
     play.do(KILLED)
     assert play.do(SignalReceived(signal), SignalReceived(signal), JailTimerExpired()) == []

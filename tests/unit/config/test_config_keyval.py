@@ -39,7 +39,7 @@ def test_blank_before_a_key_is_reported():
     ]
 
 
-def test_quote_without_end_is_refused():
+def test_unterminated_quote_is_refused():
     with pytest.raises(ValueError, match="missing closing '"):
         parse_items("cmd=echo 'a,b")
 

@@ -287,7 +287,7 @@ def test_two_legions_have_an_address_each_unless_it_is_a_group():
 
 
 def test_address_of_one_link_gets_the_link():
-    """A `%` would have to be two: one begins a variable."""
+    """A `%` would have to be doubled, because a single one starts a variable."""
     node = "legion-node = l [fe80::2]:9191"
     for link, own in (("legion-link = l eth0", "fe80::1"), ("", "fe80::1%%eth0")):
         other = node if link else node.replace("::2", "::2%%eth0")

@@ -62,7 +62,7 @@ def test_log_option_sets_the_default_for_daemons():
     assert found == [OutputTarget("ring", size=64 << 10), OutputTarget("stderr"), None]
 
 
-def test_log_that_is_a_placeholder_stays_one():
+def test_log_placeholder_remains_a_placeholder():
     spec = load_lines("log = /x/all.log", "attach-daemon = web --log %(log)")
     assert (spec.daemons[0].log, spec.daemons[0].command.text) == (None, "web --log /x/all.log")
     spec = load_lines("set-ph = log=/x/all.log", "attach-daemon = web --log %(log)")

@@ -49,7 +49,7 @@ FAILED, OK, ASKED = 1 << 8, 0, 15
 
 
 class Play:
-    """One daemon's machine and its time."""
+    """One daemon's state machine and its clock."""
 
     def __init__(self, **fields):
         self.spec, self.state, self.now = SPEC.replace(**fields), Down(), 100 * SECOND
@@ -150,7 +150,7 @@ def test_keywords_match_the_documentation():
         ("never", 9, "failed"),
     ],
 )
-def test_end_of_a_daemon_is_judged_by_its_policy(restart, status, outcome):
+def test_restart_policy_decides_what_follows_an_exit(restart, status, outcome):
     play = Play(restart=restart).start()
     play.die(status, after=SECOND)
     if outcome is None:
@@ -241,7 +241,7 @@ def test_reset_clears_the_counters():
 # One-shots.
 
 
-def test_oneshot_is_ready_when_it_has_ended_well():
+def test_oneshot_is_ready_after_a_successful_exit():
     play = Play(kind="oneshot").start()
     assert (play.state.ready, play.took(StartOutcome)) == (False, [])
     play.die(OK, after=SECOND)
@@ -275,7 +275,7 @@ def test_oneshot_that_leaves_something_behind_is_done_when_that_has_gone():
 NOTIFY = ProbeSpec("notify")
 
 
-def test_daemon_is_ready_when_it_says_so_and_settles_once():
+def test_daemon_is_ready_on_notification_and_settles_once():
     play = Play(ready=NOTIFY).start()
     assert (play.state.ready, play.took(AwaitReady)) == (False, [AwaitReady(1)])
     assert play.took(StartOutcome) == []
@@ -315,7 +315,7 @@ def test_successful_exit_after_the_timeout_is_a_failure():
 @pytest.mark.parametrize(
     "event", [Stop(), Terminate(), Restart(), Exited(1, FAILED, has_processes=False)]
 )
-def test_daemon_that_is_not_ready_yet_settles_as_failed_whatever_ends_it(event):
+def test_any_exit_before_readiness_settles_as_failed(event):
     play = Play(ready=NOTIFY).start()
     play(event)
     assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
@@ -328,7 +328,7 @@ def test_ready_of_an_earlier_run_changes_nothing():
     assert (play(Ready(1)), play.state.ready) == ((), False)
 
 
-def test_watchdog_ends_it_by_abort_and_counts_as_a_failure():
+def test_watchdog_aborts_the_daemon_and_counts_as_a_failure():
     play = Play(max_restarts=(0, SECOND)).start()
     play(WatchdogMissed(1, Ns(SECOND)))
     assert play.took(SendSignal) == [SendSignal(1, 6, send_cont=True)]

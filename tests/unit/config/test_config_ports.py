@@ -47,7 +47,7 @@ def test_address_without_a_port_has_none():
     assert notice.reason == "undefined placeholder %(port:web) is left unexpanded"
 
 
-def test_address_that_is_not_here_is_one_error():
+def test_nonlocal_address_gives_one_error():
     (problem,) = problems_of(WEB + "listen = 192.0.2.1:0\nready = tcp:localhost:%(port:web)\n")
     assert (problem.origin.line, problem.reason) == (3, "Cannot assign requested address")
 

@@ -131,11 +131,11 @@ def test_configuration_knows_the_verbs_of_the_protocol():
     ],
     ids=lambda line: line[:40].decode("ascii", "backslashreplace"),
 )
-def test_request_that_is_none_is_a_bad_one(line):
+def test_malformed_request_is_rejected(line):
     assert refusal_of(line) == "bad-request"
 
 
-def test_unknown_verb_reports_it():
+def test_unknown_verb_is_reported():
     assert refusal_of(b'{"do":"dance"}\n') == "unknown-verb"
     assert refusal_of(b'{"do":"' + b"\\u0000" * 9000 + b'"}\n') == "unknown-verb"
 
@@ -167,7 +167,7 @@ def test_pattern_matches_as_in_a_shell():
         pattern = "".join(dice.choice("ab*?[]!-c") for _ in range(dice.randrange(8)))
         name = "".join(dice.choice("abc-]") for _ in range(dice.randrange(7)))
         if "[" in pattern and ("--" in pattern or "-]" in pattern or "[-" in pattern):
-            continue  # ranges without an end, which fnmatch takes in ways of its own
+            continue  # fnmatch handles unterminated ranges differently
         if any(low > high for low, high in zip(pattern, pattern[2:], strict=False)):
             continue  # and those that run backwards
         assert matches(pattern, name) == fnmatch.fnmatchcase(name, pattern), (pattern, name)
@@ -280,7 +280,7 @@ REST, NEW = Backoff(3, 1, 9), Up(1, 0, 1, 5)
         (EXITED, NEW, 3, 1, True),
     ],
 )
-def test_whether_a_daemon_has_come_to_where_it_is_waited_for(goal, state, past, begun, come):
+def test_wait_condition_matches_daemon_state(goal, state, past, begun, come):
     assert has_reached(goal, state, past, begun) is come
 
 

@@ -23,7 +23,7 @@ HERE = "/srv/app"
 
 
 def read_back(form, **world):
-    """Return what lowsuper reads in the file that a form becomes, and the file."""
+    """Convert the input; return the configuration as lowsuper reads it, and the file."""
     text = write(form, "test", "test")[0]
     return load_text(text, **world), text
 
@@ -52,7 +52,7 @@ PIECES = st.lists(
 
 @settings(max_examples=times(60))
 @given(st.lists(PIECES, max_size=5), PIECES)
-def test_any_words_and_variables_come_through(words, value):
+def test_arbitrary_arguments_and_variables_are_preserved(words, value):
     # Command substitution strips trailing newlines.
     words = [word.rstrip("\n") for word in words]
     form = ConvertedConfig()
@@ -79,7 +79,7 @@ def convert_ini(text):
     return convert(supervisord.parse, text, "all.conf", lambda _: [])
 
 
-# Each format: what is not seen where the file is run by both programs.
+# Per-format details that the differential tests do not cover.
 
 
 def test_variables_of_supervisord_stay_variables():
@@ -145,11 +145,11 @@ def test_program_without_autostart_is_manual():
         ("", (6, 12), 1),  # as many seconds of pauses as supervisord makes: 1, 2 and 3
         ("startretries=1\nstartsecs=10\n", (1, 10), 1),
         ("startretries=0\n", (1, 2), 1),
-        ("startsecs=0\n", None, 1),  # no end is too early
+        ("startsecs=0\n", None, 1),  # no exit counts as premature
         ("startretries=99\n", None, None),
     ],
 )
-def test_program_is_given_up_when_it_never_runs_for_startsecs(keys, limit, longest):
+def test_program_fails_when_it_never_runs_for_startsecs(keys, limit, longest):
     daemons, _ = convert_ini(f"[program:a]\ncommand=a\nautorestart=true\n{keys}")
     found = daemons["a"].max_restarts
     assert (found and (found[0], found[1] // 10**9)) == limit
@@ -177,7 +177,7 @@ def test_number_that_a_variable_holds_is_needed_at_once(monkeypatch):
     assert convert_ini(text)[0].keys() == {"a0", "a1"}
 
 
-def test_script_of_several_lines_becomes_one():
+def test_multiline_script_becomes_one_line():
     daemons, _ = convert_ini(
         '[program:a]\ncommand=sh -c " \\\n    exec run --all \\\n      --fast \\\n    "\n'
         "[program:b]\ncommand=sh -c \\\n    'run'\n"
@@ -301,7 +301,7 @@ services:
 """
 
 
-def test_service_of_a_compose_file_has_what_it_extends():
+def test_compose_service_inherits_from_extends():
     pytest.importorskip("yaml")
     daemons, text = convert(compose.parse, EXTENDED, "compose.yml")
     beat = daemons["beat"]
@@ -404,7 +404,7 @@ WantedBy=timers.target
 """
 
 
-def test_timer_says_when_the_service_beside_it_runs():
+def test_timer_unit_schedules_its_service():
     unit = (
         "[Service]\nType=notify\nLoadCredential=key:/etc/key\nEnvironment=KEY=%d/key\n"
         "ExecStart=/bin/job %d/key\n"
@@ -633,7 +633,7 @@ def test_file_of_which_nothing_can_be_started_says_so(tmp_path, capfd):
     assert "every daemon needs manual editing" in error
 
 
-def test_socket_beside_a_service_is_open_before_it():
+def test_socket_unit_is_opened_before_its_service():
     unit = "[Service]\nExecStart=/bin/job\n"
     socket = "[Socket]\nListenStream=80\nListenStream=%t/x.sock\nListenDatagram=81\nAccept=no\n"
     for more, start in (("", "on-demand"), ("[Install]\nWantedBy=multi-user.target\n", "auto")):
@@ -649,7 +649,7 @@ def test_socket_beside_a_service_is_open_before_it():
         )
 
 
-def test_time_out_of_0_is_none():
+def test_zero_timeout_means_unlimited():
     unit = "[Service]\nType=notify\nExecStart=/bin/job\nTimeoutSec=0\nWatchdogSec=0\n"
     daemons, _ = convert(systemd.parse, unit, "a.service")
     job = daemons["a"]

@@ -564,7 +564,7 @@ def test_background_when_something_exits_again_changes_nothing():
 
 
 @pytest.mark.parametrize("event", [Stop(), Restart("touch /t")])
-def test_exited_when_control_was_asked_to_stop_does_not_end_the_master(event):
+def test_requested_stop_of_control_daemon_does_not_stop_the_master(event):
     state, _ = step(CONTROL, STATES["Up"], event, NOW)
     _, actions = step(CONTROL, state, Exited(RUN, 0, has_processes=False), NOW)
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
@@ -732,7 +732,7 @@ def test_start_by_itself_waits_for_those_that_it_needs(needs):
     assert actions[0] == Spawn(RUN + 1)
 
 
-def test_pause_after_a_quick_end_comes_before_the_wait_for_others():
+def test_restart_delay_precedes_the_wait_for_dependencies():
     spec = SPEC.replace(requires=("db",), max_restarts=(3, 60 * SECOND))
     after, _ = step(
         spec, Up(RUN, NOW - 1, 4, 77, restart_times=(NOW - 5,)), Exited(RUN, 256, False), NOW
@@ -745,7 +745,7 @@ def test_pause_after_a_quick_end_comes_before_the_wait_for_others():
 
 
 @pytest.mark.parametrize("event", [Start(), Restart(), ResetFailures()])
-def test_asking_for_one_that_waits_lets_it_wait_without_its_failures(event):
+def test_request_for_a_waiting_daemon_resets_its_failures(event):
     spec = SPEC.replace(requires=("db",))
     after, _ = step(spec, Backoff(RUN, 4, NOW, (1,), awaits_dependencies=True), event, NOW + 1)
     assert (after.spawns, after.restart_times, after.awaits_dependencies) == (0, (), True)

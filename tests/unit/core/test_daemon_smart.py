@@ -181,8 +181,8 @@ EVENTS = {
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
-# For each state the events that change something: the next state, and the actions, in order. What
-# is said is written as its note. Every other event changes nothing.
+# For each state, the events that have an effect: the next state and the actions, in order. A log
+# action is written as its note. All other events are ignored.
 LEFT = ("Down", "DaemonLeftRunning CancelTimer ReleaseDaemon DaemonDown")
 AT_ONCE = ("Down", "CancelTimer ReleaseDaemon DaemonDown")
 LEFT_FIRST = ("Down", "DaemonLeftRunning StartOutcome CancelTimer ReleaseDaemon DaemonDown")
@@ -531,7 +531,7 @@ def test_step_when_event_is_of_another_run_changes_nothing(spec, state, event, o
 # Looking.
 
 
-def test_start_looks_before_anything_else():
+def test_start_begins_with_a_lookup():
     play = Play()(Start())
     assert play.state == CheckingPidfile(RUN, 0, first_attempt=True)
     assert play.done == (CancelTimer(), FindRunning(RUN))
@@ -570,7 +570,7 @@ def test_absent_when_an_earlier_master_left_something_waits_for_the_pidfile():
     assert not play.count(Spawn, StartOutcome)
 
 
-def test_left_by_a_daemon_that_has_ended_is_ended_at_once_and_it_starts():
+def test_leftovers_of_an_exited_daemon_are_stopped_before_the_start():
     play = Play()(Start())(
         ProcessNotFound(RUN, FINDING, has_processes=True, should_log=True, main_exited=True)
     )
@@ -622,7 +622,7 @@ def test_left_by_an_earlier_master_when_it_ends_is_started_under_the_throttle():
     assert play.state == CheckingPidfile(RUN + 1, 1)
 
 
-def test_backoff_when_its_time_has_come_looks_again():
+def test_backoff_expiry_repeats_the_lookup():
     play = Play(state=Backoff(RUN, 4, NOW))(TimerExpired(RUN))
     assert play.state == CheckingPidfile(RUN + 1, 4)
     play.found()
@@ -748,7 +748,7 @@ def test_exit_of_a_delegated_daemon_does_not_wait(event, kind):
     assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
 
 
-def test_control_daemon_that_ends_well_before_its_pidfile_ends_the_master():
+def test_control_daemon_exiting_with_0_before_its_pidfile_stops_the_master():
     assert ask_elsewhere(SPEC.replace(control=True)).kind == Down
 
 
@@ -852,7 +852,7 @@ def test_awaiting_when_asked_to_stop_is_left(spec, event, gone):
 
 
 @pytest.mark.parametrize("gone", [False, True])
-def test_awaiting_when_touched_is_ended_and_looked_for_again(gone):
+def test_touch_while_awaiting_stops_the_daemon_and_repeats_the_lookup(gone):
     play = Play().launch()
     if gone:
         play.exited(0, left=True).absent()
@@ -892,7 +892,7 @@ def test_end_with_nothing_left_is_checked_and_starts_again_at_once(spec, status)
     assert of_kind(play.done, RemoveDaemonPidfile) == unnamed
 
 
-def test_end_after_a_short_run_waits_and_then_looks():
+def test_exit_after_a_short_run_delays_the_lookup():
     play = Play().launch().found()(after=2 * SECOND).exited(9).absent()
     assert play.state == Backoff(RUN, 1, play.now + SECOND)
     play(TimerExpired(RUN), after=SECOND)
@@ -912,7 +912,7 @@ def test_end_with_0_and_others_left_waits_for_a_successor():
     assert not play.count(SendSignal, KillProcesses)
 
 
-def test_end_with_0_and_no_successor_in_time_ends_the_rest():
+def test_exit_0_without_a_timely_successor_stops_leftovers():
     play = (
         up().exited(0, left=True).absent(left=True)(TimerExpired(RUN), after=FREQ).absent(left=True)
     )
@@ -922,14 +922,14 @@ def test_end_with_0_and_no_successor_in_time_ends_the_rest():
     assert play.state == CheckingPidfile(RUN + 1, 1)  # it had run long enough
 
 
-def test_end_with_0_whose_rest_ends_too_is_over():
+def test_exit_0_finishes_the_run_when_leftovers_exit():
     play = up().exited(0, left=True).absent(left=True)(KillDomainEmpty(RUN), after=SECOND).absent()
     assert play.kind == Starting
     assert notes(play.done) == [DaemonDied("db", 77, 0, 61 * SECOND, False, 0, False)]
 
 
 @pytest.mark.parametrize("status", [256, 9])
-def test_end_with_a_failure_gives_a_successor_a_moment_and_ends_the_rest(status):
+def test_failed_exit_waits_briefly_for_a_successor_then_stops_leftovers(status):
     play = up().exited(status, left=True).absent(left=True)
     assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, SUCCESSOR_TIMEOUT)]
     assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT)]
@@ -952,7 +952,7 @@ def test_end_with_a_failure_gives_a_successor_a_moment_and_ends_the_rest(status)
 
 @pytest.mark.parametrize("last", [False, True])
 def test_end_with_a_failure_whose_successor_is_named_in_time_follows_it(last):
-    """The old process of an upgrade takes its place again when the new one fails."""
+    """The old process of an upgrade takes over again when the new one fails."""
     play = up()(PidfileChanged()).found(78, "in the domain")
     play.exited(256, left=True).absent(left=True)
     if last:
@@ -966,7 +966,7 @@ def test_end_with_a_failure_whose_successor_is_named_in_time_follows_it(last):
     assert not play.count(SendSignal, KillProcesses)
 
 
-def test_end_with_a_failure_whose_rest_ends_meanwhile_is_over_at_once():
+def test_failed_exit_finishes_the_run_as_soon_as_leftovers_exit():
     play = (
         up()
         .exited(256, left=True)
@@ -986,7 +986,7 @@ def test_end_with_a_failure_when_freq_is_less_than_that_moment_waits_no_longer()
 
 
 @pytest.mark.parametrize("status", [256, 9])
-def test_end_whose_failure_is_reported_late_shortens_the_wait_and_ends_the_rest(status):
+def test_late_failure_status_shortens_the_wait_and_stops_leftovers(status):
     play = up().exited(None, left=True).absent(left=True)
     assert notes(play.done) == [WaitingForPidfile("db", 77, None, FINDING, FREQ)]
     play(Reaped(RUN, status), after=SECOND)
@@ -1006,12 +1006,12 @@ def test_end_whose_failure_is_reported_shortly_before_the_deadline_does_not_move
     assert (play.kind, play.state.then) == (Stopping, CRASHED)
 
 
-def test_end_whose_success_is_reported_late_goes_on_waiting():
+def test_late_success_status_keeps_waiting():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 0)).absent(left=True)
     assert (play.kind, play.state.status, play.done) == (AwaitingPidfile, 0, ())
 
 
-def test_end_whose_failure_is_reported_late_when_a_successor_is_there_follows_it():
+def test_late_failure_status_follows_an_existing_successor():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 256)).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
     assert not play.count(SendSignal)
@@ -1033,7 +1033,7 @@ def test_lost_when_asked_to_stop_leaves_remaining_processes(spec, event):
 
 
 @pytest.mark.parametrize("left", [False, True])
-def test_end_when_control_ends_the_master_once_nothing_is_left(left):
+def test_control_daemon_exit_stops_the_master_once_no_process_remains(left):
     play = up(CONTROL).exited(768, left=left).absent(left=left)
     if left:
         play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT).absent(left=True)
@@ -1049,7 +1049,7 @@ def test_control_daemon_exit_with_unknown_status_is_a_failure():
     assert only(play.done, ControlDaemonExited) == ControlDaemonExited("db", 256)
 
 
-def test_control_when_it_ends_before_it_was_named_ends_the_master():
+def test_control_daemon_exiting_before_its_pid_is_written_stops_the_master():
     play = Play(CONTROL).launch().exited(768).absent()
     assert play.state == Down(RUN)
     assert only(play.done, ControlDaemonExited) == ControlDaemonExited("db", 768)
@@ -1093,8 +1093,8 @@ def test_upgrade_in_place_is_followed():
 
 
 @pytest.mark.parametrize("status", [0, 9])
-def test_upgrade_whose_new_process_ends_after_the_end_of_the_old_one_came_late_is_over(status):
-    play = up().found(78).exited(0, left=True)  # of the one before
+def test_upgrade_with_late_old_exit_finishes_when_the_new_process_exits(status):
+    play = up().found(78).exited(0, left=True)  # exit of the previous process
     play(LookupFailed(RUN, FINDING))(after=SECOND).exited(status)
     assert play.done == (FindRunning(RUN),)
     play.absent()
@@ -1102,7 +1102,7 @@ def test_upgrade_whose_new_process_ends_after_the_end_of_the_old_one_came_late_i
     assert play.kind == Backoff
 
 
-def test_upgrade_that_is_stopped_after_the_end_of_the_old_one_came_late_is_over():
+def test_upgrade_with_late_old_exit_finishes_on_stop():
     play = up().found(78).exited(0, left=True)(LookupFailed(RUN, FINDING))(Terminate()).exited(2)
     assert play.state == Down(RUN)
 
@@ -1131,14 +1131,14 @@ def test_pidfile_removed_from_a_live_daemon_is_reported_once_and_starts_nothing(
 
 @pytest.mark.parametrize("asked", [False, True])
 def test_pidfile_that_names_it_again_in_time_is_not_mentioned(asked):
-    """Whoever truncates and then writes it is seen in between."""
+    """A pidfile may be read between being truncated and being rewritten."""
     play = up()(PidfileChanged()).absent(left=True)
     if asked:
         play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     play.found(77)
     assert play.state.pidfile_state == PIDFILE_OK
     assert play.done == (() if asked else (CancelTimer(),))
-    play(PidfileChanged()).absent(left=True)  # the next doubt is a new one
+    play(PidfileChanged()).absent(left=True)  # the next mismatch is handled afresh
     assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
     assert not play.count(SendSignal)
     assert PidfileMismatch not in map(type, notes(play.all))
@@ -1166,7 +1166,7 @@ def test_pidfile_removed_by_a_daemon_that_ends_is_not_mentioned(left):
 @pytest.mark.parametrize(
     "event", [Stop(), Reload(), Reload(pidfile_changed=True), Restart("touch /t")]
 )
-def test_doubt_ends_with_the_run(event):
+def test_pidfile_mismatch_is_cleared_when_the_run_ends(event):
     play = up()(PidfileChanged()).absent(left=True)(event)
     if play.kind == Down:
         assert of_kind(play.done, CancelTimer)
@@ -1243,7 +1243,7 @@ def test_reload_when_notified_and_it_has_a_reload_signal_uses_that():
 
 @pytest.mark.parametrize("signal", [None, 12])
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
-def test_reload_that_changes_supervision_ends_it(spec, signal):
+def test_reload_that_changes_supervision_stops_the_daemon(spec, signal):
     """Otherwise the old instance would not be found, and two instances would run."""
     play = up(spec.replace(reload_signal=signal))(Reload(pidfile_changed=True))
     asked = 2 if signal is None else signal
@@ -1310,7 +1310,7 @@ def test_reload_that_changes_supervision_and_then_a_stop_goes_down():
 
 
 @pytest.mark.parametrize("notified", [False, True])
-def test_brutal_reload_tells_it_and_lets_go(notified):
+def test_brutal_reload_signals_and_releases_the_daemon(notified):
     play = up(NOTIFIED if notified else SPEC)(Kill())
     assert (play.kind, play.done) == (Up, ())
     play(Reload())
@@ -1325,7 +1325,7 @@ def test_touch_restarts_it(spec):
     assert notes(play.done) == [DaemonStopping("db", 77, 2, TIMEOUT, "touch /t")]
     assert only(play.done, SendSignal) == SendSignal(RUN, 2, send_cont=True)
     assert play.state.then == RESTART
-    play(PidfileChanged())  # it removes it
+    play(PidfileChanged())  # the daemon removes its pidfile
     assert play.done == ()
     play(TimerExpired(RUN), after=TIMEOUT)
     assert only(play.done, KillProcesses) == KillProcesses(RUN)
@@ -1342,7 +1342,7 @@ def test_touch_restarts_it(spec):
     ("event", "then", "after"),
     [(Stop(), DOWN, Down), (Kill(), DOWN, Down), (Reload(), RELOADED, Down)],
 )
-def test_stopping_when_asked_to_stop_goes_down_once_it_is_gone(event, then, after):
+def test_stop_request_while_stopping_goes_down_after_the_exit(event, then, after):
     play = up()(Restart("touch /t"), event)
     assert play.state.then == then
     assert not play.count(ReleaseDaemon)
@@ -1364,8 +1364,8 @@ def test_stopping_when_nothing_kills_it_is_abandoned_and_left():
     ("event", "then"),
     [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART)],
 )
-def test_starting_when_asked_to_stop_is_ended(event, then):
-    """Nothing of it runs that could be left."""
+def test_stop_request_terminates_a_starting_daemon(event, then):
+    """There is no established instance yet that could be left running."""
     play = Play()(Start()).absent()(event)
     assert (play.kind, play.state.then, play.state.killed) == (Stopping, then, True)
     assert only(play.done, KillProcesses) == KillProcesses(RUN)
@@ -1392,7 +1392,7 @@ def test_backoff_when_asked_to_stop_lets_go(event):
     assert play.done == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db"))
 
 
-def test_crashed_when_its_rest_is_gone_looks_before_it_starts():
+def test_lookup_precedes_restart_after_leftovers_exit():
     """The daemon may have been started externally while its remaining processes were stopping."""
     play = up().exited(9, left=True).absent(left=True)(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT)
     play.absent(left=True)(KillDomainEmpty(RUN), after=SECOND)
@@ -1409,12 +1409,12 @@ def test_start_that_failed_after_a_long_time_looks_and_has_no_timer():
     assert play.done[-2:] == (CancelTimer(), FindRunning(RUN + 1))
 
 
-def test_emptied_before_the_end_is_not_believed():
+def test_emptied_event_before_the_exit_is_ignored():
     play = up()(KillDomainEmpty(RUN))
     assert (play.kind, play.done) == (Up, ())
 
 
-def test_down_hears_of_nothing():
+def test_down_ignores_events():
     play = up()(Stop())
     before = play.state
     late = [event for name, event in EVENTS.items() if name not in ("Start", "StopIfRunning")]
@@ -1423,7 +1423,7 @@ def test_down_hears_of_nothing():
     assert play.count(ReleaseDaemon) == 1
 
 
-def test_end_when_it_cannot_be_checked_waits_and_looks_again():
+def test_exit_with_failed_lookup_retries_after_a_delay():
     """Another may have taken its place."""
     play = up().exited(9)(LookupFailed(RUN, FINDING))
     assert play.state == Backoff(RUN, 0, play.now + SECOND)
@@ -1433,8 +1433,8 @@ def test_end_when_it_cannot_be_checked_waits_and_looks_again():
 
 
 @pytest.mark.parametrize("status", [0, 9, None])
-def test_end_when_it_cannot_be_checked_keeps_the_rest_until_it_can(status):
-    """The rest may be what took its place."""
+def test_exit_with_failed_lookup_keeps_leftovers_until_a_lookup_succeeds(status):
+    """The remaining processes may include the successor."""
     play = up().exited(status, left=True)(LookupFailed(RUN, FINDING))
     assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, FREQ)]
     assert not play.count(SendSignal)
@@ -1442,7 +1442,7 @@ def test_end_when_it_cannot_be_checked_keeps_the_rest_until_it_can(status):
     assert (play.kind, play.state.pid) == (Up, 78)
 
 
-def test_end_when_it_cannot_be_checked_until_the_deadline_ends_the_rest():
+def test_exit_with_failed_lookup_stops_leftovers_at_the_deadline():
     play = up().exited(9, left=True)(LookupFailed(RUN, FINDING))(TimerExpired(RUN), after=FREQ)
     play(LookupFailed(RUN, FINDING))
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)

@@ -38,7 +38,7 @@ def test_only_automatic_restarts_are_counted():
     assert fold(STARTED, asked, STARTED).restarts == 0
 
 
-def test_exit_tells_of_the_last_end():
+def test_exit_describes_the_most_recent_exit():
     assert fold(STARTED, DIED).exit == LastExit(256, 7, 50, 1)
     died = DIED.replace(has_processes=True, retry_delay=None)
     crashed = fold(STARTED, died, DaemonStopped("d", 7, 256, 5, retry_delay=10))

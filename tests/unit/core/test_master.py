@@ -334,7 +334,7 @@ def test_settled_when_not_the_first_does_not_count():
 
 @pytest.mark.parametrize("status", [256, 9, -1])
 @pytest.mark.parametrize("phase", ["asap", "pre-jail", "in-jail", "as-root", "as-user"])
-def test_hook_when_it_fails_ends_with_1(phase, status):
+def test_failed_hook_exits_with_1(phase, status):
     play = Play(config(daemon("a"), hooks=(hook(phase, "bad"),)))
     play.step(Boot())
     done = play.step(HookFinished(status))
@@ -426,7 +426,7 @@ def test_exit_hook_at_the_start_ends_with_its_code(phase):
     assert not [action for action in done if isinstance(action, RunHook)]
 
 
-def test_exit_hook_at_the_end_leaves_out_those_after_it():
+def test_exit_hook_during_shutdown_skips_later_hooks():
     hooks = (hook("as-user-atexit", "e", Exit(42)), hook("as-user-atexit", "x"))
     play = Play(config(daemon("a"), hooks=hooks)).boot()
     play.step(SignalReceived(TERM))
@@ -854,7 +854,7 @@ def test_second_stop_of_daemons_with_an_order_kills_them_all_at_once():
     assert play.down("a")[-1] == ExitMaster(0)
 
 
-def test_dependents_of_a_daemon_that_is_given_up_are_ended_or_not_started():
+def test_dependents_of_a_failed_daemon_are_stopped_or_not_started():
     chain = (daemon("a"), daemon("b", requires=("a",)), daemon("c", requires=("b",)))
     play = Play(config(*chain)).boot()
     play.daemons["a"] = Finished(1, "failed", 256)
@@ -877,7 +877,7 @@ def test_dependents_of_a_daemon_that_is_given_up_are_ended_or_not_started():
     assert play.state == Play(play.spec).boot().state
 
 
-def test_given_up_before_it_was_ready_lets_its_dependents_not_start():
+def test_failure_before_readiness_blocks_dependents():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
     assert notes(play.settle("a", ok=False)) == [StartupCompleted(2, 2, 0)]
@@ -890,7 +890,7 @@ def test_given_up_before_it_was_ready_lets_its_dependents_not_start():
 
 
 @pytest.mark.parametrize(("status", "code"), [(3 << 8, 3), (9, 137), (None, 1), (0, 1)])
-def test_given_up_with_on_give_up_exit_ends_the_master_with_its_code(status, code):
+def test_on_give_up_exit_stops_the_master_with_the_daemons_code(status, code):
     play = Play(config(daemon("a", on_give_up="exit"), daemon("b"))).boot()
     play.daemons["a"] = Finished(1, "failed", status)
     done = play.step(DaemonFinished("a", failed=True, status=status))
@@ -914,7 +914,7 @@ def ask(play, verb, *names):
     return acts(play.step(ControlCommand(verb, names)))
 
 
-def test_asked_to_stop_one_holds_it_over_a_reload_until_it_is_started():
+def test_stop_request_persists_across_reload_until_start():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
     assert play.down("a") == []
@@ -934,7 +934,7 @@ def test_asked_to_start_a_daemon_that_runs_changes_nothing():
     assert play.state == before
 
 
-def test_asked_to_start_a_daemon_that_is_stopping_brings_it_back():
+def test_start_request_revives_a_stopping_daemon():
     play = Play(config(daemon("a"))).boot()
     ask(play, "stop", "a")
     play.daemons["a"] = going()
@@ -968,7 +968,7 @@ def test_asked_to_restart_a_daemon_that_is_to_stop_in_its_turn_brings_it_back():
     assert play.down("a") == [Dispatch("a", Start())]
 
 
-def test_asked_to_restart_one_and_its_stopped_dependents_starts_them_in_order():
+def test_restart_request_starts_stopped_dependents_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "b")
     play.down("b")
@@ -977,7 +977,7 @@ def test_asked_to_restart_one_and_its_stopped_dependents_starts_them_in_order():
     assert play.settle("a") == [Dispatch("b", Start())]
 
 
-def test_asked_to_restart_a_daemon_that_is_stopping_before_it_came_up_brings_it_back():
+def test_restart_request_revives_a_daemon_stopping_before_it_was_up():
     play = Play(config(daemon("a"), daemon("b", after=("a",))))
     play.step(Boot())
     assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
@@ -999,7 +999,7 @@ def test_asked_to_restart_does_not_wait_for_a_manually_stopped_daemon():
 
 @pytest.mark.parametrize("verb", ["start", "restart"])
 @pytest.mark.parametrize("over", [True, False])
-def test_asked_to_start_a_daemon_that_a_reload_ends_and_does_not_start_brings_it_back(verb, over):
+def test_start_request_revives_a_daemon_that_a_reload_only_stops(verb, over):
     play = Play(config(daemon("a"), daemon("b"))).boot()
     ask(play, "stop", "a")
     play.daemons["a"] = going()
@@ -1018,7 +1018,7 @@ def test_asked_to_start_a_daemon_that_a_reload_ends_and_does_not_start_brings_it
     assert (play.state.phase, play.state.pending_starts) == (RUNNING, 0)
 
 
-def test_lord_when_a_reload_ends_a_daemon_of_the_legion_starts_the_next_one():
+def test_lord_restarts_a_legion_daemon_stopped_by_a_reload():
     play = Play(config(daemon("a", legion="l"), daemon("b")))
     play.step(Boot())
     play.settle("b")
@@ -1051,7 +1051,7 @@ def test_asked_to_restart_restarts_its_dependents_in_order():
     assert play.state == Play(play.spec).boot().state
 
 
-def test_asked_to_restart_one_alone_or_a_daemon_that_is_down():
+def test_restart_request_for_a_single_or_stopped_daemon():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     assert ask(play, "restart", "a") == [Dispatch("a", Restart())]
     ask(play, "stop", "b")
@@ -1061,7 +1061,7 @@ def test_asked_to_restart_one_alone_or_a_daemon_that_is_down():
     assert play.state.manually_stopped == ()
 
 
-def test_asked_to_start_a_daemon_that_was_given_up_or_is_done_starts_it():
+def test_start_request_starts_a_failed_or_finished_daemon():
     play = Play(config(daemon("a"))).boot()
     play.daemons["a"] = Finished(1, "failed", 256)
     play.step(DaemonFinished("a", failed=True, status=256))
@@ -1071,7 +1071,7 @@ def test_asked_to_start_a_daemon_that_was_given_up_or_is_done_starts_it():
     assert play.state.active_count == 1
 
 
-def test_asked_to_stop_one_that_waits_starts_it_no_more():
+def test_stop_request_cancels_a_pending_start():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
     assert ask(play, "stop", "b") == []
@@ -1079,7 +1079,7 @@ def test_asked_to_stop_one_that_waits_starts_it_no_more():
 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart", "reset-failed"])
-def test_asked_while_it_stops_is_ignored_aloud(verb):
+def test_request_during_shutdown_is_ignored_and_logged(verb):
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     done = play.step(ControlCommand(verb, ("a",)))
@@ -1098,7 +1098,7 @@ def test_asked_for_the_master_is_as_its_signals():
     assert play.step(ControlCommand("kill"))[-1] == Broadcast(Kill())
 
 
-def test_stop_when_one_still_waits_starts_it_no_more():
+def test_shutdown_cancels_a_pending_start():
     play = Play(config(daemon("a"), daemon("b", after=("a",))))
     play.step(Boot())
     play.step(SignalReceived(TERM))
@@ -1185,7 +1185,7 @@ def test_stop_waits_for_all_and_ends_with_0(number):
     assert play.state.phase == ENDED
 
 
-def test_second_stop_kills_and_third_says_nothing():
+def test_second_stop_kills_and_third_logs_nothing():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     assert play.step(SignalReceived(INT)) == [Log(ShutdownForced("SIGINT")), Broadcast(Kill())]
@@ -1214,7 +1214,7 @@ def test_term_when_die_on_term_is_false_reloads_brutally_and_does_not_kill_a_sto
 @pytest.mark.parametrize(
     ("status", "code"), [(0, 0), (256, 1), (255 << 8, 255), (9, 137), (11 | 0x80, 139)]
 )
-def test_control_when_it_ends_gives_the_exit_code(status, code):
+def test_control_daemon_determines_the_exit_code(status, code):
     assert exit_code(status) == code
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
     done = play.step(ControlDaemonExited("c", status))
@@ -1223,7 +1223,7 @@ def test_control_when_it_ends_gives_the_exit_code(status, code):
     assert play.down("a")[-1] == ExitMaster(code)
 
 
-def test_control_that_ends_well_does_not_hide_a_daemon_that_could_not_be_ended():
+def test_successful_control_daemon_does_not_hide_an_unkillable_daemon():
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
     play.step(DaemonDown("a", abandoned=True))
     play.step(ControlDaemonExited("c", 0))
@@ -1271,7 +1271,7 @@ def test_abandoned_daemon_does_not_hide_the_code_of_a_control_daemon():
 @pytest.mark.parametrize(
     "event", [SignalReceived(TERM), ControlDaemonExited("a", 256), FifoCommand("Q")]
 )
-def test_ended_when_asked_again_does_nothing(event):
+def test_exited_master_ignores_further_requests(event):
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     play.down("a")
@@ -1379,7 +1379,8 @@ def test_timed_daemon_with_overlap_runs_beside_its_last_run():
         Dispatch("backup", Start()),
     ]
     play.daemons |= {aside: run, "backup": run.replace(run=run.run + 1)}
-    assert play.step(StartOutcome("backup", True, True)) == []  # its end is not that of the other
+    # This outcome is not attributed to the other run.
+    assert play.step(StartOutcome("backup", True, True)) == []
     assert play.step(DaemonFinished(aside, False, 0)) == [RemoveDaemon(aside)]
     assert play.state.active_count == 1
     play.state = play.state.replace(
@@ -1569,7 +1570,7 @@ WEB = daemon("web", overlap=True)
 
 
 def serve(*others, **fields):
-    """Return a master with a daemon that serves, as its second life."""
+    """Return a master with a daemon that is serving in its second run."""
     play = Play(config(WEB, *others, **fields), web=UP.replace(run=2))
     play.state = MasterState(phase=RUNNING, active_count=1)
     return play
@@ -1584,7 +1585,7 @@ RESTART = ControlCommand("restart", ("web",))
 
 
 @pytest.mark.parametrize("event", [RESTART, ConfigApplied((), (), ("web",)), ConfigReloaded()])
-def test_next_instance_is_started_first_and_the_last_one_ends_when_it_is_ready(event):
+def test_old_instance_stops_once_the_new_instance_is_ready(event):
     play = serve()
     actions = play.step(event)
     assert [each for each in actions if not isinstance(each, Log)] == [
@@ -1618,7 +1619,7 @@ def test_stop_ends_the_old_instance_too():
     assert told == {"web", "web~2"}
 
 
-def test_reload_with_an_order_ends_all_before_it_starts_any():
+def test_ordered_reload_stops_all_before_starting_any():
     play = serve(daemon("other", after=("web",)))
     assert not any(isinstance(each, RenameOldInstance) for each in play.step(ConfigReloaded()))
 

@@ -57,7 +57,7 @@ def names(before, after):
         (("p 1", "p 2"), ("p 0", "p 2", "p 1"), ["p-3", "p-2", "p"]),
         (("p", "p", "q"), ("q", "p", "p", "p"), ["q", "p", "p-2", "p-3"]),
         (("p", "p", "p"), ("p",), ["p"]),
-        # Another text in the place of one that has gone gets its name...
+        # A line that replaces a removed line inherits its name...
         (("p 1", "p 2"), ("p 2", "p 3"), ["p-2", "p"]),
         # ...but not the name of a smart daemon, which keeps running.
         (("/a:p 1", "/b:p 2"), ("/b:p 2", "/c:p 3"), ["p-2", "p-3"]),
@@ -92,7 +92,7 @@ def test_those_that_come_after_it_follow():
     )
 
 
-def test_one_line_in_front_differs_in_one_daemon():
+def test_prepending_a_line_changes_only_one_daemon():
     before = read("/a:p 1", "p 2", "p 2", "p 3")
     started = {each.name: each for each in before.daemons}
     after = keep_names(before, started, read("p 0", "/a:p 1", "p 2", "p 2", "p 3"))

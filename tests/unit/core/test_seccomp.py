@@ -55,7 +55,7 @@ def caps_of(*names):
 
 
 def answers_of(seccomp, caps, architecture, argument=0):
-    """Return what is answered to each call, by name."""
+    """Return the filter's result for each system call, by name."""
     code = build_filter(seccomp, caps, ARCHITECTURES[architecture][0])
     numbers = syscalls.syscall_numbers(architecture)
     return {name: run(code, architecture, each, argument) for name, each in numbers.items()}
@@ -142,7 +142,7 @@ def test_numbers_are_those_of_the_kernels_headers(architecture):
 
 
 def seccomp_of(text, files=None):
-    """Return what the first daemon gets."""
+    """Return the seccomp setting of the first daemon."""
     return apply_defaults(load_text(text, files)).daemons[0].seccomp
 
 

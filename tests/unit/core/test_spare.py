@@ -14,7 +14,7 @@ def wants(line="", run=3, *, is_awaited=False, others=0):
     return wants_spare(spec, run, has_dependents=is_awaited, spare_count=others)
 
 
-def test_one_that_had_to_be_restarted_or_is_awaited_gets_one():
+def test_restarted_or_awaited_daemon_gets_a_spare():
     assert wants()
     assert not wants(run=2)
     assert wants(run=2, is_awaited=True)

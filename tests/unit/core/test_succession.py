@@ -46,7 +46,7 @@ def test_daemon_without_shared_resources_does_not_wait():
 
 
 def test_daemon_sharing_a_resource_with_a_retained_daemon_does_not_wait():
-    """Several may listen to one socket, and a legion has many daemons."""
+    """Several daemons may share a socket or a legion."""
     before = [daemon("a", listen=PORT), daemon("b", legion="l")]
     assert find(before, [*before, daemon("c", listen=PORT), daemon("d", legion="l")]) == ()
     assert find(before, [each.replace(nice=1) for each in before]) == ()

@@ -39,7 +39,7 @@ def test_question_is_about_the_one_that_was_chosen_then(board):
     assert press(board, "y") == [DaemonRequest("restart", ROWS[2])]
 
 
-def test_chosen_one_stays_chosen_when_others_come_and_go(board):
+def test_selection_persists_when_other_daemons_change(board):
     press(board, "j")
     board.set_rows(["/run/a.sock/new", *ROWS])
     assert board.rows[board.selected] == ROWS[1]

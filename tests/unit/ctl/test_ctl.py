@@ -415,7 +415,7 @@ def test_why_is_one_screen():
     assert len(text.splitlines()) < 24
 
 
-def test_changes_are_one_a_line():
+def test_each_change_is_printed_on_one_line():
     changes = {
         "added": ["new"],
         "removed": ["old"],

@@ -54,7 +54,7 @@ def test_chart_is_self_contained_and_within_bounds():
     assert "url(" not in text
 
 
-def test_chart_of_nothing_is_one_too():
+def test_chart_without_data_is_valid():
     for found in ([], [told("off", None, None)], [told("web", 5.0, 5.0)]):
         ElementTree.fromstring(plot.draw("x", *plot.arrange(found)))
 

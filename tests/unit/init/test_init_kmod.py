@@ -29,7 +29,7 @@ def test_module_dependencies_are_loaded_first_and_once():
     assert missing == ["nosuch"]
 
 
-def test_module_that_is_not_there_is_named(tmp_path):
+def test_missing_module_is_reported(tmp_path):
     (tmp_path / "modules.dep").write_text("a.ko:\n")
     with pytest.raises(LowsuperError) as caught:
         load(["nosuch", "a"], str(tmp_path))

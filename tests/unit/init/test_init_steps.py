@@ -37,7 +37,7 @@ TARGETS = [mount.target for mount, _ in FILE_SYSTEMS]
 
 
 def read(text):
-    """Return what a configuration file amounts to."""
+    """Return the settings parsed from a configuration file."""
     reader = load(["init.ini"], {})
     try:
         request = next(reader)

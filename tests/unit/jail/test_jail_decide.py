@@ -53,7 +53,7 @@ def hook(phase, action=None):
 
 
 class Play:
-    """Steps with a clock; keeps what was done."""
+    """Runs steps against a clock and records the actions."""
 
     def __init__(self, spec=SPEC):
         self.spec, self.state, self.now = spec, JailState(), 0
@@ -197,7 +197,7 @@ def test_stop_during_a_hook_waits_for_its_end():
     assert play.do(HookFinished(9))[-1] == ExitMaster(0)
 
 
-def test_reload_reads_ends_the_jail_and_makes_a_new_one():
+def test_reload_reads_the_configuration_and_recreates_the_jail():
     play = Play().start()
     assert play.do(SignalReceived(SIGHUP)) == [LoadConfig()]
     assert play.do(ConfigReloaded()) == [SignalJail(SIGTERM)]
@@ -298,7 +298,7 @@ def test_inner_configuration_omits_host_settings():
     assert (inner.touch_reload, inner.master_fifo, inner.die_on_term) == ((), (), True)
 
 
-def test_jail_that_ends_with_the_pid_namespace_of_another_is_made_again():
+def test_jail_is_recreated_when_the_joined_pid_namespace_exits():
     play = Play().start()
     assert play.do(JailExited(0, 0, shared=True), after=10) == [SetJailTimer(None), CreateJail()]
     assert "lost its shared PID namespace" in play.said[-1]

@@ -81,7 +81,7 @@ OF_UWSGI = [
     ),
 ]
 
-# What `openssl enc` makes of TEXT with the key "a secret" and zeros, and a vector of digits "0".
+# TEXT encrypted by `openssl enc`, with the zero-padded key "a secret" and an IV of "0" digits.
 OF_OPENSSL = {
     "bf-cbc": "79dba215eeffcc02e74f644f516b138b6e3dc61de43a2354",
     "des-ede3-cbc": "ea2340771589080cef5de157fcea21e6bd283e4830ac7d32",
@@ -118,7 +118,7 @@ def test_every_cipher_round_trips(name):
     seal = SEALS[name]
     for size in (0, 1, 7, 8, 15, 16, 17, 255, 256, 4096, PACKET_MAX):
         data = bytes(size)
-        # An empty packet is none; but in blocks it has a length.
+        # An empty packet is invalid, but a block cipher pads it to a nonzero length.
         if size or not name.endswith(("cfb", "ofb", "ctr", "rc4")):
             assert seal.decrypt(seal.encrypt(data)) == data
 
@@ -145,7 +145,7 @@ def test_changed_datagram_is_refused_or_read_as_something_else(name, at, bit, si
         except ValueError:
             continue
         assert name not in MODERN
-        assert plain != TEXT or at % len(data) == 3  # uWSGI does not look at that byte
+        assert plain != TEXT or at % len(data) == 3  # uWSGI ignores that byte
 
 
 @pytest.mark.parametrize("name", MODERN)

@@ -104,7 +104,7 @@ def test_packet_with_all_fields_fits():
     assert len(encode(packet)) < 16384 < PACKET_MAX
 
 
-def test_packet_when_more_is_heard_than_fits_says_the_first():
+def test_full_packet_keeps_the_first_echoes():
     echo = tuple((f"{number:036}", number) for number in range(MAX_ACKS + 10))
     packet = Packet("web", 1, 2, "h", 3, UUID, seq=1, heard=echo, met=echo)
     back = decode(encode(packet))
@@ -188,7 +188,7 @@ def test_decode_when_a_key_is_missing_says_which(key):
         (str(1 << 64), "too large"),
     ],
 )
-def test_decode_when_a_number_is_none_says_which(key, text, why):
+def test_decode_names_an_invalid_number(key, text, why):
     with pytest.raises(ValueError, match=f"field {key} is {why}"):
         decode(join({**FIELDS, key: text}))
 
@@ -217,7 +217,7 @@ def test_decode_rejects_an_invalid_uuid_except_from_uwsgi(uuid):
     "text",
     [",", "x", ":", f"{UUID}", f"{UUID}:", f"{UUID}:x", f"{UUID[1:]}:1", f"{UUID}:1,", f":{UUID}"],
 )
-def test_decode_when_an_echo_is_none_says_which(key, text):
+def test_decode_names_an_invalid_echo(key, text):
     with pytest.raises(ValueError, match=f"field {key}"):
         decode(join({**FIELDS, key: text}))
 

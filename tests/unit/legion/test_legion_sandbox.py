@@ -18,7 +18,7 @@ NUMBERS = {machine: syscall_numbers(arch) for machine, arch in ARCH.items()}
 
 
 def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
-    """Return what a program answers: the part of classic BPF that it uses."""
+    """Interpret the subset of classic BPF that the filter uses, and return its result."""
     data = struct.pack("=IIQ6Q", number, arch, 0, *arguments, *(0,) * (6 - len(arguments)))
     program = list(struct.iter_unpack("=HBBI", code))
     at = value = 0

@@ -137,7 +137,7 @@ def script(*argv: str) -> ProcessInfo:
         ),
     ],
 )
-def test_judge(process, changes, verdict):
+def test_adoption_decision(process, changes, verdict):
     assert verify_process(process, CLAIM.replace(**changes)) == verdict
 
 
@@ -162,14 +162,14 @@ def test_judge(process, changes, verdict):
         (DAEMON.replace(uid=0), {}, "the file belongs to uid 1000, the process to uid 0"),
     ],
 )
-def test_judge_when_never_to_be_believed_no_proof_helps(process, changes, why):
+def test_no_evidence_overrides_a_refusal(process, changes, why):
     for proof in ({}, {"in_domain": True}, {"reading": READING.replace(safe=True)}):
         assert verify_process(process, CLAIM.replace(**changes, **proof)) == VerificationResult(
             False, why
         )
 
 
-def test_judge_when_inner_pid_1_is_the_daemon_itself_believes():
+def test_inner_pid_1_is_accepted_if_it_is_the_daemon():
     assert verify_process(DAEMON.replace(inner_pid=1), CLAIM).trusted
 
 

@@ -65,7 +65,7 @@ def test_program_without_slash_is_looked_for_in_the_daemons_path(path, programs)
     assert plan_of(inherited={"PATH": path}).programs == programs
 
 
-def test_program_when_there_is_no_path_is_looked_for_in_the_usual_places():
+def test_default_search_path_applies_without_path():
     assert plan_of().programs == tuple(f"{place}/web".encode() for place in DEFAULT_PATH.split(":"))
 
 

@@ -23,7 +23,7 @@ LAYERS = (
     *("client", "ctl"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
-READS_FILES = "config.read.files"  # the one module of `config` that does
+READS_FILES = "config.read.files"  # the only `config` module that reads files
 EXTENSIONS = {"_native", "_record"}  # built from csrc/
 OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
 """Who alone imports what is dear, or dangerous."""
@@ -105,7 +105,7 @@ def read_imports(name):
 
 
 def own(imports):
-    """The modules of ours among the imports."""
+    """The imported lowsuper modules."""
     found = set()
     for text in imports:
         first, _, rest = text.partition(".")
@@ -136,7 +136,7 @@ def reach(name, *kinds):
 @pytest.mark.parametrize("name", sorted(MODULES.keys() - {"__init__"}))
 def test_module_imports_only_lower_layers(name):
     place = LAYERS.index(layer(name))
-    allowed = {"__init__", *LAYERS[: place + 1]}  # the package itself says its version
+    allowed = {"__init__", *LAYERS[: place + 1]}  # the package provides the version
     if name == READS_FILES:
         allowed |= {"linux", "process", "check"}
     after = reach(name, "now", "called", "types") - {name}

@@ -45,7 +45,7 @@ def test_next_time_of_day(fields, after, found):
     assert find_next(fields, at(after), find_zone(BERLIN)) == at(found)
 
 
-def test_time_that_never_comes_is_none():
+def test_impossible_schedule_has_no_next_run():
     with pytest.raises(ValueError, match="day-of-month"):
         parse_schedule("0 0 31 2 *")
 
@@ -75,7 +75,7 @@ def test_untrusted_zone_file_is_rejected_without_blocking(monkeypatch, tmp_path)
 
 
 class Clock:
-    """Stands for `timers.clock.Clock`; a test lets the time go on."""
+    """A fake `timers.clock.Clock` that the test advances."""
 
     def __init__(self, _loop, on_alarm):
         self.time, self.alarm, self.on_alarm = (
