@@ -1,8 +1,8 @@
 /*
- * daemon: tell a socket when it began to run, and wait. `daemon PATH,NUMBER`, one word so that the
- * first line of a script can hold it. Who gives it a descriptor 3 is told there that it is ready.
+ * daemon PATH,NUMBER: send the start time to a socket, then wait. The argument is a single word so
+ * that it fits in a shebang line. Readiness is reported on descriptor 3, if that is open.
  *
- * No libc, so that its own start costs next to nothing: x86-64 only.
+ * Built without libc to minimize startup time. x86-64 only.
  */
 #include <stdint.h>
 #include <sys/socket.h>

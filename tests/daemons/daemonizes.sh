@@ -1,4 +1,4 @@
 #!/bin/sh
-# Goes to the background: its own process ends with 0, a grandchild in another session stays.
+# Daemonizes: the main process exits with 0, and a grandchild runs on in another session.
 (setsid sh -c 'echo "settled daemonizes"; exec sleep 1000' &)
 exit 0

@@ -1,4 +1,4 @@
 #!/bin/sh
-# Has a grandchild in another session, whose parent has ended, and stays.
+# Keeps running, with an orphaned grandchild in another session.
 (setsid sh -c 'echo "settled double_fork"; exec sleep 1000' &)
 exec sleep 1000

@@ -1,5 +1,5 @@
 /*
- * first: write when it began, in microseconds since the kernel did, and become a Python program.
+ * first: record the start time in microseconds since boot, then execute a Python program.
  */
 #define _GNU_SOURCE
 #include <stdio.h>

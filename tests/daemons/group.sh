@@ -1,5 +1,5 @@
 #!/bin/sh
-# Has a child in its process group that says when it gets SIGTERM.
+# Has a child in its process group that reports receiving SIGTERM.
 trap 'wait; exit' TERM
 sh -c '
   trap "echo child got it; exit" TERM

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Holds a lock (an exclusive directory) and lets go of it a second after SIGTERM: hold_lock.sh DIR
+# Holds a lock directory and releases it one second after SIGTERM: hold_lock.sh DIR
 let_go() {
   sleep 1
   rmdir "$1"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Ignores SIGTERM, and so does what it becomes.
+# Ignores SIGTERM, as does the program that it executes.
 trap '' TERM
 echo "settled ignore_term"
 exec sleep 1000

@@ -1,16 +1,16 @@
 /*
- * Lives, and is the only one of its name: lives JOURNAL [WORD...]
+ * A daemon that detects duplicate instances of itself: lives JOURNAL [OPTION...]
  *
- * It and its children hold a lock on JOURNAL.lock. In the journal a line `PID up` says that it got
- * the lock, `PID clash` that somebody of its name was still there.
+ * The daemon and its children hold a lock on JOURNAL.lock. The journal line `PID up` means that the
+ * lock was acquired; `PID clash` means that another instance still held it.
  *
- * background    go there first, as daemons do
- * pidfile=PATH  write it once the lock is had
- * kids=N        so many children, which only live
- * fd=N          a newline on it when all that is done
- * lines=N       a second, on standard output: NAME PID NUMBER
- * ends=MS       after that time, with status 1
- * deaf          to SIGTERM
+ * background    fork into the background first
+ * pidfile=PATH  write this pidfile after acquiring the lock
+ * kids=N        start N idle children
+ * fd=N          write a newline to this descriptor when ready
+ * lines=N       write N lines per second to standard output: NAME PID NUMBER
+ * ends=MS       exit with status 1 after this time
+ * deaf          ignore SIGTERM
  */
 #define _GNU_SOURCE
 #include <fcntl.h>

@@ -1,5 +1,5 @@
 /*
- * orphans N: leave N processes to whoever reaps here, in crowds that end all at once.
+ * orphans N: create N orphans, in batches whose members exit simultaneously.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -23,7 +23,7 @@ static int wait_for_the_end(void *unused)
 	_exit(read(ends[0], &byte, 1) != 0);
 }
 
-/* Where there is no room for more processes, those that have ended are waited for. */
+/* At the process limit, wait for exited processes to be reaped. */
 static int is_full(int result)
 {
 	if (result >= 0 || errno != EAGAIN)
@@ -60,7 +60,7 @@ int main(int argc, char **argv)
 		if (parent < 0 || waitpid(parent, &status, 0) < 0 || status)
 			return 1;
 		close(ends[0]);
-		close(ends[1]); /* the crowd is orphaned, and ends */
+		close(ends[1]); /* the orphaned batch exits */
 	}
 	return 0;
 }

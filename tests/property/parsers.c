@@ -1,9 +1,9 @@
 /*
- * The parsers of csrc/ for test_parsers.py: parsers KIND reads texts, each after its size, and
- * answers each with a byte. What a sanitizer finds ends it.
+ * Driver of the csrc/ parsers for test_parsers.py. `parsers KIND` reads length-prefixed inputs and
+ * responds to each with one byte. A sanitizer error terminates the program.
  *
- * In all files _exit is `leave` and mmap is `take_memory`, by the compiler's -D: that a text is
- * refused ends nothing, and what is read beyond the end of the memory is found.
+ * The compiler's -D replaces _exit with `leave` and mmap with `take_memory` in all files, so that
+ * rejected input does not terminate the program and out-of-bounds reads are detected.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -19,7 +19,7 @@
 static jmp_buf refused;
 static void *memory;		/* of the plan, or of the words */
 static int plan_fd = -1;
-static volatile size_t seen;	/* so that nothing is read in vain */
+static volatile size_t seen;	/* keeps reads from being optimized away */
 
 void _exit(int code)
 {
@@ -107,7 +107,7 @@ int main(int argc, char **argv)
 
 	dup2(none, STDOUT_FILENO); /* --help writes there */
 	while (argc == 2 && read_all(STDIN_FILENO, &size, sizeof size)) {
-		char *const text = malloc(size + 1); /* no byte more, so that each too many is found */
+		char *const text = malloc(size + 1); /* exact size, to detect any overrun */
 
 		if (!read_all(STDIN_FILENO, text, size))
 			return 1;
@@ -118,7 +118,7 @@ int main(int argc, char **argv)
 			else
 				read_words(text, size + 1);
 		}
-		close(plan_fd); /* if that was refused */
+		close(plan_fd); /* in case the plan was rejected */
 		free(text);
 		free(memory);
 		memory = NULL;

@@ -1,7 +1,7 @@
-/* The clock of the day of one node of a test: all of its processes load this first (ld.so(8)).
+/* Shifts the wall clock of one test node, whose processes all preload this library (ld.so(8)).
  *
- * It adds to what the kernel says the seconds in AHEAD, which the test may change at any time. A time namespace
- * cannot do that: it has no clock of the day.
+ * The seconds in AHEAD, which the test may change at any time, are added to the kernel's time.
+ * A time namespace cannot do this, because it does not cover CLOCK_REALTIME.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

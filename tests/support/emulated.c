@@ -1,7 +1,7 @@
 /*
- * A program for aarch64 in the place of a native one: this, for the machine that runs the tests, is
- * replaced by QEMU's user mode with that program. QEMU knows no PR_SET_CHILD_SUBREAPER, so it is
- * set here, where execve(2) keeps it, and the program is linked with the prctl() below.
+ * A native wrapper that executes an aarch64 program under QEMU user mode.
+ * QEMU does not support PR_SET_CHILD_SUBREAPER, so the wrapper sets the attribute, which survives
+ * execve(2), and the aarch64 program is linked with the prctl() below.
  */
 #include <sys/prctl.h>
 #include <unistd.h>

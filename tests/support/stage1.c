@@ -1,6 +1,6 @@
 /*
- * Stage 1 of a spawn, where clone3(2) has always just returned 0: the process is its own child, and
- * becomes the program that is named. So the child's instructions can be tried where an emulator has
+ * Stage 1 of a spawn with a clone3(2) that always returns 0: the process acts as the child and
+ * executes the named program. This allows testing the child's instructions in an emulator that has
  * no clone3.
  */
 #include <sys/syscall.h>
