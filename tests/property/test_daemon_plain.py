@@ -340,7 +340,7 @@ def test_pause_has_its_bounds(spawns, age, longest):
 
 
 class DaemonMachine(RuleBasedStateMachine):
-    """A daemon whose processes are a few flags, and the promises of the machine about them."""
+    """A daemon whose processes are modelled as flags, and the state machine's invariants."""
 
     @initialize(
         control=st.booleans(),
@@ -349,7 +349,7 @@ class DaemonMachine(RuleBasedStateMachine):
     )
     def begin(self, control, throttle, needs):
         self.spec = SPEC.replace(control=control, max_throttle=throttle, requires=needs)
-        self.may_start = False  # all that it needs is ready
+        self.may_start = False  # all dependencies are ready
         self.state, self.now, self.timer = Down(), 1000 * SECOND, None
         self.main = self.rest = False  # processes of the run that live
         self.outcome = None  # the unreported outcome of the start
@@ -368,7 +368,7 @@ class DaemonMachine(RuleBasedStateMachine):
         after, actions = step(self.spec, state, event, self.now)
         assert (after, actions) == step(self.spec, state, event, self.now)
         json_state = json.loads(json.dumps(to_plain(after)))
-        self.state = from_plain(json_state, CLASSES)  # any moment may be that of a takeover
+        self.state = from_plain(json_state, CLASSES)  # a re-exec may happen at any moment
         assert self.state == after
         for action in actions:
             self.perform(action)
@@ -529,7 +529,7 @@ class DaemonMachine(RuleBasedStateMachine):
     @precondition(lambda self: isinstance(self.state, Stopping | Backoff))
     @rule()
     def stale_timer(self):
-        """A timer of the run that had gone off before the machine set another."""
+        """Deliver a timer that expired before the state machine replaced it."""
         if self.timer is not None and self.timer[0] > self.now:
             before, trace = self.state, len(self.trace)
             self.send(TimerExpired(self.state.run))

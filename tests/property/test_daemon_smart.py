@@ -395,7 +395,7 @@ class SmartMachine(RuleBasedStateMachine):
     @precondition(lambda self: not isinstance(self.state, Down))
     @rule()
     def stale_timer(self):
-        """A timer of this run that had gone off before the machine set another."""
+        """Deliver a timer that expired before the state machine replaced it."""
         if self.timer is None or self.timer[0] > self.now:
             before = self.state
             early = isinstance(before, Starting)  # it has one only

@@ -46,7 +46,7 @@ attempts = st.tuples(
 
 
 class World:
-    """A machine on its way, and the record of its boot."""
+    """A booting machine and its boot record."""
 
     def __init__(self):
         self.mounts, self.record, self.checked = [*COMMON, ROOT], "", []

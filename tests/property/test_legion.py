@@ -53,7 +53,7 @@ NAMES = tuple(f"{number:x}" * 36 for number in (1, 5, 9, 15))
 NOW = 1000 * SECOND
 WALL = 1_700_000_000
 
-# Times are few, so that they coincide and lie on both sides of every bound.
+# Use few distinct times, so that they coincide and fall on both sides of every limit.
 BOUNDS = (0, 1, 100 * MS, SECOND, 3 * SECOND, 14 * SECOND, 15 * SECOND, 16 * SECOND, 60 * SECOND)
 PAST = st.sampled_from([NOW - bound for bound in BOUNDS] + [0, -1])
 TIMES = st.sampled_from([NOW + sign * bound for bound in BOUNDS for sign in (-1, 1)] + [0])

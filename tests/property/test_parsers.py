@@ -177,7 +177,7 @@ NUMBERS = 16  # of struct lowsuper_plan
 
 
 def fit_plan(data: bytes) -> bytes:
-    """Return a plan whose sizes and counts are right again, so that it is not refused at once."""
+    """Repair the sizes and counts of a plan so that it passes the initial validation."""
     if len(data) < 4 * NUMBERS:
         return HEAD + data
     plan = bytearray(data.removesuffix(b"\0") + b"\0")
@@ -253,7 +253,7 @@ def change(dice: random.Random, data: bytes, samples: tuple[bytes, ...]) -> byte
 
 
 def make_cases(name: str, samples: tuple[bytes, ...], most: int, count: int) -> list[bytes]:
-    """Return the samples, and so many changed ones that the seed names."""
+    """Return the samples and the requested number of seeded mutations."""
     dice = random.Random(f"{SEED} {name}")
     cases = list(samples)
     for _ in range(count):
@@ -265,7 +265,7 @@ def make_cases(name: str, samples: tuple[bytes, ...], most: int, count: int) -> 
 
 
 class SlowError(Exception):
-    """A case takes longer than any may."""
+    """A case exceeded the time limit."""
 
 
 def measure(name: str, data: bytes) -> float:
@@ -311,7 +311,7 @@ def test_time_grows_with_the_text(name):
 
 
 def expect_no_square(name: str, small: bytes, large: bytes, what: str) -> None:
-    """See that eight times the work takes eight times as long, and not 64 times."""
+    """Check for linear scaling: 8 times the input must not take 64 times as long."""
     took = measure(name, large)
     if took > 0.05:
         took = min(took, measure(name, large))

@@ -53,7 +53,7 @@ def run(function, *arguments):
         try:
             os.write(write_fd, json.dumps(answer).encode())
         finally:
-            os._exit(0)  # or there would be two of this test
+            os._exit(0)  # the child must not return into pytest
     os.close(write_fd)
     text = b""
     try:
@@ -83,7 +83,7 @@ def mount_tmpfs(path):
 
 
 def be_host():
-    """Become a host of our own, on which every mount spreads."""
+    """Simulate a host on which all mounts are shared."""
     mount.unshare(mount.NEWNS)
     mount.make_private("/")
     result = lib.lowsuper_mount_setattr(mount.AT_FDCWD, b"/", 0x8000, 0, SHARED)

@@ -26,7 +26,7 @@ VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
 
 
 def pick(source, *halves):
-    """Times are few, so that much falls on the same moment."""
+    """Pick from few distinct times, so that events often coincide."""
     return source.choice(halves) * SECOND // 2
 
 

@@ -59,7 +59,7 @@ def pick_plan(source):
 
 
 def pick_links(world, source):
-    """Make the network as bad as a seed wants it."""
+    """Choose the network quality from the seed."""
     kind = source.randrange(4)
     for link in world.links.values():
         link.delay = source.choice([0, MS, 20 * MS, 200 * MS] if kind else [MS])
@@ -98,7 +98,7 @@ class Chaos:
         return self.source.choice(self.world.nodes)
 
     def spell(self):
-        """Return how long something lasts."""
+        """Return a random duration."""
         return self.source.choice(
             [SECOND // 2, self.tolerance // 2, self.source.randrange(1, 2 * self.tolerance)]
         )
@@ -466,7 +466,7 @@ def test_lord_whose_clock_jumps_does_not_run_next_to_another(seconds):
     assert not world.overlaps, world.tell()
 
 
-# Without a quorum, as uWSGI: as many daemons as there are parts of the network.
+# Without a quorum, as in uWSGI, each network partition runs one instance.
 
 
 def play_without_quorum(seed, *, parts):
@@ -635,7 +635,7 @@ def test_uwsgi_among_lowsupers_is_not_silenced_by_their_packets(seed):
     assert len(world.starts) == 1, world.tell()
 
 
-# The model of a uWSGI, against what real ones were seen to do (2.0.21 and 2.0.31).
+# The uWSGI model, compared with the observed behaviour of 2.0.21 and 2.0.31.
 
 
 def test_uwsgi_that_is_alone_is_the_lord_after_two_rounds():

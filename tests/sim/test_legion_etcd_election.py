@@ -202,7 +202,7 @@ class Low:
         self.is_lord = False
         self.until = 0
         self.read = 0
-        self.term = 0  # token of the title that it has
+        self.term = 0  # token of the current leadership term
         self.occurred = []
         self.told = []
 
@@ -338,7 +338,7 @@ class Low:
             self.say_busy()
 
     def fence(self):
-        """The guard: what is left now is killed, whatever has become of agent and master."""
+        """Act as the guard: kill the remaining processes, regardless of agent and master."""
         if self.now() >= self.until:
             self.is_lord = False
             if self.running:
@@ -490,7 +490,7 @@ class World:
         self.at(self.plan.ttl // 20, self.tick)
 
     def is_settled(self):
-        """Return whether the best is the lord, and its daemon runs."""
+        """Return whether the best candidate is the lord and runs its daemon."""
         lords = [low for low in self.lows if low.alive and low.node.state == LORD]
         best = max(self.plan.valors)
         return len(lords) == 1 and lords[0].running and lords[0].rules.valor == best

@@ -31,7 +31,7 @@ VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
 
 
 def pick_time(source, *choices):
-    """Times are few, so that much falls on the same moment."""
+    """Pick from few distinct times, so that events often coincide."""
     return source.choice(choices) * SECOND // 2
 
 
@@ -205,7 +205,7 @@ def check_recovers(world, scripts):
         change_lord(world, legion, True)
     for script in scripts.values():
         script[:] = [Behaviour()]
-    world.run(100 * SECOND)  # until those that run already have had their surprises
+    world.run(100 * SECOND)  # let running processes exhaust their scripted faults
     world.steer("start", tuple(NAMES))  # daemons that a client stopped or that failed
     world.run(700 * SECOND)
     if world.code is not None or world.supervisor.master.phase == "stopping":

@@ -181,7 +181,7 @@ def test_stop_during_the_start_of_many_ends_the_start(seed):
 
     def spawn_and_signal(spec, run):
         if spec.name == "d9":
-            world.supervisor.post(SignalReceived(SIGTERM))  # between two turns
+            world.supervisor.post(SignalReceived(SIGTERM))  # between two loop iterations
         return spawn(spec, run)
 
     world.spawn = spawn_and_signal
@@ -676,7 +676,7 @@ def test_fifo_force_quit_kills_without_stop_timeout(seed):
     assert world.finished_at == begin
 
 
-# Many.
+# Many daemons.
 
 
 def test_thousand_daemons_of_all_kinds_stop_within_the_longest_stop_timeout():

@@ -63,7 +63,7 @@ def test_boot_is_ready_once_the_pidfile_names_it(host, program):
     world = master(host, program=program)
     assert is_up(world)
     (note,) = world.said(DaemonStarted)
-    # The news of a changed file may take a moment.
+    # The file change notification may be slightly delayed.
     assert 0 <= note.pidfile_after - 2 * SECOND <= SECOND // 20
     assert world.said(StartupCompleted)[0].elapsed == note.pidfile_after
 

@@ -77,7 +77,7 @@ inside.wait_until(lambda: count_writes() >= fed, "six meals, for which it has to
 inside.tell(outlived=True)
 os.kill(pid, signal.SIGSTOP)
 """
-# A master with a bug that a signal brings out, of a kind that no handler is there for.
+# A master in which a signal triggers an unhandled error.
 FAULTY = f"""#!/usr/bin/python3 -IS
 import signal, sys
 sys.path.insert(0, {SITE!r})

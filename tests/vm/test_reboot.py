@@ -50,7 +50,7 @@ def test_daemons_of_every_kind_are_back_after_a_reboot(machine):
 
 
 def test_pidfile_from_previous_boot_does_not_match_a_reused_pid(machine):
-    """After a reboot low numbers are used again, and here by sshd."""
+    """After a reboot, low pids are reused, in this case by sshd."""
     machine.write("/etc/lowsuper/kinds.ini", FILE)
     said = machine.run(
         "systemctl start lowsuper@kinds; systemctl stop lowsuper@kinds\n"

@@ -95,4 +95,4 @@ def test_update_is_tried_once_and_stays_only_if_it_is_well(built, tmp_path, upda
                 assert time.monotonic() < ends, said + (tmp_path / "console").read_text()
                 time.sleep(1)  # there is no event to wait for
         finally:
-            process.terminate()  # and so QEMU
+            process.terminate()  # also terminates QEMU

@@ -81,7 +81,7 @@ def service(machine):
 
 @pytest.fixture
 def memory(service):
-    """Memory can be limited there: in a container only if this machine lets it."""
+    """Require memory limits, which in a container depend on the host."""
     if "memory" not in service.run("cat /sys/fs/cgroup/cgroup.controllers"):
         pytest.skip("needs: a memory controller; sh vagrant/machines.sh test has one")
 

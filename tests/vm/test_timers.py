@@ -45,7 +45,7 @@ inside.tell(steps=steps, lines=owner.lines)
 def test_setting_the_clock_reschedules_calendar_timers(boot):
     results = boot(SCRIPT).finish()
     assert results["steps"] == [
-        [[], "2026-12-23 04:30"],  # it was wrong until now
+        [[], "2026-12-23 04:30"],  # the clock was wrong until now
         [["a"], "2026-12-24 04:30"],
         [["a"], "2026-12-24 04:30"],  # and not twice
         [["a"], "2026-12-24 04:30"],

@@ -39,7 +39,7 @@ EXAMPLES = {
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_works_as_a_service(machine, example):
     unit, (ask, proof) = f"lowsuper@{example}", EXAMPLES[example]
-    machine.run("systemctl stop lowsuper@quickstart")  # others have its ports
+    machine.run("systemctl stop lowsuper@quickstart")  # other tests need its ports
     try:
         machine.run(f"systemctl start {unit}; {ask}", timeout=300.0)
         machine.wait(proof)

@@ -34,7 +34,7 @@ assert libc.prctl(38, 1, 0, 0, 0) == 0
 assert libc.prctl(22, 2, header, 0, 0) == 0
 os.execv(sys.argv[2], sys.argv[2:])
 """
-CLONE3, OPEN_TREE, FSOPEN, MOUNT_SETATTR = 435, 428, 430, 442  # on every machine
+CLONE3, OPEN_TREE, FSOPEN, MOUNT_SETATTR = 435, 428, 430, 442  # the same on every architecture
 OPENAT2, PIDFD_OPEN = 437, 434
 UNSHARE = {"x86_64": 272, "aarch64": 97}.get(os.uname().machine, 0)
 

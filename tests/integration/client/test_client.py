@@ -169,7 +169,7 @@ def test_connect_when_path_is_long(runtime, tmp_path):
         fake.close()
 
 
-# Asking.
+# Queries.
 
 
 def test_status_gives_daemons_with_attributes(fake):
@@ -277,7 +277,7 @@ def test_why_includes_history(fake):
     assert reasons.history[0]["line"] == "web: started"
 
 
-# Steering.
+# Commands.
 
 
 def test_start_waits_until_it_is_ready(fake):

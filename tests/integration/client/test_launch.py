@@ -214,7 +214,7 @@ def test_daemons_stop_when_the_calling_program_is_killed(file, forks):
 
 
 def wait_gone(path):
-    """Wait until the process that removes a directory last of all has done so."""
+    """Wait until the final cleanup process has removed a directory."""
     ended = threading.Event()
     for _ in range(int(DEADLINE * 100)):
         if not Path(path).exists():

@@ -44,7 +44,7 @@ ready = file:{T}/there
 
 @pytest.fixture
 def run(masters, tmp_path):
-    """Return a function that runs a command with daemons, and returns how it went."""
+    """Return a function that runs a command with daemons and returns the result."""
 
     def act(text, *words, options=(), **keywords):
         path = masters.write(text)

@@ -169,7 +169,7 @@ def test_all_problems_are_reported_together(masters):
     assert master.has_said("foo=1")
 
 
-# Files that are none.
+# Paths that are not configuration files.
 
 
 def test_missing_file_on_the_command_line(masters):

@@ -21,7 +21,7 @@ from tests.support.masters import DAEMONS, DEADLINE, IS_ROOT, needs_root, wait_f
 THEIRS = {"SUPERVISOR_ENABLED", "SUPERVISOR_PROCESS_NAME", "SUPERVISOR_GROUP_NAME"}
 THEIRS |= {"HONCHO_PROCESS_NAME", "PYTHONUNBUFFERED"}
 OURS = {"LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES"}
-OF_THE_USER = {"HOME", "USER", "LOGNAME"}  # lowsuper has them follow it, supervisord leaves them
+OF_THE_USER = {"HOME", "USER", "LOGNAME"}  # lowsuper sets these for the user; supervisord does not
 OF_THE_TEST = {"TEST_MASTER_MARK", "PWD", "OLDPWD", "SHLVL", "_"}
 
 

@@ -352,7 +352,7 @@ def test_permissions_are_checked_per_request(site):
     assert site.stage.posted == []
 
 
-# In numbers.
+# Many clients.
 
 
 @pytest.mark.timing
@@ -395,7 +395,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
         for _ in range(10000):
             client = socket.socket(socket.AF_UNIX)
             open_ones.append(client)
-            client.connect(path)  # waits where too many wait to be let in
+            client.connect(path)  # blocks while the listen backlog is full
             client.settimeout(DEADLINE)
             if len(open_ones) > 300:
                 first = open_ones.pop(280)
@@ -406,7 +406,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
         for client in open_ones:
             client.close()
     assert refused == 5
-    for _ in range(1000):  # each is a turn or more for those that are gone
+    for _ in range(1000):  # each request gives the master time to drop closed clients
         assert [each["ok"] for each in ask(path, STATUS)] == [True]
         fds = len(os.listdir(f"/proc/{master.pid}/fd"))
         if fds < 40:

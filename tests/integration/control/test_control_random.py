@@ -39,7 +39,7 @@ from tests.support.smart_daemons import SOLE
 
 SEED = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 CLIENTS = 4
-OPERATIONS = 60  # of each of them in a round
+OPERATIONS = 60  # per client and round
 ROUNDS = times(1)
 SOON = DEADLINE - 2  # lets the master name the late daemon before the client times out
 PLAIN, SMART = "abcde", "xy"
@@ -94,7 +94,7 @@ class Site:
         dice = random.Random(seed)
         kinds = {name: dice.choice(list(CALM)) for name in PLAIN} | dict.fromkeys(SMART, ALONE)
         self.counts = {name: CALM[kind] for name, kind in kinds.items()}
-        # On a busy machine some would have their next process prepared by the end, and others not.
+        # Disable spare processes: on a busy host, only some daemons would have one by the end.
         calm = {name: f"{kind}\nquick_restart = false" for name, kind in kinds.items()}
         self.text = pick_config(dice, kinds | {name: calm[name] for name in PLAIN})
         self.masters, self.master = masters, masters.start(self.text)
@@ -107,7 +107,7 @@ class Site:
             self.masters.write(text)
 
     def find_all(self) -> set[int]:
-        """Return all processes of the master; its guard has no environment to be known by."""
+        """Return all processes of the master, including the guard, which has no environment."""
         return {*self.master.family(), *children_of(self.master.pid)}
 
     def find_processes(self) -> dict[str, set[int]]:
@@ -219,7 +219,7 @@ class Troublemaker:
         """Kill any process of the master's, its guard and its other helpers among them."""
         pids = sorted(self.site.find_all())
         if not pids:
-            return  # for a moment not even a guard
+            return  # even the guard is briefly absent
         pid = self.dice.choice(pids)
         with contextlib.suppress(ProcessLookupError):
             pidfd = os.pidfd_open(pid)
@@ -255,7 +255,7 @@ class Troublemaker:
             self.request(verb)
 
     def leave(self) -> None:
-        """Ask for something, and do not stay for the answer."""
+        """Send a request and disconnect without reading the response."""
         with Client(self.site.path) as client:
             client.send(b'{"do":"restart","names":["*"]}\n{"do":"apply"}\n{"do":"events"}\n')
 

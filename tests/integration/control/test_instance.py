@@ -78,7 +78,10 @@ def test_second_master_of_a_file_is_refused(masters, rung):
 
 @pytest.mark.parametrize("word", ["{}", "--ini={}", "{}:uwsgi"])
 def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
-    """As with releases: it reads what `current` leads to by then, and a new one may follow it."""
+    """The master reads the new target of `current`, as in a release deployment.
+
+    A new master may then replace it.
+    """
     for release in ("one", "two"):
         (masters.directory / release).mkdir()
         (masters.directory / release / "web.ini").write_text(f"[uwsgi]\n{SLEEP}")
@@ -213,7 +216,7 @@ def test_repeatedly_removed_directory_is_recreated(masters):
 
 @needs_root
 def test_full_runtime_directory_is_no_hindrance(masters, own_mounts):
-    """The locks are held, the socket is there, and is made again."""
+    """The locks are held, and the socket is created and recreated."""
     place = runtime(masters)
     place.mkdir()
     mount("tmpfs", place, "tmpfs", data="size=64k,mode=755")

@@ -172,7 +172,7 @@ def test_metrics_are_openmetrics(masters, tmp_path):
     assert 'lowsuper_daemon_restarts_total{daemon="a"} 0' in lines
     started = next(line for line in lines if line.startswith("lowsuper_daemon_start_time_seconds{"))
     assert abs(float(started.split()[1]) - time.time()) < 60
-    # The lines of a family stand together, behind its type.
+    # The samples of a metric family are contiguous and follow its TYPE line.
     families = [line.split()[2] for line in lines if line.startswith("# TYPE")]
     assert len(families) == len(set(families))
     os.kill(master.pid_of("a"), signal.SIGKILL)
@@ -214,7 +214,7 @@ def try_json(path):
         return None
 
 
-# Where.
+# Listening addresses.
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", ""])
@@ -317,7 +317,7 @@ def test_reload_to_an_address_that_ours_is_part_of(masters):
     master.expect_silence("in use")
 
 
-# Those that are slow, many or broken.
+# Slow, numerous and broken clients.
 
 
 def test_clients_that_never_read_are_in_nobodys_way(masters, tmp_path):
@@ -383,7 +383,7 @@ def test_idle_master_does_not_wake_up(masters, tmp_path):
 
 
 def timers_of(pid):
-    """Return how long the timers of a process have to go."""
+    """Return the remaining time of each timer of a process."""
     found = set()
     for fd in os.listdir(f"/proc/{pid}/fdinfo"):
         with contextlib.suppress(FileNotFoundError):
@@ -402,7 +402,7 @@ def select_nothing(seconds):
             never.recv(1)
 
 
-# The statistics of a signal.
+# Statistics requested by signal.
 
 
 def test_usr1_logs_restarts_and_last_exit(masters):
@@ -444,14 +444,14 @@ def test_waiting_client_survives_socket_recreation(masters, tmp_path):
     master = masters.start(text)
     made = connect(path)
     made.sendall(b"GET / HTTP/1.0\r\n")
-    wait_until(lambda: b"web" in ask(path))  # by then the first was let in
+    wait_until(lambda: b"web" in ask(path))  # the first client has been accepted by then
     path.unlink()
     master.wait_line("recreated it")
     made.sendall(b"\r\n")
     assert b"200 OK" in read_all(made)
 
 
-# The tools that people read it with.
+# Third-party clients.
 
 
 def metrics_of(path):

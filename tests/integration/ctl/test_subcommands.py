@@ -372,7 +372,7 @@ def test_tree_names_the_parent_of_a_zombie(fake, shell):
     assert [each["state"] for each in found][1] == "Z"
 
 
-# Those that act
+# Subcommands that change state
 
 
 def test_start_prints_result(fake, shell):

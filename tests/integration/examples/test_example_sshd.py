@@ -33,7 +33,7 @@ def make_key(path: Path) -> str:
 
 @pytest.fixture
 def root(tmp_path):
-    """Return a root with sshd and busybox, into which a key opens the way, as user web."""
+    """Return a root with sshd and busybox that accepts a key for the user web."""
     need((SERVER / "usr/sbin/sshd").exists(), "openssh-server, from vagrant/provision.sh setup")
     path = make_root(tmp_path / "guests")
     shutil.copytree(SERVER / "usr", path / "usr")

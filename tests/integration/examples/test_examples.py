@@ -28,7 +28,7 @@ pytestmark = needs_root  # they change the user
 
 
 def read_example(name: str, **others: str) -> str:
-    """Return an example, with other texts in place of some that have to be in it."""
+    """Return an example with substitutions applied; each replaced text must occur in it."""
     text = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text()
     for old, new in others.items():
         place = PLACES[old]
@@ -223,7 +223,7 @@ def test_celery_runs_scheduled_tasks_and_flower_shows_them(open_masters):
         user=OWN_USER,
     )
     master = open_masters.begin(text)
-    master.wait_line("lowsuper: ready: ", 60)  # each takes seconds of a processor to start
+    master.wait_line("lowsuper: ready: ", 60)  # each needs seconds of CPU time to start
     wait_file(directory / "ticked", 60)
     assert "Flower" in get(f"http://127.0.0.1:{port}/")
 

@@ -76,7 +76,7 @@ def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery)
     hold.touch()
     with run_client(sys.executable, "-c", CLIENT, cwd=directory) as put:
         put(result)
-        wait_file(directory / "result.begun", 60)  # its start takes seconds of a processor
+        wait_file(directory / "result.begun", 60)  # startup needs seconds of CPU time
     master.signal(SIGTERM)
     master.wait_line("celery: stop: sending SIGTERM")
     hold.unlink()
@@ -96,7 +96,7 @@ def test_celery_runs_tasks_before_and_after_its_master_is_replaced(
         """Put a task into the queue and wait until the worker has done it."""
         result = directory / f"result-{next(numbers)}"
         put(result)
-        who = wait_text(result, r"^(\d+) (\d+)$", 60)  # its start takes seconds of a processor
+        who = wait_text(result, r"^(\d+) (\d+)$", 60)  # startup needs seconds of CPU time
         assert pidfile.read_text().strip() in who.groups()
 
     with run_client(sys.executable, "-c", CLIENT, cwd=directory) as put:

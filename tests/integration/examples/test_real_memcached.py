@@ -118,7 +118,7 @@ def test_memcached_lives_and_dies_with_its_master(masters, memcached):
         assert client.set("colour", "red") == "STORED"
         assert client.get("colour") == "red"
 
-        # Killed: another takes its place, empty.
+        # After a kill, a new instance starts with an empty cache.
         send(first, signal.SIGKILL)
         assert client.is_closed()
     master.wait_line(rf"memcached: pid {first} was killed by SIGKILL \(9\) after")
@@ -237,7 +237,7 @@ def test_smart_memcached_full_lifecycle(smart):
 
 @pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_smart_memcached_in_every_kill_domain(smart, rung):
-    """With a pid namespace, the pidfile that it writes holds its number in there."""
+    """In a PID namespace, memcached writes its namespace-local pid to the pidfile."""
     masters, command, pidfile, memory = smart
     text = domain_type_options(rung) + daemon_line(rung, command, name="cache", pidfile=pidfile)
     master, pid = start_smart(masters, text, "cache")

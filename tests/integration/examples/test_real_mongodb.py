@@ -41,7 +41,7 @@ def ping(port):
 
 
 def make_command(mongod, directory, name):
-    """Return the words of a server's command, and its port."""
+    """Return a server's argument list and its port."""
     port = free_port()
     (directory / name).mkdir()
     words = f"--pidfilepath {directory}/{name}.pid --dbpath {directory}/{name} --port {port}"

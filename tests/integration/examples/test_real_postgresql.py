@@ -73,7 +73,7 @@ class Cluster:
         )
 
     def query(self, text):
-        """Return the answer, as soon as the server, which was started a moment ago, gives it."""
+        """Run a query, retrying until the newly started server responds."""
         end = time.monotonic() + 20
         words = ["-h", self.directory, "-d", "postgres", "-Atq", "-v", "ON_ERROR_STOP=1"]
         while True:
@@ -84,7 +84,7 @@ class Cluster:
             select.select([], [], [], 0.02)
 
     def work(self):
-        """Add a row to a table, and find those of the times before."""
+        """Add a row to a table and check that the earlier rows exist."""
         self._rows += 1
         self.query("create table if not exists work (at timestamp default now())")
         self.query("insert into work default values")

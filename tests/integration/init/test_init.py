@@ -209,7 +209,7 @@ def test_later_request_replaces_the_first(start):
     assert master.hear(SHUTDOWN)[0] == POWEROFF
     init.signal(SIGINT)
     assert master.hear(SHUTDOWN)[0] == REBOOT
-    master.exit(0)  # as good as DOWN
+    master.exit(0)  # equivalent to DOWN
     assert init.wait() == SIGHUP
 
 
@@ -343,7 +343,7 @@ def test_ten_thousand_orphans_at_once_are_reaped(start, compiled):
     init = start()
     master = init.next_master()
     assert master.evaluate(f"os.spawnv(os.P_WAIT, {program!r}, ['orphans'])") == 0
-    # All the while the others get their turn.
+    # Other events are still handled meanwhile.
     init.signal(SIGINT)
     seen = 0
     while (message := master.channel.recv(64)) and struct.unpack_from("i", message)[0] == REAPED:

@@ -383,7 +383,7 @@ def test_master_of_no_machine_loads_nothing_of_all_this(masters):
 def test_shutdown_does_not_wait_for_a_check_of_disks(start):
     machine = start("[machine]\nfsck = sh -c 'echo looking; exec sleep 1000'\n")
     machine.wait_output("looking")
-    machine.say(channel.PING, 3)  # of a watchdog that an earlier master has begun with
+    machine.say(channel.PING, 3)  # for a watchdog enabled by an earlier master
     assert machine.hear(channel.ALIVE) == (3, 0)
     machine.say(channel.SHUTDOWN, HALT, 20_000)
     machine.wait_line("interrupted by shutdown: .*SIGTERM")

@@ -62,7 +62,7 @@ def test_exit_status_of_adopted_daemon_comes_from_init(init, monkeypatch, comes_
     daemon_run = SmartDaemonRun(
         world.loop, "db", 1, post=events.append, timeout=timeout, status_source=channel
     )
-    tell(pid, 9 << 8)  # an earlier process of that number
+    tell(pid, 9 << 8)  # an earlier process with the same pid
     channel.receive()
     daemon_run.watch_main(smart.ProcessId(pid, 1), pidfd)
     if comes_first:

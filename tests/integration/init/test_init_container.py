@@ -62,7 +62,7 @@ def test_exit_code_distinguishes_exec_failures(entry, place, tmp_path):
     ]
     missing, refused = FAILURES[name]
     assert codes == [missing, missing, refused, refused]
-    # A script without a line that names its interpreter is the shell's.
+    # A script without a shebang line is run by the shell.
     (tmp_path / "text").chmod(0o755)
     assert subprocess.run([*place, *command, tmp_path / "text"], check=False).returncode == 5
 
@@ -112,7 +112,7 @@ exit 9"""
                 os.unlink(count)
 
 
-# From here on for lowsuper-init alone.
+# The remaining tests apply only to lowsuper-init.
 
 
 @pytest.fixture
@@ -223,7 +223,7 @@ def test_terminal_without_a_shell_survives_a_stop(command, place, console):
 
 
 def test_terminal_works_from_within_a_namespace(command, terminal):
-    """Where the terminal's group is of the outer namespace the command stays in that."""
+    """If the foreground process group is in the outer namespace, the command stays in it."""
     terminal.type(f"{' '.join([*NAMESPACE, *command])} cat; echo code $?\n")
     terminal.type("through\n")
     terminal.expect("through")

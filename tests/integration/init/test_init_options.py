@@ -29,7 +29,7 @@ def tool(request):
 
 
 def only(tool, *names):
-    """Return the path of a tool that has the option; the others are not meant."""
+    """Return the path of a tool that supports the option; exclude the other tools."""
     if tool[0] not in ("lowsuper-init", *names):
         pytest.skip(f"not an option of {tool[0]}")
     return tool[1]

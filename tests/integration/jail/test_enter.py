@@ -403,7 +403,7 @@ def test_pid_reused_during_inspection_is_refused():
     assert re.fullmatch(r"process \d+ does not exist\n", result.stdout), result.stderr
 
 
-# By the file.
+# Selecting the jail by file.
 
 
 def test_file_and_name_lead_to_the_master(masters, root, tmp_path):
@@ -432,7 +432,7 @@ def test_file_that_no_master_runs_is_refused(masters, root, tmp_path):
 
 def test_file_leads_to_its_master_by_the_pidfile(masters, root, tmp_path):
     pidfile = tmp_path / "master.pid"
-    master = masters.start(jail(root, f"safe-pidfile = {pidfile}"))  # whose directory is another
+    master = masters.start(jail(root, f"safe-pidfile = {pidfile}"))  # has a different directory
     wait_text(pidfile, str(master.pid))
     assert enter(tmp_path / "test.ini", "hostname").stdout == "testns\n"
     pidfile.write_text("")
@@ -560,7 +560,7 @@ def test_terminal_hangup_terminates_all_processes(master, terminal, root):
 
 
 def test_stop_where_no_shell_could_continue_it_is_undone(master, root):
-    """`ssh -t host lowsuper enter`: we are the leader of the session, and ^Z leads nowhere."""
+    """Under `ssh -t host lowsuper enter`, lowsuper leads the session, so ^Z has no effect."""
     master_fd, tty = os.openpty()
     take = "import fcntl,os,sys,termios;fcntl.ioctl(0,termios.TIOCSCTTY,0)"
     script = f"{take};os.execv(sys.argv[1],sys.argv[1:])"

@@ -44,7 +44,7 @@ def test_good_jail_has_no_problem(check, root, tmp_path):
         "attach-daemon2 = cmd=sleep 9,uid=web",
         "attach-daemon = /opt/program",
     )
-    # The jail is root's to make.
+    # Only root can create the jail.
     assert [problem for problem in problems if "cannot switch user" not in problem] == []
 
 

@@ -134,7 +134,7 @@ def connect(home, port):
 
 @pytest.fixture
 def more():
-    """Return lines besides the example's; a test may have others."""
+    """Return lines to add to the example; a test may override this fixture."""
     return ""
 
 
@@ -164,7 +164,7 @@ def wait_listening(port):
 
 
 def list_jailed(first):
-    """Return the pids, outside, of all processes of the pid namespace of a process."""
+    """Return the host pids of all processes in the PID namespace of a process."""
     name = os.readlink(f"/proc/{first}/ns/pid")
     found = []
     for entry in os.listdir("/proc"):

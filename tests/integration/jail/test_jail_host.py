@@ -154,7 +154,7 @@ def read_kinds(pid: int) -> set[str]:
 
 
 def list_namespaces(pid: int) -> set[str]:
-    """Return the names of the namespaces that a process and all below it are in, or have open."""
+    """Return the namespaces that a process and its descendants are in or hold open."""
     found = set()
     for kind in ("ns", "fd"):
         with contextlib.suppress(OSError):
@@ -195,7 +195,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
         assert host.read() == table
     kinds -= list_namespaces(host.pid)
     assert len(kinds) > 10
-    # Whatever loses its parent becomes our child.
+    # Orphans are reparented to the test.
     assert kinds & list_namespaces(os.getpid()) == set()
     assert masters.cgroups() == []
     shutil.rmtree(root)  # nothing is mounted in it

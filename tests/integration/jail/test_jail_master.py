@@ -462,7 +462,7 @@ def test_process_outside_has_no_other_child(masters, root):
 
 
 def test_killed_process_outside_takes_a_jail_whose_master_dropped_its_privileges(masters, root):
-    # The parent-death signal is gone with the change of the user.
+    # Changing the user clears the parent-death signal.
     master = masters.start(jail(root, "uid = web", "attach-daemon = sleep 1000"))
     first = find_jail_init(master)
     master.kill()

@@ -33,7 +33,7 @@ def text_of(*lines):
 
 
 def find_inner(master):
-    """Return the pid, outside, of the master in the jail."""
+    """Return the host pid of the jailed master."""
     (pid,) = children_of(master.pid)
     return pid
 
@@ -259,7 +259,7 @@ def test_kill_leaves_nothing(masters, root, way, whom):
 
 @pytest.mark.parametrize("way", ["chroot = {root}", "unshare = net"])
 def test_kill_of_the_process_outside_of_a_master_that_is_another_user(masters, root, way):
-    # A change of the user takes the parent-death signal away.
+    # Changing the user clears the parent-death signal.
     user = "web" if "root" in way else "nobody"
     (root / "dev").mkdir()
     (root / "dev" / "null").touch(0o666)

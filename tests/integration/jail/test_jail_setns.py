@@ -25,7 +25,7 @@ DEADLINE = 20
 
 @pytest.fixture
 def path(tmp_path):
-    """Return where a socket may be."""
+    """Return a path for a socket."""
     return tmp_path / "ns.socket"
 
 
@@ -43,7 +43,7 @@ def find_inner(master):
 
 
 def uwsgi():
-    """Return the program uWSGI, of the tests' own Python or of the path."""
+    """Return the uWSGI executable from the test environment or from PATH."""
     names = [Path(sys.executable).with_name("uwsgi"), Path("/usr/bin/uwsgi")]
     if "TEST_UWSGI" in os.environ:
         names.insert(0, Path(os.environ["TEST_UWSGI"]))
@@ -79,7 +79,8 @@ def test_join_a_jail_with_its_root_and_processes(masters, path, tmp_path):
     inner, jail = find_inner(second), find_jail_init(first)
     for kind in ("mnt", "pid", "uts", "ipc"):
         assert namespace_of(inner, kind) == namespace_of(jail, kind)
-    # The jail takes with it whoever is in its pid namespace; then one waits for the next.
+    # Stopping the jail kills every process in its PID namespace; the joining master then waits for
+    # the next jail.
     assert first.stop() == 0
     wait_gone(inner)
     second.wait_line("jail (died .*SIGKILL|lost its shared PID namespace)")

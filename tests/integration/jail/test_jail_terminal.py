@@ -20,7 +20,7 @@ pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
 @pytest.fixture
 def devices(root):  # noqa: F811
-    """Take them away, and return where they were."""
+    """Remove the device nodes and return their directory."""
     for name in DEVICES:
         (root / "dev" / name).unlink()
     return root / "dev"

@@ -39,7 +39,7 @@ def jail(root, *lines, users="true"):
 
 
 def read_ids(pid: int) -> tuple[int, int]:
-    """Return what the ids from 0 on of a process are outside, and how many there are."""
+    """Return the host ID to which ID 0 of a process maps, and the size of the range."""
     first, base, count = Path(f"/proc/{pid}/uid_map").read_text().split()
     assert first == "0"
     assert Path(f"/proc/{pid}/gid_map").read_text().split() == [first, base, count]
@@ -79,7 +79,7 @@ def test_jail_root_is_unprivileged_on_the_host(masters, root):
     assert {uid for pid in children_of(first) for uid in read_uids(pid)} <= {base, base + 1234}
     daemons = [pid for shim in children_of(first) for pid in children_of(shim)]
     assert {uid for pid in daemons for uid in read_uids(pid)} == {base, base + 1234}
-    # The files have the owners that they would have without it.
+    # File ownership is the same as without a user namespace.
     assert (root / "tmp" / "new").stat().st_uid == 0
     assert (root / "tmp" / "d").stat().st_uid == 1234
     assert master.stop() == 0

@@ -42,7 +42,7 @@ def begin(legion, **options):
 
 
 def expect_takeover(legion, after, timeout=TAKEOVER):
-    """Wait for the daemon of another node, and see that there were never two."""
+    """Wait for the daemon to start on another node, and check that no instances overlapped."""
     legion.journal.wait(after + 1, timeout)
     legion.journal.check()
 
@@ -96,7 +96,7 @@ def test_lord_in_an_asymmetric_partition(legion, direction):
     begin(legion)
     pairs = [(1, 2), (1, 3)]
     legion.wire.cut(*(pair if direction == "out" else pair[::-1] for pair in pairs))
-    # One that hears nothing still says for a while that it has heard the others lately.
+    # A node that receives no packets still reports its peers as recently seen for a while.
     expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
     assert legion.lord() == 2
 
@@ -118,7 +118,10 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_daemon_of_any_kind_ends_with_leadership(legion, kind):
-    """uWSGI signals a process group only, which these are not the leaders of, and never kills."""
+    """uWSGI signals only a process group, which these daemons do not lead.
+
+    It never sends SIGKILL.
+    """
     legion.masters.allow_survivors()
     pid = begin(legion, **KINDS[kind])
     legion.wire.isolate(1)
@@ -153,7 +156,7 @@ def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, f
     while not [each for each in children_of(node.pid) if name_of(each) == "lowsuper-guard"]:
         assert time.monotonic() < end, "there is no other guard"
     assert "the lord" in ask(legion, "legion")  # responds once the other node is up to date
-    freeze(node.pid)  # so that it is the guard who does it
+    freeze(node.pid)  # forces the guard to act
     wait_gone(pid)
     expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
     thaw(node.pid)
@@ -204,7 +207,7 @@ def test_reload_starts_the_daemon_again_on_the_lord_only(legion):
 
 
 def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
-    """It has the name of its program, and ends only when it is killed."""
+    """The daemon is named after its program and exits only on SIGKILL."""
     begin(legion, words="end=INT")
     text = legion.configure(1, valor=30, words="end=INT", before="env ")
     legion.masters.write(text, "node1.ini")
@@ -230,7 +233,7 @@ def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     begin(legion, quorum=0)
     legion.wire.isolate(1)
     legion.nodes[2].wait_line("this node is now the lord")
-    legion.nodes[2].wait_line(rf"{DAEMON}: pid .* exited with 9")  # `sole.py` when it is not alone
+    legion.nodes[2].wait_line(rf"{DAEMON}: pid .* exited with 9")  # `sole.py` detected a duplicate
     assert legion.journal.pids
 
 
@@ -257,7 +260,7 @@ def test_hook_that_hangs_does_not_cost_leadership(legion):
 
 
 def test_unlord_hook_runs_also_when_the_agent_was_killed(legion):
-    """It is what releases an address; a setup hook does, when the whole master was."""
+    """The hook releases the address; if the whole master is killed, a setup hook does so."""
     said = legion.masters.directory / "said"
     more = "\n".join(f"legion-{e} = l cmd:echo {e} >> {said}" for e in ("setup", "lord", "unlord"))
     for number in legion.wire.places:
@@ -339,7 +342,7 @@ def test_legion_is_in_status_events_and_statistics(legion):
         stdout=subprocess.PIPE,
         text=True,
     ) as events:
-        events.stdout.readline()  # it listens now
+        events.stdout.readline()  # the subscription is now active
         legion.start(2, valor=20)
         legion.start(3, valor=30)
         assert next(line for line in events.stdout if "(valor 30) joined" in line)

@@ -60,7 +60,7 @@ def enter_two(arena, **options):
 
 
 def end_of(contender):
-    """Return until when the last lease was."""
+    """Return the expiry time of the last lease."""
     return [line["until"] for line in contender.drain() if line["kind"] == "Lease"][-1]
 
 
@@ -304,7 +304,7 @@ def guarded_arena(guarded, tmp_path):
 def ways_in(guarded, **changes):
     tls = guarded.tls
     way = {"ca": tls.ca, "certificate": tls.client[0], "key": tls.client[1]}
-    # To compare a password takes a server some time.
+    # Password verification is slow on the server.
     return {**way, "user": "beat", "password": "of-beat", "ttl": 10.0, **changes}
 
 
@@ -361,7 +361,7 @@ def test_legion_survives_creation_of_etcd_users(tmp_path):
     cluster = Cluster(tmp_path, 1)
     arena = ContenderGroup(tmp_path, cluster.urls)
     try:
-        # To compare a password takes a server some time.
+        # Password verification is slow on the server.
         node = arena.enter(user="beat", password="of-beat", ttl=10.0)
         arena.wait(1)
         set_up_users(cluster.members[0])

@@ -47,7 +47,7 @@ class Bench:
         return len(self.calls[name])
 
     def turn(self, until):
-        """Turn the loop until the time `until`, or until something happens before."""
+        """Run the loop until the time `until` or the first event."""
         happened = []
         self.loop.set_timer("test", until, lambda: happened.append(1))
         self.loop.run_once(lambda: None)
@@ -66,14 +66,14 @@ class Bench:
             self.turn(end)
 
     def wait_call(self, name, count=1):
-        """Turn until there are `count` calls for the file."""
+        """Run the loop until the file has had `count` callbacks."""
         end = self.loop.now() + DEADLINE
         while self.count(name) < count:
             assert self.loop.now() < end, f"no call for {name}"
             self.turn(end)
 
     def expect_call(self, name, act):
-        """Do something to the file, and wait for a call because of it."""
+        """Modify the file and wait for the resulting callback."""
         self.settle()
         before = self.count(name)
         act()
@@ -146,7 +146,7 @@ def test_file_may_be_touch_file_and_pidfile(bench, tmp_path, first):
 
 
 def test_pidfile_rewritten_at_once_with_as_many_bytes_is_reported(bench, tmp_path):
-    """The time of a file has steps of some milliseconds before Linux 6.13."""
+    """Before Linux 6.13, file timestamps have a granularity of several milliseconds."""
     path = tmp_path / "pid"
     path.write_text("1000\n")
     bench.watch("pid")

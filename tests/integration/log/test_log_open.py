@@ -26,7 +26,7 @@ NOBODY, OTHER = 65534, 65533
 
 @pytest.fixture
 def place():
-    """A directory that only root decides about, in a way that leads through such ones only."""
+    """A directory that, like all of its ancestors, only root can modify."""
     # The default temporary directory is world-writable.
     with tempfile.TemporaryDirectory(prefix="log-test-", dir="/run") as name:
         path = Path(name)
@@ -156,7 +156,7 @@ def test_log_below_a_link_of_a_user_is_refused(spawner, place, shared):
 
 
 def test_log_below_a_directory_of_a_user_stays_shared(spawner, shared):
-    # The user can put a directory of his own in the place of this one of root's.
+    # The user can replace this root-owned directory with their own.
     (shared / "root").mkdir()
     (shared / "root" / "web.log").symlink_to("/etc/hostname")
     expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)

@@ -137,7 +137,7 @@ def test_age_rotates(masters, tmp_path, done):
     wait_done(done)
     wait_until(Path(f"{path}.1").exists, "it was not rotated")
     assert numbers_of(wait_lines(path, 5)) == list(range(5))
-    assert not Path(f"{path}.2").exists()  # an empty file has no age
+    assert not Path(f"{path}.2").exists()  # an empty file is not rotated by age
 
 
 def test_output_survives_the_log_process(masters, tmp_path, done):

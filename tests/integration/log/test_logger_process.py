@@ -37,13 +37,13 @@ NOBODY = 65534
 
 @pytest.fixture
 def place():
-    """A directory that only root decides about."""
+    """A directory that only root can modify."""
     with tempfile.TemporaryDirectory(prefix="logger-test-", dir="/run") as name:
         yield Path(name)
 
 
 class Bench:
-    """A master's side of the logger, and daemons that the test itself plays."""
+    """The master's side of the logger, with daemons simulated by the test."""
 
     def __init__(self, spawner, place: Path):
         self.spawner, self.place = spawner, place
@@ -303,7 +303,7 @@ def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
     bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
     bench.write("web", b"one\n")
     bench.wait_content(path, b"one\n")
-    os.chown(home, NOBODY, NOBODY)  # from here on that user plays with the names
+    os.chown(home, NOBODY, NOBODY)  # that user can now manipulate the directory entries
     bench.logger.close()
     bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
     path.rename(home / "gone")

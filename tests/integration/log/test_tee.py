@@ -140,7 +140,7 @@ def test_name_prefixes_are_added_on_request(masters, out, tmp_path):
 
 
 def test_half_a_line_holds_up_nothing_with_names(masters, tmp_path):
-    """Neither what the daemon writes to its other output, nor the rest of a very long line."""
+    """A partial line delays neither the other stream nor the rest of a very long line."""
     out, err = tmp_path / "out", tmp_path / "err"
     command = "printf half; head -c 300000 /dev/zero | tr '\\\\0' x >&2; echo . >&2; echo done"
     text = f'log-prefix\nattach-daemon2 = name=web,cmd=sh -c "{command}; exec sleep 1000"\n'
@@ -178,7 +178,7 @@ def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
     done, count = tmp_path / "done", 200_000
     master = begin(masters, out, f"attach-daemon2 = name=web,cmd={WRITER} 0 {count} 100 {done}\n")
     pid = wait_until(lambda: len(lines_of(out)) > 1000 and find_tee(master), "nothing comes")
-    os.kill(pid, signal.SIGSTOP)  # so that lines wait in all places where they can
+    os.kill(pid, signal.SIGSTOP)  # lets every buffer fill up
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: b"restarting it" in out.read_bytes() or done.exists(), "it is not told")
     wait_until(done.exists, "the daemon met a broken pipe")

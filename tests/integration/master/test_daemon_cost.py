@@ -23,7 +23,7 @@ BYTES = 6_200
 
 @pytest.fixture
 def measure(masters, tmp_path):
-    """Return the calls to start and to stop so many daemons, and the memory while they run."""
+    """Return the system calls needed to start and stop the daemons, and the memory used."""
     need(bool(shutil.which("strace")), "strace")
     need(has_cgroups(), "cgroup v2")
 

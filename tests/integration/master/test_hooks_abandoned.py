@@ -43,7 +43,7 @@ def spawner():
 
 
 def run_until(loop, is_over):
-    """Run the loop until something is so."""
+    """Run the loop until a condition holds."""
     loop.set_timer("deadline", monotonic_ns() + int(DEADLINE * SECOND), pytest.fail)
     while not is_over():
         loop.run_once(lambda: None)
@@ -69,7 +69,7 @@ def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
     ]
     assert "hook-asap: it: still running" in owner.lines[-1]
     (daemon_run,) = owner.over
-    os.kill(pid, signal.SIGCONT)  # now it obeys
+    os.kill(pid, signal.SIGCONT)  # the shim now handles commands
     wait_gone(pid)
     os.waitpid(pid, 0)
     daemon_run.release()

@@ -17,7 +17,7 @@ from tests.support.masters import RUNTIME, SUPPORT, Master, needs_root
 
 
 def test_requests_are_handled_after_earlier_events():
-    """A stop that came with the news of an exec once killed the daemon, as if none ran yet."""
+    """A stop that arrives with the exec report must treat the daemon as running."""
     loop, called = EventLoop(), []
     order_fd, orders_end = os.pipe()
     news_fd, news_end = os.pipe()
@@ -86,7 +86,7 @@ def test_callback_error_is_logged_and_loop_continues(pipe, monkeypatch):
         assert 1 <= len(told) <= 2, "the same is not told again and again"
         assert "fail, continuing" in told[0]
         assert "RuntimeError: out of luck (" in told[0]
-        loop.unwatch(pipe)  # while it rests
+        loop.unwatch(pipe)  # while the descriptor is suspended
     finally:
         loop.close()
 
@@ -103,7 +103,7 @@ def test_callback_error_propagates_without_error_handler(pipe):
 
 @pytest.mark.parametrize(("events", "sleeps", "given"), [(1, True, 1), (3, True, 0), (1, False, 0)])
 def test_light_iteration_yields_cpu_once(monkeypatch, events, sleeps, given):
-    """To start a thousand takes many turns that need not sleep: none of them may cost a pause."""
+    """Starting a thousand daemons takes many busy iterations; none of them may add a delay."""
     pauses, pipes = [], [os.pipe() for _ in range(events)]
     monkeypatch.setattr(loops, "sleep", pauses.append)
     loop = EventLoop()
@@ -120,7 +120,7 @@ def test_light_iteration_yields_cpu_once(monkeypatch, events, sleeps, given):
 
 
 class FullEpoll:
-    """An epoll that the kernel has no room in for a while."""
+    """An epoll that temporarily runs out of kernel resources."""
 
     def __init__(self, real, refusals):
         self._real, self._refusals = real, refusals
@@ -176,5 +176,5 @@ def test_no_turn_of_a_master_keeps_others_waiting(masters, tmp_path):
     turns = [json.loads(line) for line in report.read_text().splitlines()]
     assert len(turns) > 10
     assert max(turn["busy"] for turn in turns) < 20
-    # Where the processors are busy, what is cloned waits for its turn, and the master for that.
+    # On a busy host, the master waits for the cloned child to be scheduled.
     assert max(turn["slept"] for turn in turns) < 3000

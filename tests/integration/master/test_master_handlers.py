@@ -272,7 +272,7 @@ def test_post_jail_hook_without_a_jail_does_not_run(masters):
     assert master.stop() == 0
 
 
-# Files that set a hook off.
+# Files that trigger a hook.
 
 
 def test_touched_file_runs_its_hooks_once_for_each_change(masters):

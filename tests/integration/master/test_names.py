@@ -89,7 +89,7 @@ def test_rotated_pidfiles_release_no_run_twice(masters, shell):
 
 @pytest.mark.parametrize("way", ["apply", "reload"])
 def test_replacement_starts_after_predecessor_exits(masters, shell, way):
-    """Under a new name it would fight for its port, and lose."""
+    """Otherwise the renamed daemon would fail to bind its port."""
     journal = Journal(masters.directory / "journal")
 
     def text(name: str) -> str:

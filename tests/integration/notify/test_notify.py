@@ -280,7 +280,7 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
     master = begin(open_masters, puppet, "watchdog=1500ms,stopsignal=TERM")
     for _ in range(8):
         puppet.do(master, "notify", "WATCHDOG=1")
-        select.select([], [], [], 0.25)  # the rhythm of the feeding
+        select.select([], [], [], 0.25)  # the watchdog ping interval
     master.expect_silence("watchdog")
     master.wait_line("puppet: pid .* sent no watchdog ping for ")
     master.wait_line(r"puppet: watchdog: sending SIGABRT \(6\) to pid")
@@ -326,7 +326,7 @@ def test_any_process_feeds_where_all_may_notify(open_masters, puppet):
     assert puppet.do(master, "variable", "WATCHDOG_PID") == "-"
 
 
-# Hostile ones.
+# Hostile senders.
 
 
 def test_nonsense_changes_nothing(open_masters, puppet):
@@ -363,7 +363,7 @@ def processor_time(pid):
 @pytest.mark.parametrize("who", ["daemon", "stranger"])
 @pytest.mark.timing
 def test_flood_affects_only_its_sender(open_masters, puppet, who):
-    """The master takes a tenth of a processor for it, and the others have their turn."""
+    """The flood uses a tenth of a CPU in the master, and other daemons are still served."""
     other = Puppet(open_masters.directory, "other")
     try:
         more = other.line("ready=notify,watchdog=2")
@@ -388,7 +388,7 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
             for _ in range(10):
                 other.tell("notify WATCHDOG=1")
                 master.wait_output("^done notify ", timeout=2)
-                select.select([], [], [], 0.1)  # the rhythm of the feeding
+                select.select([], [], [], 0.1)  # the watchdog ping interval
             share = (processor_time(master.pid) - used) / (time.monotonic() - began)
             assert share < 0.4, f"{share:.0%} of a processor"
             master.expect_silence("watchdog")
@@ -402,7 +402,7 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
         other.close()
 
 
-# Real ones.
+# Real programs.
 
 
 def test_redis_that_is_supervised_by_systemd(masters):

@@ -228,7 +228,7 @@ def test_restarts_while_it_is_waited_for_leave_nothing(masters, puppet, way):
         pid = master.wait_started("puppet")
         master.wait_output("puppet at work")
         assert Path(f"/proc/{pid}").exists()
-    # A command may run just now, which takes a few.
+    # A probe command may be running, which uses a few descriptors.
     assert min(fds[3:]) <= fds[1] + 1
     assert master.stop() == 0
 
@@ -333,7 +333,7 @@ def test_every_way_in_a_jail(masters):
 
 
 def find_in_jail(master, name, variable):
-    """Return the pid, out here, of the program with a variable in its environment."""
+    """Return the host pid of the program that has a variable in its environment."""
     return next(
         pid
         for pid in master.family()

@@ -73,7 +73,7 @@ def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
         client.done("adopt", name="web", pid=scene.pid)
         web = client.daemon("web")
         assert (web["state"], web["pid"], web["restarts"]) == ("running", scene.pid, 0)
-        client.done("adopt", name="web", pid=scene.pid)  # it is that one already
+        client.done("adopt", name="web", pid=scene.pid)  # already adopted
         code, message = client.refused("adopt", name="web", pid=os.getpid())
         assert (code, message) == ("not-possible", "web: up; run lowsuper stop web first")
     master.wait_line(
@@ -89,7 +89,7 @@ def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
 
 
 def test_next_try_is_not_waited_for(scene):
-    """What is about to be started again is taken over at once, and then started no more."""
+    """A daemon in backoff is adopted immediately, and its pending restart is cancelled."""
     scene.start(keys="backoff=60s..60s")
     with scene.client() as client:
         client.wait("exited", "web", past={"web": 0})
@@ -156,7 +156,7 @@ def test_word_is_not_taken_for_everything(scene, which):
 
 
 def test_daemon_of_another_pidfile_is_not_this_one(scene):
-    """Neither that of this master nor that of one that has ended."""
+    """This applies to daemons of both the current master and a master that has exited."""
     other = scene.masters.directory / "other.pid"
     text = scene.text(more=f"attach-daemon2 = name=other,cmd={OTHER},pidfile={other},daemonize=1\n")
     master = scene.masters.start(text)

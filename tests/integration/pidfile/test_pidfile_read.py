@@ -62,7 +62,7 @@ def safe():
 
 @pytest.fixture(params=["openat2", ENOSYS, EPERM])
 def any_kernel(request, monkeypatch):
-    """Linux with openat2, without it, and with a filter that does not let it pass."""
+    """Simulate openat2 being available, missing, and blocked by a seccomp filter."""
     if request.param != "openat2":
 
         def refuse(*_args, **_named):
@@ -197,7 +197,7 @@ def test_special_or_hard_linked_file_is_refused_unopened(path, make, reason):
 
 @pytest.mark.usefixtures("any_kernel")
 def test_plain_file_is_opened(path):
-    """The control of the test above: an opening is seen."""
+    """Positive control for the previous test: an open is detected."""
     path.write_text("123\n")
     with opens(path) as was_opened:
         assert read_pidfile(str(path)).pid == 123
@@ -353,7 +353,7 @@ def test_file_that_is_replaced_again_and_again_is_reported(path, monkeypatch, mo
 
 @pytest.mark.parametrize("again", [False, True])
 def test_hard_link_that_is_removed_when_its_names_are_counted_is_not_read(path, monkeypatch, again):
-    """Then the secret has one name: its own. Making the link once more does not help either."""
+    """The secret's link count is then 1. Recreating the link must not succeed either."""
     secret = make_hard_link(path)
     look, stat_fd = _open_entry, os.fstat
 
@@ -441,7 +441,7 @@ def test_reading_while_another_writes_sees_one_or_the_other(path):
         while time.monotonic() < end:
             reading = read_pidfile(str(path))
             seen.add((reading.pid, reading.reason, reading.complete))
-    seen.discard((0, "keeps being replaced", False))  # no wonder
+    seen.discard((0, "keeps being replaced", False))  # expected in this race
     assert seen == {(22, "", True), (1111111, "", True)}
 
 

@@ -204,7 +204,7 @@ def test_keys_are_legible_and_different():
         key.isascii() and "/" not in key and key[0] != "." and len(key) < 130 for key in keys
     )
     assert keys[0].startswith("web.pid-")
-    assert make_key("/run/web.pid") == "web.pid-55619083551eccad"  # the next version's, too
+    assert make_key("/run/web.pid") == "web.pid-55619083551eccad"  # must be stable across releases
 
 
 # The files.
@@ -666,7 +666,7 @@ def test_end_of_a_killed_holder_is_reported_when_its_lock_is_free(store):
 
 
 def test_two_processes_never_have_it_both(store, tmp_path):
-    """Each takes the lock, makes a file that must not be there, and lets go, as fast as it can."""
+    """Each process repeatedly takes the lock, creates a file exclusively, and unlocks."""
     inside, failed = tmp_path / "inside", tmp_path / "failed"
 
     def compete(ready):

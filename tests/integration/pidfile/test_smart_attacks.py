@@ -81,7 +81,7 @@ class Scene:
         )
         self.all: list[Master] = []
         self.start()
-        wait_text(Path(self.other.mark), " up$")  # nobody else waits for that one
+        wait_text(Path(self.other.mark), " up$")  # no other step waits for this daemon
         self.pid = self.master.pid_of("web")
 
     def start(self) -> None:
@@ -126,7 +126,7 @@ class Scene:
         return int(found[-1]) if found else 0
 
     def wait_new_web(self, before: int) -> int:
-        """Wait until another instance of the daemon is up; there is one."""
+        """Wait until a new instance of the daemon is up and is the only one."""
         found = wait_until(
             lambda: (
                 (pids := self.web.running())
@@ -141,7 +141,7 @@ class Scene:
         return self.pid
 
     def lines(self) -> list[str]:
-        """Return what all masters have said."""
+        """Return the log lines of all masters."""
         for master in self.all:
             master.drain()
         return [line for master in self.all for line in master.lines]
@@ -174,7 +174,7 @@ def scene(open_masters, tmp_path, rung):
         found.close()
 
 
-# Numbers.
+# Forged pids.
 
 
 OF_OTHERS = f"the file belongs to uid {NOBODY}, the process to uid "
@@ -221,7 +221,7 @@ def test_number_of_another_process(scene, victim):
         rf"web: the pidfile \S+ refers to pid {number}\b.*(not trusted: {reason}|is not running)"
     )
 
-    # Named while the daemon runs, and a restart by touch: the daemon gets the signal.
+    # Forge the pid while the daemon runs, then restart by touch: the real daemon is signalled.
     scene.put(f"{number}\n")
     scene.touch.write_text("now")
     first = scene.pid
@@ -229,7 +229,7 @@ def test_number_of_another_process(scene, victim):
     scene.wait_new_web(first)
     assert f"{first} TERM {scene.master.pid}\n" in scene.journal.read_text()
 
-    # Named at its death: the next one is started all the same.
+    # The pidfile names it when the daemon dies; the daemon is restarted anyway.
     second = scene.pid
     scene.put(f"{number}\n")
     send(second, signal.SIGKILL)
@@ -254,7 +254,7 @@ def test_number_of_another_process(scene, victim):
 
 
 def test_process_of_another_user_that_runs_the_same_program(open_masters, tmp_path):
-    """What one's own user runs could be signalled by that user anyway; what others run not."""
+    """A user can signal its own processes anyway, but not those of other users."""
     masters = open_masters
     masters.allow_survivors()
     memcached = find_program("memcached")
@@ -284,7 +284,7 @@ def test_process_of_another_user_that_runs_the_same_program(open_masters, tmp_pa
         victim.wait()
 
 
-# Things that are no plain files.
+# Special files.
 
 
 def put_link(scene):
@@ -358,12 +358,12 @@ def put(scene, kind: str) -> str:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_special_file_as_pidfile(scene, kind):
-    """It is named in words, nothing waits for it, and once it is gone the daemon comes back."""
+    """The file type is logged, nothing blocks, and the daemon restarts once the file is removed."""
     what = put(scene, kind)
     assert scene.restart_plain() < AT_ONCE
     first = scene.pid
 
-    # While the daemon starts: it cannot write its pidfile, or only over what is there.
+    # During startup, the daemon either cannot write its pidfile or overwrites the existing file.
     send(first, signal.SIGKILL)
     scene.master.wait_line(rf"web: the pidfile \S+ {what}.*; starting")
     assert scene.restart_plain() < AT_ONCE
@@ -398,11 +398,11 @@ def test_lease(scene):
     scene.check()
 
 
-# Somebody who is quick.
+# Races with an attacker.
 
 
 def fight(scene, victims, ready):
-    """As nobody, put one thing after the other in the place of the pidfile, as fast as possible."""
+    """As the user nobody, keep replacing the pidfile as fast as possible."""
     os.chdir(scene.hole)
     chosen = random.Random(1)
     name = scene.pidfile.name
@@ -504,7 +504,7 @@ def test_flood_of_events(scene):
     scene.check()
 
 
-# Numbers that come again.
+# PID reuse.
 
 REUSE = """
 import os, signal, sys

@@ -140,7 +140,7 @@ def live(plain_spawner, still):
 
 
 def paths_of(leaves) -> list[str]:
-    """The names of leaves, which it closes."""
+    """Close the leaves and return their names."""
     found = list(leaves)
     for leaf in found:
         leaf.close()
@@ -285,7 +285,7 @@ def test_removed_leaf_is_not_populated(tree):
     leaf.release()
 
 
-# Leaves of another place.
+# Leaves under another cgroup.
 
 
 def test_open_leaf_finds_one_by_its_path(tree, live):
@@ -546,7 +546,7 @@ def test_domains_without_cgroups_find_nothing(plain_spawner):
 @needs_cgroups
 @pytest.mark.usefixtures("root")
 def test_dropped_master_can_make_and_remove_smart_leaves(tree):
-    """In a process of its own, since it moves itself and changes its user for good."""
+    """Runs in a subprocess, because it permanently changes its cgroup and user."""
     code = f"""
 import os
 from lowsuper.cgroup.paths import is_trusted
@@ -656,7 +656,7 @@ def test_exit_status_of_a_child_is_reported_and_leaves_it_a_zombie(plain_spawner
         for _ in range(2):
             assert exit_status(run.child.pidfd) == 7 << 8
         assert run.wait() == 7 << 8
-        # Reaped by us it is a process like others.
+        # Once reaped by the test, the child behaves like any other process.
         assert exit_status(run.child.pidfd) in (7 << 8, None)
 
 

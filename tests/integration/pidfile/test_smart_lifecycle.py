@@ -46,7 +46,7 @@ KINDS = ("background", "foreground", "smart2")
 
 
 class Case:
-    """One smart daemon `web` on one rung."""
+    """A smart daemon `web` with a given kill domain type."""
 
     def __init__(self, masters, domain_type: str = "cgroup", kind: str = "background", **keys):
         masters.allow_survivors()
@@ -84,12 +84,12 @@ class Case:
         return text.count(" up\n")
 
     def wait_ups(self, count: int) -> None:
-        """Wait until so many have noted that they run; it may be known before that they do."""
+        """Wait until enough instances have recorded their start, which may lag the master."""
         wait_text(self.journal, rf"(?s)(.* up\n){{{count}}}")
         assert self.ups() == count
 
     def wait_one(self, master: Master, timeout: float = 20.0) -> int:
-        """Wait until the master says that it is up, and there is one; return its pid."""
+        """Wait until the daemon is reported up and has exactly one instance; return its pid."""
 
         def look() -> int:
             pid = pid_up(query_states(master, ["web"])["web"])
@@ -105,7 +105,7 @@ each_kind = pytest.mark.parametrize("kind", KINDS)
 @each_rung
 @each_kind
 def test_one_start_for_many_masters(masters, rung, kind):
-    """Stop, SIGKILL and reload leave it alone, and each master knows it again."""
+    """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
     case = Case(masters, rung, kind)
     named = "" if rung == "cgroup" else f", kill domain {rung}"
     master = case.start()
@@ -149,7 +149,7 @@ def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
 @each_rung
 @each_kind
 def test_master_killed_at_any_moment_of_a_start(masters, rung, kind):
-    """Whatever it had come to: the next one has exactly one daemon."""
+    """However far the start got, the next master has exactly one instance."""
     case = Case(masters, rung, kind)
     chosen = random.Random(f"{rung} {kind}")
     masters.write(case.config())
@@ -180,7 +180,7 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(masters, rung, kind):
     case.keys["touch"] = touch
     case.start().kill()
     master = case.start()
-    for turn in range(2):  # an adopted one, and one of its own
+    for turn in range(2):  # first an adopted instance, then one that this master started
         pid = master.pid_of("web")
         case.wait_ups(turn + 1)
         touch.write_text(str(turn))
@@ -261,7 +261,7 @@ def test_master_is_idle(masters, rung, kind):
 
 
 def switches_of(pid: int) -> int:
-    """Return how often a process has slept or was made to wait, plus ticks of its work."""
+    """Return the number of context switches of a process plus its CPU ticks."""
     text = Path(f"/proc/{pid}/status").read_text()
     switches = [int(line.split()[1]) for line in text.splitlines() if "ctxt_switches" in line]
     return switches[0] + int(cpu_of(pid) * 100)
@@ -282,7 +282,7 @@ def runs_helper(pid: int) -> bool:
 
 
 def test_descriptors_do_not_grow(masters):
-    """Starts, adoptions, waiting masters and doubtful pidfiles give all back."""
+    """Starts, adoptions, waiting masters and mismatched pidfiles leak no descriptors."""
     case = Case(masters)
     case.start().kill()
     master = case.start()
@@ -325,7 +325,7 @@ def test_second_master_waits_and_takes_over(masters, rung, how):
     assert case.web.running() == {pid}
 
 
-# Not ready.
+# Readiness failures.
 
 NOT_READY = {
     "never": ("write=never", r"does not exist; the start command exited with 0"),
@@ -345,7 +345,7 @@ NOT_READY = {
 @each_rung
 @pytest.mark.parametrize("case_name", NOT_READY)
 def test_daemon_that_does_not_become_ready(masters, rung, case_name):
-    """It is said what was seen, and the earlier attempt is gone before the next one begins."""
+    """The cause is logged, and each attempt is gone before the next one starts."""
     words, finding = NOT_READY[case_name]
     if case_name == "wrong" and rung == "pidns":
         finding = (
@@ -358,7 +358,7 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     master = masters.begin(case.config())
     for _ in range(2):
         master.wait_line(rf"web: not ready after \S+ (ms|s): the pidfile {case.pidfile} {finding}")
-    # What is there now is one attempt, the launcher of which may be there still.
+    # The current processes belong to one attempt, whose launcher may still be running.
     sessions = set()
     for pid in case.web.running():
         with contextlib.suppress(ProcessLookupError):
@@ -385,7 +385,7 @@ def test_attempts_do_not_overlap(masters, rung):
 @pytest.mark.parametrize("text", ["", "nonsense\n", "1\n", None])
 @each_kind
 def test_pidfile_spoiled_under_a_live_daemon(masters, kind, text):
-    """Nothing is started; what lowsuper has written it writes again."""
+    """No instance is started; a pidfile written by lowsuper is rewritten."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim", kind)
     master = case.start()
     pid = master.pid_of("web")
@@ -416,7 +416,7 @@ def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
 
 
 def test_smart2_pidfile(masters):
-    """It is the daemon's, readable by all, and goes with it."""
+    """The pidfile belongs to the daemon, is world-readable, and is removed when it exits."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim", "smart2", max_throttle="1s")
     master = case.start()
     pid = master.pid_of("web")
@@ -428,7 +428,7 @@ def test_smart2_pidfile(masters):
     assert master.stop() == 0
 
 
-# Reloads that change it.
+# Reloads that change the daemon.
 
 
 @each_rung
@@ -449,7 +449,7 @@ def test_daemon_taken_out_of_the_file_runs_on(masters, rung):
 
 @each_rung
 def test_another_pidfile_after_a_reload(masters, rung):
-    """What is governed otherwise from now on is ended before; there are never two."""
+    """A daemon whose supervision changes is stopped first, so two instances never run."""
     case = Case(masters, rung)
     master = case.start()
     pid = master.pid_of("web")
@@ -490,7 +490,7 @@ def test_plain_becomes_smart_and_plain_again(masters, rung):
 
 @each_rung
 def test_notifypid(masters, rung):
-    """A stop and a reload tell it, once; nobody waits for what it makes of that."""
+    """Stop and reload each signal the daemon once, without waiting for its reaction."""
     case = Case(masters, rung, notifypid="true", stopsignal="USR1", reloadsignal="USR2")
     master = case.start()
     pid = master.pid_of("web")
@@ -508,7 +508,7 @@ def test_notifypid(masters, rung):
 @each_rung
 @pytest.mark.parametrize("adopted", [False, True])
 def test_control_protocol(masters, rung, adopted):
-    """Its end is the master's, with its exit status."""
+    """When the daemon exits, the master exits with the same status."""
     case = Case(masters, rung, "foreground", control="true")
     case.command = f"{PYTHON} {write_seven(case)} {case.pidfile} {case.journal}"
     master = case.start()
@@ -557,7 +557,7 @@ def test_upgrade_in_place(masters, rung):
     assert case.journal.read_text().count(" up\n") == 3
 
 
-# Places.
+# Directories and cgroups.
 
 
 @needs_root
@@ -595,7 +595,7 @@ def test_master_that_becomes_another_user(open_masters, configured):
 
 
 def test_state_directory_removed_while_it_runs(masters):
-    """It is said, nothing is started twice, and the next master makes a new one."""
+    """The removal is logged, no daemon starts twice, and the next master recreates it."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim")
     master = case.start()
     first = master.pid_of("web")
@@ -616,7 +616,7 @@ def test_state_directory_removed_while_it_runs(masters):
 
 @pytest.mark.parametrize("what", ["file", "link", "writable"])
 def test_state_directory_that_cannot_be_trusted(masters, what):
-    """The master does not start, and says what is wrong."""
+    """The master refuses to start and logs the reason."""
     case = Case(masters)
     state = masters.directory / "state"
     if what == "file":
@@ -635,7 +635,7 @@ def test_state_directory_that_cannot_be_trusted(masters, what):
 
 @needs_root
 def test_master_in_another_cgroup_than_the_last(masters):
-    """The daemon stays in its leaf, is known by it, and ends with all of it."""
+    """The daemon stays in its leaf cgroup, which identifies it and is killed along with it."""
     need(has_cgroups(), "cgroup v2 that can be written")
     case = Case(masters)
     touch = masters.directory / "touch"

@@ -71,7 +71,7 @@ class Walk:
         self.files = [masters.write(text, f"{place}.ini") for place in "ab"]
         self.live: list[Master | None] = [None, None]
         self.all: list[Master] = []
-        self.expected: dict[str, int] = {}  # pids of the last quiet point
+        self.expected: dict[str, int] = {}  # pids at the last steady state
         self.found: dict[str, int] = {}
         self.spoiled: set[str] = set()  # pidfiles that the walk has spoiled
         self.killed: set[str] = set()  # daemons that the walk has killed since
@@ -193,7 +193,7 @@ class Walk:
         return [master for master in self.live if master is not None]
 
     def find_wrong(self) -> str:
-        """Return why this is no quiet point, or ""."""
+        """Return why the state is not yet steady, or ""."""
         states = [query_states(master, self.names) for master in self.masters_live()]
         for daemon in self.daemons:
             running = daemon.running()
@@ -215,7 +215,7 @@ class Walk:
         return ""
 
     def names_right(self, daemon: MarkedDaemon, pid: int) -> bool:
-        """Return whether a pidfile names this process, by its number as its writer sees it."""
+        """Return whether a pidfile holds this process's pid in the writer's namespace."""
         if not pid:
             return False
         if self.is_inner and daemon.name != "fore":

@@ -106,9 +106,9 @@ def test_manually_stopped_daemon_is_not_activated(masters, server):
         waiting = socket.socket(socket.AF_UNIX)
         waiting.settimeout(60)
         waiting.connect(path)
-        assert client.done("restart", "web")["names"] == ["web"]  # turns go by
+        assert client.done("restart", "web")["names"] == ["web"]  # lets the event loop run
         assert client.daemon("tool")["run"] == 0
-        client.done("start", "*")  # which lets it be called again
+        client.done("start", "*")  # re-enables activation
         assert int(waiting.makefile().readline()) == client.daemon("tool")["pid"]
         waiting.close()
     assert master.stop() == 0

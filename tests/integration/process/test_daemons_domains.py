@@ -178,7 +178,7 @@ def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
     for _ in range(8):
         master.wait_output("settled")
     master.signal(signal.SIGTERM)
-    assert master.wait(6) == 0  # in turn it would take more than 8 s
+    assert master.wait(6) == 0  # sequential stops would take more than 8 s
     for number in range(8):
         assert master.has_said(rf"web{number}: still running after [\d.]+ s; sending SIGKILL")
         assert master.has_said(rf"web{number}: pid \d+ was killed by SIGKILL")

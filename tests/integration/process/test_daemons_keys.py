@@ -30,7 +30,7 @@ def show(masters, text, **keywords):
 @pytest.mark.parametrize(("word", "code"), [("0", 0), ("7", 7), ("-s KILL", 137), ("-s INT", 130)])
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
 def test_control_daemon_ends_the_master_with_its_status(masters, word, code, rung):
-    """uWSGI: 0, whatever the daemon's status was."""
+    """uWSGI exits with 0 regardless of the daemon's status."""
     if rung == "cgroup" and not IS_ROOT:
         pytest.skip("needs: root")
     master = masters.begin(
@@ -77,7 +77,7 @@ def test_stopped_control_daemon_leaves_the_status_0(masters):
 
 @pytest.mark.parametrize("signal_name", ["QUIT", "SIGUSR1", "2", "sigint"])
 def test_stopsignal_by_name_and_number(masters, signal_name):
-    """uWSGI: a name is 0, no signal at all."""
+    """uWSGI parses a signal name as 0 and sends no signal."""
     wanted = {"QUIT": "QUIT", "SIGUSR1": "USR1", "2": "INT", "sigint": "INT"}[signal_name]
     master = masters.start(
         f"attach-daemon2 = cmd={{D}}/say_signals.py {wanted},name=one,stopsignal={signal_name}"
@@ -272,7 +272,7 @@ def test_daemons_output_is_the_masters(masters):
     assert master.stop() == 0
 
 
-# Place and environment.
+# Working directory and environment.
 
 
 def test_chdir_of_the_instance_and_of_the_daemon(masters):
@@ -347,7 +347,7 @@ def test_lowsuper_section_is_read_like_uwsgis(masters):
 
 
 def test_shell_syntax_keeps_the_pid_of_the_daemon(masters):
-    """uWSGI's dash stays between, and the real daemon is a grandchild."""
+    """In uWSGI, dash remains as an intermediate process and the daemon is a grandchild."""
     master, found = show(masters, "attach-daemon2 = cmd=FOO=1 SHOW 2>&1 </dev/zero,name=web")
     assert found["pid"] == master.pid_of("web")
     assert found["env"]["FOO"] == "1"
@@ -424,7 +424,7 @@ def identity(found):
     ],
 )
 def test_daemon_becomes_its_user(open_masters, keys, wanted):
-    """uWSGI keeps root's supplementary groups, and takes a name for 0."""
+    """uWSGI keeps root's supplementary groups and parses a user name as uid 0."""
     master, found = show(open_masters, f"attach-daemon2 = cmd=SHOW,name=one,{keys}")
     uid, gid, groups = identity(found)
     assert (uid, gid) == wanted[:2]

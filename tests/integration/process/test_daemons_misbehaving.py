@@ -273,7 +273,7 @@ def test_dropped_lines_are_counted(masters):
     fifo = os.open(masters.directory / "fifo", os.O_WRONLY)
     for _ in range(120):
         os.write(fifo, b"s")
-        select.select([], [], [], 0.005)  # each in a turn of its own
+        select.select([], [], [], 0.005)  # each in a separate loop iteration
     os.close(fifo)
     text = b""
     while b"did not keep up" not in text:
@@ -399,7 +399,7 @@ def unprivileged():
 
 
 def in_mounts(script):
-    """Return the words that run a program in mounts of its own, after a shell command."""
+    """Return a prefix that runs a shell command and a program in a private mount namespace."""
     words = ("--mount", "--propagation", "private", "sh", "-c", f'{script}\nexec "$@"', "sh")
     return (find_program("unshare"), *words)
 

@@ -91,7 +91,7 @@ def test_role_stays_with_what_the_daemon_left_until_it_is_killed(spawner, role, 
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     env = {"envp": (b"PATH=/usr/bin:/bin", b"FIFO=" + os.fsencode(fifo))}
-    # The rest is deaf to SIGTERM, has a session of its own, and an orphan below it.
+    # The leftover process ignores SIGTERM, has a separate session, and has created an orphan.
     left = "setsid sh -c '(sleep 1000 &) ; printf x >&3; exec sleep 1000'"
     with RoleRun(spawner, role, f"trap '' TERM; {left} & read line <$FIFO; exit 3", **env) as run:
         run.start()
@@ -340,7 +340,7 @@ def test_orphaned_shim_takes_a_signal_for_all_below_it(spawner, number):
         run.start()
         run.expect(b"xx")
         run.orphan()
-        # At once: it may see both in the same turn.
+        # Do not wait, so that the helper may receive both in the same iteration.
         assert send_signal(run.child.pidfd, number)
         assert read_all(run.pipe) == b""
         ended_by = SIGTERM if number == SIGTERM else SIGKILL

@@ -54,7 +54,7 @@ def line(name: str = "web", *more: str) -> str:
 
 @pytest.mark.parametrize("keys", [(), ("ns_pid = true",), ("kill-domain",)], ids=str)
 def test_daemon_finds_its_sockets(masters, keys):
-    """With the number that it has itself, in whatever pid namespace, and below whatever."""
+    """LISTEN_PID is the daemon's own pid, regardless of its PID namespace and parent."""
     if keys and "ns_pid" in keys[0] and os.getuid():
         pytest.skip("needs: root")
     head = "kill-domain = shim\n" if keys == ("kill-domain",) else ""

@@ -34,7 +34,7 @@ def daemon(name, *lines):
 
 
 def find_spares(master):
-    """Return the pids of the processes that wait, by their daemons."""
+    """Return the pids of the spare processes, by daemon."""
     found = {}
     for pid in children_of(master.pid):
         words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
@@ -67,7 +67,7 @@ def crash(masters, master, name):
 
 
 def test_next_process_is_the_daemon_as_it_would_be_now(masters):
-    """Whatever can change without a reload counts: a link, a file of variables."""
+    """Changes that need no reload take effect, such as a symlink or an environment file."""
     for release in ("1", "2"):
         (masters.directory / release).mkdir()
     link, variables = masters.directory / "current", masters.directory / "variables"
@@ -83,7 +83,7 @@ def test_next_process_is_the_daemon_as_it_would_be_now(masters):
     first = {name: shown(masters.directory / f"{name}.shown") for name in names}
     plain, linked, same, changed = wait_spares(master, *names)
 
-    os.kill(plain, signal.SIGTERM)  # it is blocked there, and not for the daemon
+    os.kill(plain, signal.SIGTERM)  # blocked in the spare, and must not reach the daemon
     pid, found = crash(masters, master, "plain")
     assert pid == found["pid"] == found["sid"] == plain
     for key in ("ppid", "cwd", "umask", "env", "nofile"):

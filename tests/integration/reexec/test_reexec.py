@@ -74,7 +74,7 @@ def test_program_that_cannot_go_on_is_not_become(masters, program, text, why):
 
 @contextlib.contextmanager
 def let_everybody_in(*paths):
-    """Show these directories below parents that only root may enter, in the mounts of this test."""
+    """Make directories under root-only parents accessible in the test's mount namespace."""
     found = {}
     for path in map(Path, paths):
         closed = [each for each in reversed(path.parents) if not each.stat().st_mode & 1]
@@ -168,7 +168,7 @@ log_maxsize = 100M
 
     def ask():
         with Client(socket_of(masters)) as client:
-            while not is_over.wait(0.05):  # in between the others are to have their turn
+            while not is_over.wait(0.05):  # lets the other threads run
                 asked.append(client.done("restart", "asked"))
                 client.wait("running", "asked", past=asked[-1]["runs"])
 

@@ -33,7 +33,7 @@ def look(legion, number):
 
 @pytest.mark.parametrize("kind", [{}, {"smart": True, "words": "end=TERM background"}])
 def test_no_node_notices(legion, kind):
-    """Neither of the lord nor of a follower, for longer than any lease lasts."""
+    """A re-exec of the lord or a follower goes unnoticed, even after a full lease period."""
     legion.masters.allow_survivors()
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, **kind)

@@ -31,7 +31,7 @@ def faults(reading):
     ]
 
 
-# Places.
+# Source locations.
 
 
 def test_every_value_keeps_its_file_and_line_through_includes():

@@ -119,7 +119,7 @@ def test_cgroups_cannot_be_asked_for_in_a_jail():
     ]
 
 
-# The other ways.
+# Other jail modes.
 
 
 def bare(way, root=None, **more):

@@ -135,7 +135,7 @@ def test_bad_link_is_one_clear_problem(text, reason):
     link, (found,) = parse_link(text)
     assert link is None
     assert reason in found
-    if "%" not in text:  # which has a meaning in a file
+    if "%" not in text:  # % is special in a configuration file
         assert reasons_of(*BASE, f"namespace-net-link = {text}") == [found]
 
 

@@ -169,7 +169,7 @@ def test_pattern_matches_as_in_a_shell():
         if "[" in pattern and ("--" in pattern or "-]" in pattern or "[-" in pattern):
             continue  # fnmatch handles unterminated ranges differently
         if any(low > high for low, high in zip(pattern, pattern[2:], strict=False)):
-            continue  # and those that run backwards
+            continue  # also skip reversed ranges
         assert matches(pattern, name) == fnmatch.fnmatchcase(name, pattern), (pattern, name)
 
 
@@ -273,7 +273,7 @@ REST, NEW = Backoff(3, 1, 9), Up(1, 0, 1, 5)
         (EXITED, Down(3), 2, 2, True),
         (EXITED, Stopping(3, 0, 9, 0, 1, 5, "down"), None, 3, False),
         (EXITED, Stopping(3, 0, 9, 0, 1, 5, "down", main_exited=True), None, 3, True),
-        # Taken out and put back, before the waiting began or since.
+        # Removed and added again, before or during the wait.
         (RUNNING, NEW, 3, 1, True),
         (RUNNING, NEW, 3, 3, True),
         (EXITED, NEW, None, 3, True),

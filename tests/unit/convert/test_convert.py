@@ -70,7 +70,7 @@ def test_arbitrary_arguments_and_variables_are_preserved(words, value):
 
 
 def convert(parse, text, name="x", *more):
-    """Return the daemons that lowsuper reads in what a file becomes, by name, and the new file."""
+    """Convert a file; return the resulting daemons by name, and the new file."""
     spec, new = read_back(parse(text, f"{HERE}/{name}", *more))
     return {daemon.name: daemon for daemon in spec.daemons}, new
 
@@ -142,7 +142,7 @@ def test_program_without_autostart_is_manual():
 @pytest.mark.parametrize(
     ("keys", "limit", "longest"),
     [
-        ("", (6, 12), 1),  # as many seconds of pauses as supervisord makes: 1, 2 and 3
+        ("", (6, 12), 1),  # supervisord's total backoff: 1, 2 and 3 seconds
         ("startretries=1\nstartsecs=10\n", (1, 10), 1),
         ("startretries=0\n", (1, 2), 1),
         ("startsecs=0\n", None, 1),  # no exit counts as premature

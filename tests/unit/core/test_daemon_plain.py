@@ -714,7 +714,7 @@ def test_backoff_when_the_failure_is_reported_late_reports_it():
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", SECOND)]
 
 
-# Others that it needs.
+# Dependencies.
 
 
 @pytest.mark.parametrize("needs", [{"requires": ("db",)}, {"wants": ("db",)}])

@@ -446,7 +446,7 @@ def only(actions, kind):
 
 
 class Play:
-    """A daemon and the events that befall it; `done` has the actions of the last step."""
+    """Feeds events to a daemon; `done` holds the actions of the last step."""
 
     def __init__(self, spec=SPEC, state=None, now=NOW):
         self.spec, self.now, self.done, self.all = spec, now, (), []
@@ -528,7 +528,7 @@ def test_step_when_event_is_of_another_run_changes_nothing(spec, state, event, o
     assert step(spec, before, EVENTS[event].replace(run=other), NOW) == (before, ())
 
 
-# Looking.
+# Lookup.
 
 
 def test_start_begins_with_a_lookup():
@@ -934,7 +934,7 @@ def test_failed_exit_waits_briefly_for_a_successor_then_stops_leftovers(status):
     assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, SUCCESSOR_TIMEOUT)]
     assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT)]
     play(PidfileChanged(), after=SUCCESSOR_TIMEOUT // 2).absent(left=True)
-    assert play.done == ()  # it waits no longer for that
+    assert play.done == ()  # the deadline is not extended
     play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT // 2)
     assert play.done == (FindRunning(RUN),)
     assert not play.count(SendSignal)
@@ -1112,7 +1112,7 @@ def test_pidfile_removed_from_a_live_daemon_is_reported_once_and_starts_nothing(
     assert play.state.pidfile_state == PIDFILE_SUSPECT
     assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
     play(PidfileChanged(), after=MISMATCH_GRACE_PERIOD // 2).absent(left=True)
-    assert play.done == ()  # no doubt lasts longer for that
+    assert play.done == ()  # the mismatch deadline is not extended
     play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD // 2)
     assert play.state.pidfile_state == PIDFILE_RECHECK
     assert play.done == (FindRunning(RUN),)
@@ -1175,7 +1175,7 @@ def test_pidfile_mismatch_is_cleared_when_the_run_ends(event):
         before = play.state
         assert (
             play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD).state == before
-        )  # of the doubt, and late
+        )  # a stale timer from the mismatch
 
 
 def test_pidfile_that_cannot_be_checked_under_a_live_daemon_is_reported_once():
@@ -1424,7 +1424,7 @@ def test_down_ignores_events():
 
 
 def test_exit_with_failed_lookup_retries_after_a_delay():
-    """Another may have taken its place."""
+    """A successor may have replaced the process."""
     play = up().exited(9)(LookupFailed(RUN, FINDING))
     assert play.state == Backoff(RUN, 0, play.now + SECOND)
     assert notes(play.done) == [DaemonDied("db", 77, 9, 60 * SECOND, False, SECOND, False)]

@@ -89,7 +89,7 @@ EVENTS = (
 
 
 def find_acting():
-    """Return the pairs of classes of which some values do something."""
+    """Return the pairs of classes for which some values have an effect."""
     return {
         (type(state), type(event))
         for spec, state, event in product(SPECS, STATES, EVENTS)

@@ -11,7 +11,7 @@ from lowsuper.core.master import ENDED, RUNNING
 from tests.unit.core.test_master import Play, config, daemon
 
 COUNT = 400
-MOST = 2.0  # seconds of processor time for all that happens to a group; it takes a tenth of that
+MOST = 2.0  # CPU seconds for all operations on a group; ten times the usual cost
 
 
 def run(action, names):

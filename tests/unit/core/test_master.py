@@ -152,7 +152,7 @@ def notes(actions):
 
 
 def acts(actions):
-    """The actions without the words."""
+    """Return the actions other than log messages."""
     return [action for action in actions if not isinstance(action, Log)]
 
 
@@ -438,7 +438,7 @@ def test_hook_of_post_jail_is_not_the_masters_business():
     assert not [action for action in play.step(Boot()) if isinstance(action, RunHook)]
 
 
-# Hooks that a file sets off.
+# Hooks triggered by a file.
 
 
 def test_touch_hook_runs_when_its_file_changes():
@@ -704,7 +704,7 @@ def test_daemon_that_has_ended_waits_for_its_dependencies():
     assert play.step(AwaitDependencies("c")) == []
     play.daemons |= {"a": UP, "b": UP.replace(ready=False)}
     assert play.step(DaemonStateChanged()) == []
-    play.daemons["b"] = Backoff(1, 1, 9)  # an attempt has failed: that was its chance
+    play.daemons["b"] = Backoff(1, 1, 9)  # one failed attempt ends the wait
     assert play.step(DaemonStateChanged()) == [Dispatch("c", DependenciesReady())]
     assert play.step(DaemonStateChanged()) == []
 
@@ -1331,7 +1331,7 @@ def test_signal_when_it_changes_nothing(number, actions):
     assert play.state == before
 
 
-# Daemons that run at certain times.
+# Scheduled daemons.
 
 BACKUP = daemon("backup", kind="oneshot", restart="never", at=("30 4 * * *",))
 

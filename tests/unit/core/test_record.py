@@ -137,7 +137,7 @@ def test_records_know_each_other(made):
 
 
 def test_records_release_their_field_values(made):
-    """Also where they hold each other: the collector has to see through them."""
+    """This includes reference cycles, so the garbage collector must traverse records."""
 
     class Held:
         pass

@@ -60,7 +60,7 @@ class Play:
         self.said = []
 
     def do(self, *events, after=0.0):
-        """Return the actions of these events, but for what is said."""
+        """Return the actions for these events, excluding log messages."""
         self.now += int(after * SECOND)
         done = []
         for event in events:
@@ -141,7 +141,7 @@ def test_jail_that_dies_is_made_again_after_growing_pauses():
         assert play.do(JailTimerExpired(), after=pauses[-1]) == [CreateJail()]
         play.do(JailEntered(), JailReady())
     assert pauses == [1, 1, 2, 3]
-    # One that has run for long is made again at once.
+    # A jail that has run for a long time is recreated immediately.
     assert play.do(KILLED, after=40) == [SetJailTimer(None), CreateJail()]
 
 

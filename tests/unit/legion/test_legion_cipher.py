@@ -221,7 +221,7 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
             "decryption failed (wrong secret, cipher or IV)",
         ),
     ],
-    # Of what is sealed each time anew, each process of the tests would make another name.
+    # Ciphertexts are randomized, so each worker would generate different test IDs.
     ids=lambda value: "data" if isinstance(value, bytes) else None,
 )
 def test_invalid_datagram_is_rejected_with_a_reason(cipher, data, reason):

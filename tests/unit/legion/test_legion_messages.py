@@ -201,7 +201,7 @@ def test_message_that_cannot_be_made_shorter_reports_it(message):
 
 
 def read(data):
-    """Return the message, or None if it is refused with a phrase."""
+    """Return the message, or None if it is rejected with a reason."""
     try:
         return decode(data, ALL)
     except ValueError as error:

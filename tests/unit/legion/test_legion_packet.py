@@ -247,7 +247,7 @@ def test_decode_when_data_ends_early_raises_value_error(data):
 
 
 def read(data):
-    """Return the packet, or None if it is refused with a phrase."""
+    """Return the packet, or None if it is rejected with a reason."""
     try:
         return decode(data)
     except ValueError as error:

@@ -266,10 +266,10 @@ KEPT = "recorded by lowsuper"
 @pytest.mark.parametrize(
     ("claim", "named", "recorded", "decision"),
     [
-        # It is the recorded one.
+        # The pidfile names the recorded process.
         (CLAIM, NAMED, NAMED, AdoptionDecision("recorded", KEPT)),
         (CLAIM.replace(other="db"), NAMED, NAMED, AdoptionDecision("recorded", KEPT)),
-        # The recorded one lives, and the file says something else.
+        # The recorded process is alive, but the pidfile does not name it.
         (CLAIM.replace(in_domain=True), NAMED, OTHER, AdoptionDecision("named", BELIEVED)),
         (
             SAFE,
@@ -322,7 +322,7 @@ KEPT = "recorded by lowsuper"
             OTHER,
             AdoptionDecision("recorded", KEPT, "the pidfile /tmp/web.pid is empty", True),
         ),
-        # There is no recorded one.
+        # No process is recorded.
         (CLAIM, DAEMON, None, AdoptionDecision("named", "the process runs /usr/bin/memcached")),
         (
             CLAIM,

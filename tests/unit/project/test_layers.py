@@ -14,12 +14,12 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 
 LAYERS = (
-    *("core", "config"),  # decide, and never touch the machine
-    "linux",  # touches it, and never decides
+    *("core", "config"),  # pure decisions, no system calls
+    "linux",  # makes system calls but no decisions
     *("cgroup", "process", "pidfile", "log", "hooks", "notify", "timers", "network"),
     *("legion", "control"),
     *("stats", "image", "jail", "check", "convert"),
-    *("master", "run", "init"),  # know all subjects
+    *("master", "run", "init"),  # may use all subsystems
     *("client", "ctl"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
@@ -55,7 +55,7 @@ STDLIB_OF_PURE_BY_MODULE = {
     "core.spec.crontab": {"cronsim", "datetime"},
     "core.base.jsonline": {"_json"},
 }
-STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json", "os.strerror"}  # where something is wrong already
+STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json", "os.strerror"}  # only on error paths
 
 
 def module_of(path):

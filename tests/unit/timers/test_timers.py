@@ -33,7 +33,7 @@ def at(text):
         ("30 4 * * *", "2026-12-23 03:29:59", "2026-12-23 03:30"),
         ("30 4 * * *", "2026-12-23 03:30:00", "2026-12-24 03:30"),
         ("0 0 29 2 *", "2026-12-23 03:30:00", "2028-02-28 23:00"),
-        # In spring 02:30 is left out.
+        # In spring, 02:30 is skipped.
         ("30 2 * * *", "2026-03-28 12:00:00", "2026-03-29 01:00"),
         # In autumn the hour repeats; an hourly job runs both times.
         ("30 2 * * *", "2026-10-24 12:00:00", "2026-10-25 00:30"),
@@ -104,7 +104,7 @@ class Clock:
 
 
 class Owner:
-    """Stands for the master."""
+    """A fake master."""
 
     def __init__(self):
         self.due, self.lines = [], []
@@ -125,7 +125,7 @@ def daemon(name="a", **fields):
 
 @pytest.fixture
 def begin(monkeypatch):
-    """Return a function that begins with daemons; it returns timetable, clock and owner."""
+    """Return a function that schedules daemons and returns the timetable, clock and owner."""
 
     def start(*daemons, zone="UTC0"):
         monkeypatch.setattr(scheduler, "AlarmClock", Clock)
