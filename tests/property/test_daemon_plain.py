@@ -237,7 +237,7 @@ def test_step_is_total_and_deterministic(spec, state, event, now):
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
 @settings(max_examples=times(600), deadline=None)
-def test_step_that_makes_ready_has_it_checked(spec, state, event, now):
+def test_becoming_ready_starts_the_checks(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     checks = [action for action in actions if isinstance(action, ScheduleHealthCheck)]
     assert all(each.run == after.run and each.at > now for each in checks)
@@ -294,7 +294,7 @@ def test_step_starts_at_most_one_run_and_increments_the_counter(spec, state, eve
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
 @settings(max_examples=times(600), deadline=None)
-def test_step_that_goes_down_reports_it_once_and_lets_go(spec, state, event, now):
+def test_going_down_is_reported_once_and_releases_the_daemon(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     kinds = [type(action) for action in actions]
     over = isinstance(after, Finished) and not isinstance(state, Finished)

@@ -271,7 +271,7 @@ def with_b(**changes):
     return READY.replace(members=(KNOWN_A, KNOWN_B.replace(**changes)))
 
 
-def test_node_becomes_lord_when_nothing_stands_against_it():
+def test_node_becomes_lord_when_all_conditions_are_met():
     become_lord()
 
 
@@ -306,7 +306,7 @@ def test_any_unmet_condition_prevents_leadership(rules, node):
     assert not any(isinstance(action, ExtendLease) for action in actions)
 
 
-def test_lord_when_a_master_says_before_it_has_read_the_lease_that_nothing_runs_waits():
+def test_lord_ignores_an_idle_report_that_predates_the_lease():
     rules, node = PLAIN.replace(suspension=SECOND), become_lord()
     node, _ = step(rules, node, HookFailed(), NOW + 1, WALL)
     assert node.state == RESIGNING
@@ -323,7 +323,7 @@ def test_lord_when_a_master_says_before_it_has_read_the_lease_that_nothing_runs_
     assert next(a for a in actions if isinstance(a, SendPacket)).packet.dead
 
 
-def test_lord_whose_next_lease_is_on_its_way_does_not_believe_that_nothing_runs():
+def test_lord_ignores_an_idle_report_while_a_lease_is_in_flight():
     node = become_lord()
     node, _ = step(PLAIN, node, BusyReported(busy=False, until=node.leased), NOW + 1, WALL)
     node = node.replace(sent=(*node.sent, SentPacket(8, NOW + SECOND)))
@@ -418,7 +418,7 @@ def says(member, seq, *, heard=((ME, 7),), **changes):
         *("no seq any more", "a goodbye of before"),
     ],
 )
-def test_member_whose_packet_is_not_to_be_believed_stays_as_it_is(packet):
+def test_untrusted_packet_leaves_the_member_unchanged(packet):
     node, _ = step(PLAIN, READY, PacketReceived(packet), NOW + SECOND, WALL)
     assert node.members[1] == KNOWN_B
 
@@ -439,7 +439,7 @@ def test_departed_member_does_not_come_back_by_an_older_packet():
     assert [member.uuid for member in node.members] == [A, B]
 
 
-def test_node_that_is_met_is_no_member_until_it_echoes_us():
+def test_new_node_becomes_a_member_only_after_an_echo():
     node = READY.replace(members=(KNOWN_A,))
     node, actions = step(PLAIN, node, PacketReceived(says(KNOWN_B, 1, heard=())), NOW, WALL)
     assert [(member.uuid, member.is_confirmed) for member in node.members] == [

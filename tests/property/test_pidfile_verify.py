@@ -109,7 +109,7 @@ def test_no_process_is_trusted_without_one_of_the_three_proofs(process, claim):
 
 
 @given(PROCESSES, CLAIMS, CLAIMS)
-def test_more_proof_never_takes_belief_away(process, claim, more):
+def test_more_evidence_never_reduces_trust(process, claim, more):
     reading = claim.reading
     stronger = claim.replace(
         in_domain=claim.in_domain or more.in_domain,
@@ -153,7 +153,7 @@ def test_decision_is_justified_and_has_a_diagnostic(claim, named, recorded):
 
 
 @given(NOTHING, st.none() | PROCESSES)
-def test_a_file_without_a_number_starts_nothing_beside_a_live_daemon(reading, recorded):
+def test_pidfile_without_a_pid_never_duplicates_a_live_daemon(reading, recorded):
     decision = decide("/x.pid", PidfileClaim(reading, 99), None, recorded)
     assert decision.which == ("" if recorded is None else "recorded")
     assert decision.finding == f"the pidfile /x.pid {reading.reason}"

@@ -245,7 +245,7 @@ def test_link_with_dots_in_the_jail_stays_in_the_jail(tree):
     assert answer["inside"] is True
 
 
-def test_link_of_another_user_leads_no_mount_anywhere(tree, tmp_path):
+def test_symlink_of_another_user_cannot_redirect_a_mount(tree, tmp_path):
     """The user could otherwise make a directory that they own appear as the jail's /etc."""
     kept = tmp_path / "kept"
     kept.mkdir()

@@ -152,7 +152,7 @@ def test_back_to_back_reloads_complete():
     assert set(up(world)) == {"a", "b"}
 
 
-def test_restart_of_a_daemon_that_is_ending_takes_the_new_configuration():
+def test_restart_of_a_stopping_daemon_uses_the_new_configuration():
     script = {"a": [Behaviour(stops_after=SECOND), Behaviour()]}
     world = SimulatedMaster(config(daemon("a"), daemon("b")), scripts=script).boot().run(SECOND)
     world.apply(config(daemon("a", kind="oneshot", every=60 * SECOND), daemon("b")))

@@ -329,7 +329,7 @@ def test_secret_that_is_changed_node_by_node_leaves_no_gap():
     check_safety(world)
 
 
-def test_higher_valor_with_nopreempt_comes_when_the_lord_goes():
+def test_higher_valor_with_nopreempt_waits_until_the_lord_leaves():
     world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), 1)
     for number in (1, 2):
         world.nodes[number].start()
@@ -645,7 +645,7 @@ def test_uwsgi_that_is_alone_is_the_lord_after_two_rounds():
 
 
 @pytest.mark.parametrize(("pause", "silent"), [(900 * MS, True), (3 * SECOND, False)])
-def test_uwsgi_that_hears_something_every_second_falls_silent(pause, silent):
+def test_uwsgi_receiving_a_packet_every_second_stops_announcing(pause, silent):
     world = LegionSimulation(Plan("u", (9,), quorum=0), 1).start_all()
     world.run(5 * SECOND)
     peer = Packet("legion", 5, 0, "peer", 1, "a" * 36)

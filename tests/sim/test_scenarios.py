@@ -166,7 +166,7 @@ def test_stop_when_it_hangs_before_exec_kills_at_once(seed):
     assert world.finished_at == begin
 
 
-def test_stop_in_the_turn_of_the_boot_ends_cleanly(seed):
+def test_stop_in_the_same_iteration_as_boot_exits_cleanly(seed):
     world = SimulatedMaster(
         config(daemon("a"), daemon("b")), seed, {"a": [Behaviour(clone_errno=EAGAIN)]}
     )
@@ -218,7 +218,7 @@ def test_stop_when_touched_meanwhile_does_not_restart(seed):
     assert len(world.spawned["a"]) == 1
 
 
-def test_stop_when_starting_timer_goes_off_in_the_same_turn_keeps_its_stop_timeout(seed):
+def test_simultaneous_start_timer_does_not_shorten_the_stop_timeout(seed):
     """The timer of the start must not be taken for the deadline of the stop."""
     world = start(
         daemon("a", stop_timeout=5 * SECOND),
@@ -270,7 +270,7 @@ def test_crash_after_four_seconds_restarts_at_once(seed):
     assert [note.retry_delay for note in world.said(DaemonDied)] == [0, 0]
 
 
-def test_crash_when_children_are_left_ends_them_before_the_next_start(seed):
+def test_leftover_children_are_stopped_before_a_crash_restart(seed):
     first = Behaviour(lives=5 * SECOND, leaves=2, leaves_stop_after=None)
     world = start(
         daemon("a", stop_timeout=4 * SECOND),
@@ -543,7 +543,7 @@ def test_child_left_by_control_daemon_is_stopped_first(seed):
     assert world.code == 7
 
 
-def test_control_when_term_comes_in_the_same_turn_leaves_the_others_their_stop_timeout(seed):
+def test_control_exit_with_simultaneous_sigterm_preserves_stop_timeouts(seed):
     world = start(
         daemon("c", control=True),
         daemon("a"),
@@ -557,7 +557,7 @@ def test_control_when_term_comes_in_the_same_turn_leaves_the_others_their_stop_t
     assert not world.said(DaemonKilled)
 
 
-def test_control_when_two_end_at_once_leaves_the_others_their_stop_timeout(seed):
+def test_simultaneous_control_exits_preserve_stop_timeouts(seed):
     world = start(
         daemon("c", control=True),
         daemon("d", control=True),
@@ -730,7 +730,7 @@ def test_client_that_ends_with_its_database_waits_for_it(seed):
 # Health.
 
 
-def test_sick_daemon_is_restarted_until_it_is_well(seed):
+def test_unhealthy_daemon_is_restarted_until_healthy(seed):
     script = {"a": [Behaviour(sick_after=30 * SECOND), Behaviour()]}
     spec = daemon("a", health=ProbeSpec("tcp", "localhost:1"), health_every=5 * SECOND)
     world = start(spec, daemon("b", after=("a",)), seed=seed, scripts=script, duration=39 * SECOND)

@@ -97,7 +97,7 @@ def test_master_killed_and_the_pidfile_removed_and_the_next_finds_it_by_its_reco
     assert host.launches == {PATH: 1}
 
 
-def test_master_killed_while_it_waits_for_the_pidfile_and_the_next_goes_on_waiting(host):
+def test_next_master_resumes_waiting_for_the_pidfile(host):
     first = master(host, program=FORKS, duration=SECOND + SECOND // 2)
     first.kill_master()
     second = master(host, program=FORKS)
@@ -368,7 +368,7 @@ def test_pidfile_of_smart2_is_written_again(host, number):
     assert len(world.said(PidfileMismatch)) == 1
 
 
-def test_pidfile_of_smart2_goes_with_the_daemon(host):
+def test_smart2_pidfile_is_removed_when_the_daemon_exits(host):
     world = master(host, smart(daemonize=True), program=Program(writes="never", lives=SECOND))
     world.terminate()
     host.run(10 * SECOND)
@@ -448,7 +448,7 @@ def test_stop_while_it_is_restarted_waits_until_it_is_gone(host):
     assert not host.living(PATH)
 
 
-def test_plain_one_in_the_background_lets_others_start_and_is_watched(host):
+def test_backgrounded_plain_daemon_is_watched_and_unblocks_others(host):
     plain = Behaviour(lives=0, status=0, leaves=1)
     world = SimulatedMaster(
         config(daemon("p"), daemon("q", after=("p",))), host.seed, {"p": [plain]}, host=host

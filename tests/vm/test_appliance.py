@@ -24,7 +24,7 @@ def appliance(images, tmp_path):
     return run
 
 
-def test_appliance_is_made_of_its_example_and_lets_its_owner_in(appliance, tmp_path):
+def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
     made = appliance("build")
     if "kernel module " in made.stderr:
         pytest.skip(f"needs: {made.stderr.strip()}")  # Debian's older kernel has no such watchdog
@@ -73,7 +73,7 @@ ready = tcp:10.5.0.2:80
 """
 
 
-def test_daemon_that_is_a_master_of_its_own_has_what_its_jail_needs(appliance, tmp_path):
+def test_nested_master_has_the_prerequisites_of_its_jail(appliance, tmp_path):
     (tmp_path / "jail.ini").write_text(JAIL)
     (tmp_path / "machine.ini").write_text(MACHINE)
     added = f"--add={tmp_path}/jail.ini:/etc/lowsuper/jail.ini"
@@ -86,7 +86,7 @@ def test_daemon_that_is_a_master_of_its_own_has_what_its_jail_needs(appliance, t
     assert "managed by lowsuper" in found.stdout, found.stderr + console
 
 
-def test_appliance_of_a_wrong_configuration_is_not_made(appliance, tmp_path):
+def test_invalid_configuration_builds_no_appliance(appliance, tmp_path):
     config = tmp_path / "wrong.ini"
     config.write_text("[machine]\nhostnam = x\n[daemon:a]\ncommand = true\nuser = n\nusr = n\n")
     done = appliance("build", config)

@@ -100,7 +100,7 @@ def test_next_node_takes_over_when_the_cable_is_cut(legion):
     assert not third.is_lord()
 
 
-def test_node_whose_clock_is_wrong_is_not_heard_until_it_is_right(legion):
+def test_node_with_a_wrong_clock_is_ignored_until_corrected(legion):
     first, second, _ = legion
     first.run("date -s '2 hours ago'")
     try:

@@ -68,7 +68,7 @@ def built(images, tmp_path_factory):
 
 
 @pytest.mark.parametrize("update", UPDATES)
-def test_update_is_tried_once_and_stays_only_if_it_is_well(built, tmp_path, update):
+def test_update_is_tried_once_and_kept_only_if_healthy(built, tmp_path, update):
     directory, text = built
     change, expected = UPDATES[update]
     # Reproduce the state after `update-root install`.

@@ -101,7 +101,7 @@ def test_nothing_to_check_is_a_usage_error(capfd):
 
 @needs_root
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
-def test_example_has_no_problem_but_what_this_machine_lacks(path, capfd):
+def test_example_is_valid_apart_from_missing_host_prerequisites(path, capfd):
     main(["--json", str(path)])
     report = json.loads(capfd.readouterr().out)
     assert report["daemons"]

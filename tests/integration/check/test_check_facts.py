@@ -44,7 +44,7 @@ def test_number_brings_home_and_group_but_no_further_groups(group):
     assert identity == UserIdentity(entry.pw_uid, gid, (), "nobody", entry.pw_dir)
 
 
-def test_wrong_user_is_reported_beside_a_wrong_group():
+def test_invalid_user_and_invalid_group_are_both_reported():
     with pytest.raises(SpawnPlanError) as caught:
         resolve_identity("nosuchuser", "nosuchgroup", ORIGIN, "web")
     assert [(each.origin.key, each.origin.value) for each in caught.value.problems] == [
@@ -74,7 +74,7 @@ def test_group_alone_keeps_the_user():
         ("no\0body", None, "uid", ""),
     ],
 )
-def test_unknown_name_is_refused_with_its_place(user, group, key, advice):
+def test_unknown_name_is_refused_with_its_location(user, group, key, advice):
     problem = refuse(user, group)
     assert problem.origin == ConfigOrigin("a.ini", 3, key, user or group)
     assert problem.daemon == "web"
@@ -83,7 +83,7 @@ def test_unknown_name_is_refused_with_its_place(user, group, key, advice):
 
 
 @pytest.mark.parametrize("number", ["4294967295", "99999999999"])
-def test_number_that_no_kernel_takes_is_refused(number):
+def test_number_beyond_kernel_limits_is_refused(number):
     assert "must be at most 4294967294" in refuse(number, number).reason
 
 
@@ -132,7 +132,7 @@ def test_shell_takes_a_file_without_first_line_for_a_script(make):
 
 
 @needs_root
-def test_program_is_judged_for_the_daemons_user(make, tmp_path):
+def test_program_is_checked_as_the_daemons_user(make, tmp_path):
     facts = HostFacts(os.environ)
     nobody = facts.resolve_identity("nobody", None, ORIGIN)
     path = make("x", b"#!/bin/sh\n", 0o700)

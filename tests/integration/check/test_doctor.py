@@ -267,7 +267,7 @@ def test_jail_is_made_without_mount_setattr(masters, tmp_path):
         ((FSOPEN,), "/dev/null", "fsopen proc: "),
     ],
 )
-def test_jail_that_cannot_be_made_reports_the_reason_and_where_to_ask(
+def test_jail_creation_failure_reports_the_reason_and_a_hint(
     masters, tmp_path, errno, calls, keep, text
 ):
     root = make_root(tmp_path / "root")

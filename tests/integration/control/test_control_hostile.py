@@ -356,7 +356,7 @@ def test_permissions_are_checked_per_request(site):
 
 
 @pytest.mark.timing
-def test_turns_stay_short_while_a_hundred_clients_ask_for_a_thousand_daemons():
+def test_loop_iterations_stay_short_with_many_clients_and_daemons():
     best = min(max(measure(1000, 100).work) for _ in range(3))
     assert best < 0.02, "see figure_control.py for the figure; this bound is for busy machines"
 

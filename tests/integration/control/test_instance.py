@@ -215,7 +215,7 @@ def test_repeatedly_removed_directory_is_recreated(masters):
 
 
 @needs_root
-def test_full_runtime_directory_is_no_hindrance(masters, own_mounts):
+def test_full_runtime_directory_is_tolerated(masters, own_mounts):
     """The locks are held, and the socket is created and recreated."""
     place = runtime(masters)
     place.mkdir()
@@ -277,7 +277,7 @@ def test_directory_that_is_not_to_be_trusted_is_refused_and_the_master_runs(mast
 
 
 @needs_root
-def test_user_without_a_runtime_directory_runs_all_the_same(open_masters):
+def test_master_runs_without_a_user_runtime_directory(open_masters):
     open_masters.write("kill-domain = shim\n" + SLEEP)
     become = ("env", "-u", "LOWSUPER_RUNTIME_DIR", "-u", "XDG_RUNTIME_DIR", "setpriv",
               f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")  # fmt: skip

@@ -244,7 +244,7 @@ def test_mode_of_the_socket(masters, tmp_path):
 
 
 @needs_root
-def test_socket_is_the_users_that_the_master_becomes(masters, tmp_path):
+def test_socket_belongs_to_the_masters_unprivileged_user(masters, tmp_path):
     tmp_path.chmod(0o755)
     masters.start(f"stats = {{T}}/s.sock\nuid = {NOBODY}\nattach-daemon = sleep 1000\n")
     assert os.stat(tmp_path / "s.sock").st_uid == NOBODY

@@ -173,7 +173,7 @@ def test_status_of_a_name_like_nothing_suggests(fake, shell):
 # status --watch
 
 
-def test_watch_redraws_when_something_happens_and_asks_only_then(fake, shell):
+def test_watch_queries_and_redraws_only_on_events(fake, shell):
     with shell.terminal("status", "--watch") as session:
         session.wait_text("3 daemons: 1 running, 1 backoff, 1 stopped")
         fake.wait_asked("events")

@@ -191,7 +191,7 @@ def test_signal_asks_the_master_and_then_the_kernel_for_its_kind(
         init.console.expect("no kexec kernel is loaded")
 
 
-def test_signals_that_ask_for_nothing_change_nothing(start):
+def test_signals_without_an_action_are_ignored(start):
     init = start()
     master = init.next_master()
     master.evaluate("bool(signal.signal(signal.SIGHUP, lambda *_: os._exit(9)))")

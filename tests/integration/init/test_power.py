@@ -111,7 +111,7 @@ def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance
     assert appliance.wait() == signal.SIGINT
 
 
-def test_verb_where_process_1_is_something_else_changes_nothing():
+def test_subcommand_has_no_effect_under_another_init():
     done = subprocess.run(
         [sys.executable, "-m", "lowsuper", "poweroff"], capture_output=True, text=True, check=False
     )

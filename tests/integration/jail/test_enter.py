@@ -112,7 +112,7 @@ def test_user_of_the_host_is_none_of_the_jail(master):
     assert result.stderr == "lowsuper: user nobody does not exist in the jail\n"
 
 
-def test_any_process_of_the_jail_leads_into_it(master):
+def test_jail_can_be_entered_through_any_of_its_processes(master):
     first = find_jail_init(master)
     (daemon,) = (pid for shim in children_of(first) for pid in children_of(shim))
     for pid in (first, daemon):
@@ -414,7 +414,7 @@ def test_file_and_name_lead_to_the_master(masters, root, tmp_path):
     assert enter("the-jail", "hostname", env=env).stdout == "testns\n"
 
 
-def test_option_runtime_dir_leads_to_the_master(masters, root, tmp_path):
+def test_runtime_dir_option_locates_the_master(masters, root, tmp_path):
     masters.start(jail(root, f"runtime-dir = {tmp_path}/elsewhere"))
     assert enter(tmp_path / "test.ini", "hostname").stdout == "testns\n"
 
@@ -439,7 +439,7 @@ def test_file_leads_to_its_master_by_the_pidfile(masters, root, tmp_path):
     assert f"its pidfile {pidfile} " in enter(tmp_path / "test.ini", "hostname").stderr
 
 
-def test_pidfile_that_names_a_stranger_in_namespaces_is_not_believed(masters, root, tmp_path):
+def test_pidfile_naming_an_unrelated_namespaced_process_is_not_trusted(masters, root, tmp_path):
     pidfile = tmp_path / "master.pid"
     masters.write(jail(root, f"pidfile = {pidfile}"))
     process = subprocess.Popen(["unshare", "--uts", "cat"], stdin=subprocess.PIPE)

@@ -130,7 +130,7 @@ STEPS = {"false": range(1, 15), "true": range(2, 21)}
     ("users", "step"),
     [(users, step) for users, steps in STEPS.items() for step in (*steps, steps.stop)],
 )
-def test_crash_at_a_mount_step_leaves_a_host_where_mounts_spread_as_it_was(
+def test_crash_at_a_mount_step_leaves_shared_host_mounts_unchanged(
     masters, host, root, users, step
 ):
     before = host.read()

@@ -288,7 +288,7 @@ def test_stop_during_backoff_exits_immediately(masters, root):
     assert master.stop() == 0
 
 
-def test_killed_process_outside_takes_the_jail_with_it(masters, root):
+def test_killing_the_outer_process_kills_the_jail(masters, root):
     deep = (
         'attach-daemon = sh -c \'trap "" TERM HUP; (sh -c "sleep 1000" &) ; echo up; sleep 1000\''
     )
@@ -461,7 +461,7 @@ def test_process_outside_has_no_other_child(masters, root):
     assert master.stop() == 0
 
 
-def test_killed_process_outside_takes_a_jail_whose_master_dropped_its_privileges(masters, root):
+def test_killing_the_outer_process_kills_a_jail_with_an_unprivileged_master(masters, root):
     # Changing the user clears the parent-death signal.
     master = masters.start(jail(root, "uid = web", "attach-daemon = sleep 1000"))
     first = find_jail_init(master)

@@ -125,7 +125,7 @@ def test_pivot_keeps_the_old_root_at_the_configured_path(masters, root):
     assert master.stop() == 0
 
 
-def test_pivot_to_a_missing_place_is_an_error_that_names_it(masters, root):
+def test_pivot_to_a_missing_directory_reports_the_path(masters, root):
     master = masters.begin(text_of(f"pivot-root = {root} {root}/old", SLEEP))
     master.wait_line(r"pivot_root .*/old: No such file or directory; create the directory .*/old")
     assert master.wait() == 125
@@ -290,7 +290,7 @@ def test_reload_recreates_the_jail_from_the_new_file(masters, root, way):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_reload_may_choose_another_way(masters, root):
+def test_reload_may_change_the_jail_mode(masters, root):
     master = masters.start(text_of(f"chroot = {root}", SLEEP))
     masters.write(text_of("unshare = net", SLEEP))
     master.signal(signal.SIGHUP)

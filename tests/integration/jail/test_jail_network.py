@@ -338,7 +338,7 @@ def test_stop_during_network_setup(masters, host, root, hang):
     assert host.links() == before
 
 
-def test_outside_process_that_is_killed_takes_the_helper_with_it(masters, host, root, hang):
+def test_killing_the_outer_process_kills_the_link_helper(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))
     master.wait_output("HANGS")

@@ -78,7 +78,7 @@ def test_lord_that_is_killed_is_followed(legion):
     assert legion.lord() == 2
 
 
-def test_lord_that_is_cut_off_has_ended_its_daemon_before_another_starts(legion):
+def test_isolated_lord_stops_its_daemon_before_another_starts(legion):
     begin(legion)
     legion.wire.isolate(1)
     legion.nodes[1].wait_line("legion l: too few nodes are reachable: stopping 1 daemon")

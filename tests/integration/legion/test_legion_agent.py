@@ -192,7 +192,7 @@ def test_agent_of_two_legions_leaves_both(agents):
     }
 
 
-def test_agent_with_threads_ends_in_order_while_they_are_blocked(agents):
+def test_agent_exits_cleanly_while_its_threads_are_blocked(agents):
     with socket.socket() as server:
         # The server accepts connections but never responds.
         server.bind(("127.0.0.1", 0))
@@ -712,7 +712,7 @@ def end_flood(process: subprocess.Popen) -> int:
     return int(output)
 
 
-def test_turn_takes_no_more_packets_than_others_can_wait_for(attacker):
+def test_packets_per_loop_iteration_are_limited(attacker):
     (address,) = free_ports(LOOPBACK[0])
     legion = make_legion(address, (), quorum=0)
     said = []

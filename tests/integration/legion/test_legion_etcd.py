@@ -214,7 +214,7 @@ def test_servers_that_are_deaf_or_gone_cost_no_leadership(cluster, arena):
         deaf.close()
 
 
-def test_server_that_goes_deaf_costs_no_leadership(cluster, arena):
+def test_leadership_survives_an_unresponsive_server(cluster, arena):
     proxy = FaultyProxy(cluster.members[0].port)
     try:
         first = arena.enter(node="first", servers=[proxy.url, cluster.urls[1]])
@@ -308,7 +308,7 @@ def ways_in(guarded, **changes):
     return {**way, "user": "beat", "password": "of-beat", "ttl": 10.0, **changes}
 
 
-def test_certificate_and_password_let_it_in(guarded, guarded_arena):
+def test_certificate_and_password_authentication(guarded, guarded_arena):
     first = guarded_arena.enter(**ways_in(guarded))
     guarded_arena.wait(1)
     first.say("quit")

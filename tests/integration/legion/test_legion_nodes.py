@@ -60,7 +60,7 @@ def test_two_nodes_of_one_host_do_not_fight_over_a_pidfile(wire, masters):
         legion.close()
 
 
-def test_node_whose_network_comes_later_joins_then(legion):
+def test_node_joins_once_its_network_is_up(legion):
     legion.wire.places[1].busybox("ip", "link", "set", "wire", "down")
     node = legion.start(1, valor=30)
     legion.start(2, valor=20)
@@ -100,7 +100,7 @@ def wait_agent(legion, number):
             legion.pass_time(0.05)
 
 
-def test_lord_hook_that_takes_longer_than_the_tolerance_costs_no_leadership(legion):
+def test_leadership_survives_a_lord_hook_longer_than_the_tolerance(legion):
     """uWSGI sends no announcements while a hook runs, and may lose leadership as a result."""
     go_on = f"{legion.masters.directory}/go-on"
     os.mkfifo(go_on)
@@ -167,7 +167,7 @@ def test_stopped_lord_by_etcd_loses_its_daemon_in_time(legion, servers, who):
     legion.journal.check()
 
 
-def test_lord_by_etcd_that_is_cut_off_ends_its_daemon_before_another_starts(legion, servers):
+def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, servers):
     begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)
     legion.wire.isolate(1)
@@ -176,7 +176,7 @@ def test_lord_by_etcd_that_is_cut_off_ends_its_daemon_before_another_starts(legi
     legion.journal.check()
 
 
-def test_node_joins_its_group_on_the_link_that_the_way_there_goes_by_later(legion):
+def test_multicast_membership_follows_a_route_change(legion):
     place = legion.wire.places[1]
     place.busybox("ip", "route", "del", "224.0.0.0/4")
     place.busybox("ip", "route", "add", "224.0.0.0/4", "dev", "lo")

@@ -248,7 +248,7 @@ while True:
 
 
 @pytest.mark.timing
-def test_flood_by_others_wakes_seldom_and_hides_nothing(bench, tmp_path):
+def test_unrelated_event_flood_is_throttled_without_losing_changes(bench, tmp_path):
     bench.watch("pid", touch=("touched",))
     with Flood(tmp_path):
         bench.run(0.3)

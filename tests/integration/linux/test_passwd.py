@@ -67,7 +67,7 @@ def test_reload_leaves_users_to_the_process_that_reads_the_files(masters, tmp_pa
 
 
 @needs_root
-def test_start_asks_for_users_before_there_is_a_loop(masters, tmp_path, start):
+def test_users_are_resolved_before_the_event_loop_exists(masters, tmp_path, start):
     legion = f"legion = mail 127.0.0.1:{free_port()} 1 aes-128-cbc:secret\n"
     master = start(
         f"control-allow = nobody status\nstats = @{{T}}/stats\n{legion}"

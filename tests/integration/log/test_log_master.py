@@ -19,7 +19,7 @@ def pipe():
     os.close(write_fd)
 
 
-def test_more_than_the_limit_in_one_turn_is_written_when_the_reader_takes_it(tmp_path):
+def test_burst_above_the_limit_is_written_if_the_reader_keeps_up(tmp_path):
     fd = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     sink = NonBlockingWriter(fd)
     for _ in range(MANY):
@@ -93,7 +93,7 @@ class Tee:
         write()
 
 
-def test_turn_without_a_new_line_does_not_ask_for_the_last_words_again(capfd):
+def test_last_output_is_not_requested_again_without_a_new_line(capfd):
     """Each request invalidates the previous response, and each response wakes the loop."""
     log = MasterLog()
     logs, tee = LogManager(None, log, None), Tee()

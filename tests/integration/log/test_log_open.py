@@ -163,7 +163,7 @@ def test_log_below_a_directory_of_a_user_stays_shared(spawner, shared):
     assert outcome_of(spawner, plan_for(shared / "root" / "web.log")) == expected
 
 
-def test_log_in_a_place_of_a_user_is_made_there(spawner, shared):
+def test_log_is_created_in_a_user_owned_directory(spawner, shared):
     path = shared / "web.log"
     for _ in range(2):
         assert say(spawner, path) == ExecOk()

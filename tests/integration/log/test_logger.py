@@ -156,7 +156,7 @@ def test_output_survives_the_log_process(masters, tmp_path, done):
     master.expect_silence("web: pid")
 
 
-def test_smart_daemon_writes_on_whoever_is_killed(masters, tmp_path):
+def test_smart_daemon_keeps_logging_whichever_process_is_killed(masters, tmp_path):
     masters.allow_survivors()
     path = tmp_path / "db.log"
     script = tmp_path / "tick.sh"

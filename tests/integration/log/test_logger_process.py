@@ -261,7 +261,7 @@ def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
     bench.wait_content(path, b"one\ntwo\nlast words\nthree\n")
 
 
-def test_pipes_leave_others_their_share(bench, place):
+def test_pipes_do_not_exhaust_the_per_user_buffer_limit(bench, place):
     """The pipe buffer limit applies per user, across all of that user's containers."""
     names = [f"d{number}" for number in range(200)]
     bench.use(*(daemon(name, OutputTarget("ring", size=4096)) for name in names))

@@ -218,7 +218,7 @@ def test_tee_exits_however_the_master_is_killed(masters, out):
     wait_gone(pid)
 
 
-def test_silent_daemons_take_next_to_nothing(masters, out):
+def test_silent_daemons_use_few_resources(masters, out):
     text = "".join(f"attach-daemon2 = name=web{n},cmd=sleep 1000\n" for n in range(20))
     master = begin(masters, out, text)
     wait_until(lambda: b"ready: 20" in out.read_bytes(), "it does not start")

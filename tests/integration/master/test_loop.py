@@ -150,7 +150,7 @@ def test_descriptor_that_epoll_has_no_room_for_is_watched_later(pipe, monkeypatc
 
 
 @needs_root
-def test_no_turn_of_a_master_keeps_others_waiting(masters, tmp_path):
+def test_master_loop_iterations_are_short(masters, tmp_path):
     """LOWSUPER_EFFORT=15 tries it with thousands of daemons."""
     count = 200 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
     lines = [f"attach-daemon2 = name=d{number},cmd=sleep 1000\n" for number in range(count)]

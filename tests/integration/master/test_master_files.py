@@ -167,7 +167,7 @@ def test_log_date_alone_is_ctimes(masters):
 
 
 @pytest.mark.parametrize("key", ["daemonize", "daemonize2"])
-def test_background_master_lets_its_caller_go(masters, key):
+def test_background_master_returns_control_to_its_caller(masters, key):
     log, pidfile = masters.directory / "log", masters.directory / "pid"
     caller = masters.begin(f"{key} = {log}\npidfile = {pidfile}\n" + ONE)
     assert caller.wait() == 0

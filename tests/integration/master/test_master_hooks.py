@@ -102,7 +102,7 @@ def test_children_of_a_killed_hook_do_not_stay(masters):
     assert not master.family()
 
 
-def test_killed_master_takes_its_hook_along(masters):
+def test_hook_dies_with_a_killed_master(masters):
     master = masters.begin("exec-asap = sleep 999")
     master.wait_line("exec-asap: sleep 999")
     master.kill()

@@ -121,7 +121,7 @@ def test_stop_during_reload_exits(masters):
     assert len([line for line in master.lines if "one: started" in line]) == 1
 
 
-def test_reload_while_stopping_is_refused_in_words(masters):
+def test_reload_while_stopping_is_refused_with_a_message(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)

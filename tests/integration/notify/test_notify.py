@@ -255,7 +255,7 @@ def test_daemon_of_another_user_can_notify(open_masters, puppet):
 
 
 @needs_root
-def test_master_that_drops_its_privileges_hears_its_daemons(open_masters, puppet):
+def test_master_receives_notifications_after_dropping_privileges(open_masters, puppet):
     more = f"uid = {NOBODY}\ngid = {NOBODY}\n"
     master = begin(open_masters, puppet, "ready=notify", more=more)
     puppet.do(master, "notify", "READY=1")
@@ -307,7 +307,7 @@ def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
 
 
 @pytest.mark.parametrize("text", ["STOPPING=1", "WATCHDOG_USEC=0"])
-def test_watchdog_that_is_let_go_of_does_not_bite(open_masters, puppet, text):
+def test_disabled_watchdog_does_not_expire(open_masters, puppet, text):
     master = begin(open_masters, puppet, "watchdog=1500ms")
     puppet.do(master, "notify", text)
     select.select([], [], [], 2)  # longer than that

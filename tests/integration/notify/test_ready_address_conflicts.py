@@ -215,7 +215,7 @@ def reset_one(server):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_server_that_resets_each_connection_is_there(is_late):
+def test_server_that_resets_each_connection_counts_as_listening(is_late):
     """The peer socket disappears before or during the lookup."""
     loop = EventLoop()
     events = []

@@ -61,7 +61,7 @@ def test_immediate_line_is_not_missed(masters):
     assert master.stop() == 0
 
 
-def test_expression_that_takes_for_ever_is_given_up(masters):
+def test_runaway_regular_expression_is_abandoned(masters):
     command = quote("sh", "-c", f"echo {'a' * 60}b; exec sleep 1000")
     text = f"[daemon:web]\ncommand = {command}\nready = log:^(a+)+$\nstart_timeout = 15s\n"
     master = masters.begin(text)

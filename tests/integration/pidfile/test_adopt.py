@@ -64,7 +64,7 @@ def wait_failed(client: Client) -> None:
     assert client.ask("wait", "web", **{"for": "ready"})["error"] == "failed"
 
 
-def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
+def test_manual_adoption_overrides_a_refused_pidfile_and_persists(scene):
     master = scene.start()
     refused = rf"web: .* refers to pid {scene.pid} .*not trusted: .*but not .*/gone.py"
     assert master.has_said(refused), master.text
@@ -141,7 +141,7 @@ NEVER = {
 
 
 @pytest.mark.parametrize("which", NEVER)
-def test_word_is_not_taken_for_everything(scene, which):
+def test_manual_adoption_has_limits(scene, which):
     master = scene.start()
     choose, reason = NEVER[which]
     with scene.client() as client:

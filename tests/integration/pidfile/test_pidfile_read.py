@@ -503,7 +503,7 @@ def test_file_is_safe_if_only_root_or_the_reader_can_write_it(safe, not_root):
 
 
 @needs_root
-def test_link_of_root_is_as_safe_as_where_it_leads(safe):
+def test_root_owned_link_is_as_safe_as_its_target(safe):
     (safe / "absolute").symlink_to(safe / "sub")
     (safe / "relative").symlink_to("./absolute/../sub")
     assert is_safe(safe / "absolute/x.pid")

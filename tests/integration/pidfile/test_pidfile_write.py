@@ -226,7 +226,7 @@ def test_special_file_is_not_removed(path):
     assert path.is_fifo()
 
 
-def test_without_a_number_whatever_is_there_is_removed(path):
+def test_removal_without_a_pid_is_unconditional(path):
     path.write_text("garbage")
     remove_pidfile(str(path))
     assert not path.exists()

@@ -204,7 +204,7 @@ def test_leaf_is_kept_while_still_needed(tree):
         assert not Path(leaf.path).exists()
 
 
-def test_leaf_of_a_name_that_is_taken_gets_another(tree):
+def test_leaf_gets_another_name_on_collision(tree):
     leaves = [tree.create_leaf("web.1", smart=True) for _ in range(3)]
     names = ["web.1", "web.1-1", "web.1-2"]
     assert [leaf.path.rpartition("/")[2] for leaf in leaves] == names
@@ -300,7 +300,7 @@ def test_open_leaf_finds_one_by_its_path(tree, live):
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_released_leaf_of_another_place_takes_its_empty_directories_along(tree, held):
+def test_releasing_a_foreign_leaf_removes_its_empty_directories(tree, held):
     leaf = tree.create_leaf("web.1", smart=True)
     leaf.close()
     found = open_leaf(leaf.path)
@@ -709,7 +709,7 @@ def test_signal_to_a_non_child_that_is_reaped_reaches_its_group_and_no_other():
         assert signal_non_child(stranger.pidfd, SIGKILL)
 
 
-def test_signal_to_a_non_child_that_leads_no_group_is_for_it_alone():
+def test_signal_to_a_non_child_that_leads_no_group_reaches_only_that_process():
     with Stranger() as stranger:
         assert os.getpgid(stranger.pid) != stranger.pid
         assert signal_non_child(stranger.pidfd, SIGTERM)

@@ -61,7 +61,7 @@ def test_probe_commands_can_read_the_credential(open_masters, key):
     assert master.stop() == 0
 
 
-def test_smart_daemon_keeps_it_when_the_master_goes(masters):
+def test_smart_daemon_keeps_its_credential_after_the_master_exits(masters):
     masters.allow_survivors()
     place = masters.directory
     (place / "key").write_text(SECRET)

@@ -225,7 +225,7 @@ def test_daemon_without_ns_init_is_pid_1(masters):
     assert master.has_said(r"web: still running after \d+ ms; sending SIGKILL")
 
 
-def test_killed_role_takes_its_daemon_along(masters):
+def test_daemon_dies_with_its_killed_helper(masters):
     """Killing the namespace's init kills the daemon, which is then restarted."""
     domain_type_options("pidns")
     master = masters.start(

@@ -223,7 +223,7 @@ def test_caps_grant_privileges_to_a_user(masters, key, said):
 
 
 @needs_root
-def test_caps_of_root_let_it_do_nothing_else(masters):
+def test_root_is_limited_to_the_configured_capabilities(masters):
     master = masters.start("attach-daemon2 = cmd={D}/low_port.py,name=web,caps=none")
     master.wait_output("port refused, owner refused")
     assert master.stop() == 0

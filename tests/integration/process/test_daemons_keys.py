@@ -55,7 +55,7 @@ def test_control_0_is_off(masters):
     assert master.stop() == 0
 
 
-def test_control_daemon_that_leaves_something_ends_the_master_when_that_is_gone(masters):
+def test_master_exits_after_the_leftovers_of_a_control_daemon(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/leaves_children.sh,control,name=one")
     assert master.wait() == 3
     assert not master.family()
@@ -375,7 +375,7 @@ def test_ways_to_name_the_file(masters, words):
     assert master.stop() == 0
 
 
-def test_max_throttle_bounds_the_pause(masters):
+def test_max_throttle_bounds_the_restart_delay(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one,max_throttle=50ms")
     for _ in range(4):
         master.wait_line("one: .*retrying in 50 ms")

@@ -438,7 +438,7 @@ def test_read_only_cgroups_mean_shims_and_one_line(masters):
 
 
 @needs_root
-def test_forced_cgroup_rung_that_is_unavailable_is_an_error(masters):
+def test_forcing_an_unavailable_cgroup_kill_domain_is_an_error(masters):
     master = masters.begin(
         "kill-domain = cgroup\n" + FINE,
         prefix=in_mounts(READ_ONLY),

@@ -54,7 +54,7 @@ def test_each_process_is_signaled_once(masters, rung, way):
 
 
 @each_rung
-def test_script_without_exec_ends_like_its_program(masters, rung, tmp_path):
+def test_script_without_exec_stops_like_its_program(masters, rung, tmp_path):
     script = tmp_path / "start.sh"
     script.write_text(f"#!/bin/sh\n{GENTLE} one\necho never\n")
     script.chmod(0o755)

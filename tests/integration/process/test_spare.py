@@ -66,7 +66,7 @@ def crash(masters, master, name):
     return master.wait_started(name), shown(path)
 
 
-def test_next_process_is_the_daemon_as_it_would_be_now(masters):
+def test_spare_process_reflects_later_changes(masters):
     """Changes that need no reload take effect, such as a symlink or an environment file."""
     for release in ("1", "2"):
         (masters.directory / release).mkdir()

@@ -118,7 +118,7 @@ def test_proc_is_of_the_pid_namespace(spawner, role):
     assert lines[2] != os.readlink("/proc/self/ns/pid")
 
 
-def test_mount_namespace_takes_nothing_to_the_host_and_nothing_from_it(spawner, tmp_path):
+def test_mounts_do_not_propagate_to_or_from_the_host(spawner, tmp_path):
     def act():
         share_everything()
         own = spawn.Spawner()
@@ -264,7 +264,7 @@ def test_mount_of_a_file_on_a_file(spawner, tmp_path):
     assert target.read_text() == "b\n"
 
 
-def test_link_in_the_root_leads_no_mount_out_of_it(spawner, places, busybox):
+def test_symlink_cannot_redirect_a_mount_outside_the_root(spawner, places, busybox):
     source, _ = places
     target = busybox / "etc/target"
     target.mkdir(exist_ok=True)

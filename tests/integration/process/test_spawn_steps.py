@@ -396,7 +396,7 @@ def test_spawn_when_killed_before_exec_reports_died_before(spawner, tmp_path):
         assert run.outcome() == spawn.KilledBeforeExec()
 
 
-def test_spawn_when_programs_are_missing_takes_the_first_that_is_there(spawner):
+def test_spawn_executes_the_first_existing_program(spawner):
     programs = (b"/missing/true", b"/dev/null/true", b"/dev/null", b"/bin/true", b"/missing")
     with SpawnedChild(spawner, make_plan("true", programs=programs)) as run:
         assert run.outcome() == ExecOk()

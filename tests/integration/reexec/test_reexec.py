@@ -61,7 +61,7 @@ def test_reexec_runs_the_installed_version(masters, program):
         (BEGIN + "from lowsuper.master import state_file as s\ns.VERSION = 0\n" + RUN, "version"),
     ],
 )
-def test_program_that_cannot_go_on_is_not_become(masters, program, text, why):
+def test_incompatible_program_is_not_executed(masters, program, text, why):
     master = start(masters, STEADY)
     with Client(socket_of(masters)) as client:
         program(f"import sys\n{text}\n")

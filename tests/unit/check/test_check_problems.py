@@ -110,7 +110,7 @@ def test_daemon_with_a_wrong_key_is_still_checked():
     assert found == {"uid", "command"}
 
 
-def test_daemon_has_the_user_that_the_master_becomes():
+def test_daemon_defaults_to_the_masters_configured_user():
     daemons = "attach-daemon2 = cmd=/srv/app,uid=www\nattach-daemon2 = cmd=/srv/app,uid=db\n"
     (line,) = check(f"[uwsgi]\nuid = www\n{daemons}")
     assert line.startswith("main.ini:4: error: app-2: uid=db: cannot switch user or group")
@@ -414,7 +414,7 @@ def test_json():
         ("cmd=/srv/nope,mounts=/run:/srv", ["command=/srv/nope: file /srv/nope does not exist"]),
     ],
 )
-def test_places_of_an_isolated_daemon_are_looked_for(keys, found):
+def test_paths_of_an_isolated_daemon_are_checked(keys, found):
     lines = check(f"[uwsgi]\nattach-daemon2 = name=web,{keys}\n")
     assert [line.partition("web: ")[2].removeprefix("warning: ") for line in lines] == found
 

@@ -544,7 +544,7 @@ def test_documented_examples_have_only_the_notices_they_deserve():
         "[daemon:d{0}]\ncommand = x\nfoo = 1\n",
     ],
 )
-def test_reading_takes_work_in_proportion_to_the_size(daemon):
+def test_parsing_cost_is_linear_in_the_size(daemon):
     def count_calls(size):
         text = "".join(daemon.format(number) for number in range(size))
         calls = 0

@@ -80,7 +80,7 @@ def test_section_of_the_same_file_is_no_loop():
     assert not faults(read("ini = :two\n[two]\na = 1"))
 
 
-def test_missing_file_is_reported_with_its_place():
+def test_missing_file_is_reported_with_its_location():
     assert faults(read("a = 1\ninclude = nope.ini")) == [
         ("main.ini", 3, "No such file or directory")
     ]
@@ -245,7 +245,7 @@ def test_if_reload():
     assert values(read(text, facts={"reload": "1"}), "a") == ["1"]
 
 
-def test_declare_option_stands_for_several():
+def test_declare_option_expands_to_several_options():
     reading = read("declare-option = trac=env=T=$1;chdir=$2;x=$3\ntrac = /a /b")
     assert values(reading, "env") == ["T=/a"]
     assert values(reading, "chdir") == ["/b"]
@@ -394,7 +394,7 @@ def test_inherit_loop_names_the_chain():
     assert values(reading, "b") == ["1", "1"]
 
 
-def test_value_that_grows_without_end_is_refused():
+def test_unbounded_value_expansion_is_refused():
     assert (
         "value exceeds 128 KiB after expansion"
         in faults(read("a = " + "x" * 70000 + "\nb = %(a)%(a)"))[0][2]

@@ -126,7 +126,7 @@ def test_stop_while_the_network_is_made_kills_the_helper_and_then_removes():
     assert play.do(NetworkRemoved())[-1] == ExitMaster(0)
 
 
-def test_network_made_after_a_stop_lets_nothing_go():
+def test_network_created_after_a_stop_does_not_start_the_jail():
     play = Play(SPEC.replace(hooks=(HOOK,)))
     play.do(Boot(), JailEntered(), SignalReceived(SIGTERM))
     assert play.do(NetworkCreated()) == []
@@ -158,7 +158,7 @@ def test_reload_removes_the_network_and_makes_it_again():
     assert play.do(JailEntered()) == [CreateNetwork()]
 
 
-def test_reload_while_the_network_is_removed_comes_afterwards():
+def test_reload_is_deferred_during_network_removal():
     play = Play().start()
     play.do(KILLED, after=60)
     assert play.do(SignalReceived(SIGHUP)) == []

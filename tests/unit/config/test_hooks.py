@@ -178,6 +178,6 @@ def test_word_ends_at_a_blank_or_its_quote(text, word, rest):
 
 
 @pytest.mark.parametrize("text", ["'a", "'a'b", '"a b'])
-def test_word_whose_quote_has_no_end_is_refused(text):
+def test_word_with_an_unterminated_quote_is_refused(text):
     with pytest.raises(ValueError, match="missing closing"):
         split_first_word(text)

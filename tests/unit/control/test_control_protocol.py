@@ -157,7 +157,7 @@ def test_request_parses_known_fields_and_ignores_unknown_fields():
     )  # the last one counts
 
 
-def test_name_that_is_no_utf_8_comes_as_surrogates():
+def test_non_utf8_name_is_decoded_with_surrogates():
     assert parse_request(b'{"do":"status","names":["a\\udcff"]}\n').names == ("a\udcff",)
 
 
@@ -173,7 +173,7 @@ def test_pattern_matches_as_in_a_shell():
         assert matches(pattern, name) == fnmatch.fnmatchcase(name, pattern), (pattern, name)
 
 
-def test_hostile_pattern_takes_no_long_time():
+def test_hostile_pattern_is_matched_quickly():
     assert not matches("*a" * 99 + "b", "a" * 128)
 
 
@@ -186,7 +186,7 @@ def names_of(names, specs):
     return found
 
 
-def test_names_are_daemons_groups_or_patterns_and_come_once():
+def test_names_groups_and_patterns_resolve_without_duplicates():
     specs = {
         name: SPEC.replace(name=name, groups=groups)
         for name, groups in (("web", ("all",)), ("worker", ("all",)), ("db", ()))

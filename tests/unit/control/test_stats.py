@@ -115,7 +115,7 @@ def test_page_is_json_regardless_of_the_names(minified):
 
 
 @pytest.mark.parametrize("make", [lambda: JsonPage(minified=True), MetricsPage])
-def test_kept_parts_are_made_again_when_something_changes(make):
+def test_cached_parts_are_rebuilt_after_a_change(make):
     page, history = make(), DaemonHistory()
     views = [view("a", Up(1, 5, 1, 77), history), view("b")]
     first = render(page, *views)

@@ -39,7 +39,7 @@ def test_pause_counts_spawns_less_the_age(spawns, age, pause):
     ("longest", "pause"),
     [(None, 300), (0, 300), (SECOND, 1), (7 * SECOND, 7), (900 * SECOND, 900)],
 )
-def test_pause_when_max_throttle_is_set_is_no_longer(longest, pause):
+def test_max_throttle_caps_the_delay(longest, pause):
     assert default_restart_delay(1000, 0, longest) == pause * SECOND
 
 

@@ -106,7 +106,7 @@ def test_one_simple_command_with_shell_syntax_gets_exec(text, script):
         "wait",
     ],
 )
-def test_command_that_is_not_surely_simple_is_left_as_it_is(text):
+def test_possibly_compound_command_is_left_unchanged(text):
     command = parse_command(text)
     assert command.argv == ("/bin/sh", "-c", text)
     assert command.shell

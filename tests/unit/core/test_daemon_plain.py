@@ -368,7 +368,7 @@ def test_stop_when_nothing_runs_yet_kills_at_once_and_then(state, event, then):
 
 
 @pytest.mark.parametrize("failed_first", [True, False])
-def test_failure_and_exit_in_either_order_come_to_the_same_pause(failed_first):
+def test_failure_and_exit_give_the_same_delay_in_either_order(failed_first):
     exited = Exited(RUN, 127 << 8, has_processes=False)
     order = (FAILURE, exited) if failed_first else (exited, FAILURE)
     state, now = Starting(RUN, NOW, 2), NOW
@@ -381,7 +381,7 @@ def test_failure_and_exit_in_either_order_come_to_the_same_pause(failed_first):
 
 
 @pytest.mark.parametrize("ok_first", [True, False])
-def test_exec_ok_and_exit_in_either_order_come_to_the_same_pause(ok_first):
+def test_exec_ok_and_exit_give_the_same_delay_in_either_order(ok_first):
     exited = Exited(RUN, 0, has_processes=False)
     state = Starting(RUN, NOW, 2)
     for event in (EXEC_OK, exited) if ok_first else (exited, EXEC_OK):
@@ -477,7 +477,7 @@ def test_start_that_failed_gives_the_most_specific_advice():
     assert (note.step, note.advice) == ("cgroup", "ask for it")
 
 
-def test_exited_when_something_is_left_ends_that_gracefully_first():
+def test_leftovers_are_first_stopped_gracefully_after_an_exit():
     after, actions = step(SPEC, STATES["Up"], Exited(RUN, 9, has_processes=True), NOW)
     assert after == Stopping(
         RUN, NOW, NOW + TIMEOUT, BORN, 1, 77, CRASHED, main_exited=True, status=9
@@ -487,7 +487,7 @@ def test_exited_when_something_is_left_ends_that_gracefully_first():
 
 
 @pytest.mark.parametrize("left", [False, True])
-def test_exited_when_control_tells_the_master_once_nothing_is_left(left):
+def test_control_exit_is_reported_once_no_process_remains(left):
     state, actions = step(CONTROL, STATES["Up"], Exited(RUN, 256, has_processes=left), NOW)
     if left:
         assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
@@ -613,11 +613,11 @@ def test_gone_when_control_was_not_ready_does_not_end_the_master():
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
 
 
-def test_emptied_before_the_exit_is_not_believed():
+def test_emptied_before_the_exit_is_ignored():
     assert step(SPEC, stopping(DOWN), KillDomainEmpty(RUN), NOW) == (stopping(DOWN), ())
 
 
-def test_left_when_already_killed_is_not_asked_again():
+def test_killed_leftovers_are_not_signaled_again():
     _, actions = step(SPEC, stopping(DOWN, killed=True), Exited(RUN, 9, has_processes=True), NOW)
     assert actions == ()
 
@@ -626,7 +626,7 @@ def test_left_when_already_killed_is_not_asked_again():
 @pytest.mark.parametrize(
     ("event", "sequel"), [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED)]
 )
-def test_stopping_when_asked_again_obeys_the_last_word(then, event, sequel):
+def test_latest_request_wins_while_stopping(then, event, sequel):
     after, _ = step(SPEC, stopping(then), event, NOW)
     assert after.then == sequel
 
@@ -635,7 +635,7 @@ def test_stopping_when_asked_again_obeys_the_last_word(then, event, sequel):
     ("then", "sequel"),
     [(DOWN, RESTART), (RELOADED, RELOADED), (RESTART, RESTART), (CRASHED, CRASHED)],
 )
-def test_start_when_stopping_for_good_comes_back(then, sequel):
+def test_start_during_a_final_stop_restarts_the_daemon(then, sequel):
     assert step(SPEC, stopping(then), Start(), NOW) == (stopping(sequel), ())
 
 
@@ -663,7 +663,7 @@ def test_timer_of_an_earlier_state_of_the_run_changes_nothing(state):
     assert step(SPEC, state, TimerExpired(RUN), NOW - 1) == (state, ())
 
 
-def test_timer_long_after_kill_says_stuck_then_abandons():
+def test_unkillable_daemon_is_reported_stuck_then_abandoned():
     state, actions = step(SPEC, stopping(DOWN, killed=True), TimerExpired(RUN), NOW)
     assert notes(actions) == [DaemonStuck("web", 77, NOW - BORN, abandoned=False)]
     assert only(actions, SetTimer) == SetTimer(RUN, NOW + KILL_TIMEOUT)
@@ -674,7 +674,7 @@ def test_timer_long_after_kill_says_stuck_then_abandons():
 
 
 @pytest.mark.parametrize("then", [RELOADED, RESTART, CRASHED, UNREADY])
-def test_timer_long_after_kill_when_something_follows_says_stuck_and_waits(then):
+def test_unkillable_daemon_with_pending_work_is_reported_stuck_and_awaited(then):
     state, actions = step(SPEC, stopping(then, killed=True), TimerExpired(RUN), NOW)
     assert [name_of(action) for action in actions] == ["DaemonStuck"]
     assert state.then == then

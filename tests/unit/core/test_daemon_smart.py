@@ -612,7 +612,7 @@ def test_left_by_an_earlier_master_and_never_named_is_ended_before_the_next():
     assert not play.count(Spawn)
 
 
-def test_left_by_an_earlier_master_when_it_ends_is_started_under_the_throttle():
+def test_restart_is_throttled_when_an_earlier_masters_leftovers_exit():
     play = Play()(Start()).absent(left=True)(KillDomainEmpty(RUN))
     assert play.done == (FindRunning(RUN),)
     play.absent()
@@ -659,7 +659,7 @@ def test_held_waits_until_the_other_lets_go():
 
 
 @pytest.mark.parametrize("event", [Stop(), Reload(), Reload(pidfile_changed=True)])
-def test_held_when_asked_to_stop_lets_go(event):
+def test_stop_while_held_releases_the_daemon(event):
     play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"), event)
     assert play.state == Down(RUN)
     assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(StartOutcome)) == (
@@ -721,7 +721,7 @@ def ask_elsewhere(spec=SPEC):
     return Play(spec).launch().exited().absent()
 
 
-def test_launcher_that_ends_well_gives_the_pidfile_its_time():
+def test_successful_launcher_exit_waits_for_the_pidfile():
     play = ask_elsewhere()
     assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ, has_processes=False)]
     play(PidfileChanged(), after=SECOND).absent()
@@ -731,7 +731,7 @@ def test_launcher_that_ends_well_gives_the_pidfile_its_time():
     assert [type(note) for note in notes(play.done)] == [DaemonStarted]
 
 
-def test_launcher_that_ends_well_and_in_vain_is_tried_again():
+def test_successful_launcher_without_a_daemon_is_retried():
     play = ask_elsewhere()(TimerExpired(RUN), after=FREQ).absent()
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, FREQ, False, SECOND)]
     assert play.state == Backoff(RUN, 1, NOW + FREQ + SECOND)
@@ -764,7 +764,7 @@ def test_launcher_exits_with_nothing_left_is_not_ready_at_once(status, early):
     assert only(play.done, SetTimer) == SetTimer(RUN, NOW + SECOND)
 
 
-def test_launcher_leaves_something_that_ends_is_not_ready():
+def test_daemon_is_not_ready_if_the_launchers_leftovers_exit():
     play = Play().launch().exited(left=True).absent()(KillDomainEmpty(RUN), after=SECOND).absent()
     assert play.kind == Backoff
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, SECOND, False, SECOND)]
@@ -826,7 +826,7 @@ def test_attempts_that_are_not_ready_wait_longer_and_longer():
     assert pauses == [SECOND, 2 * SECOND, 3 * SECOND, 4 * SECOND]
 
 
-def test_not_named_ends_the_program_whose_pidfile_cannot_be_written():
+def test_daemon_is_stopped_if_its_pidfile_cannot_be_written():
     finding = "the pidfile /p cannot be written: read-only"
     play = Play(SMART2).launch()(PidfileWriteFailed(RUN, finding))
     assert play.state.then == UNREADY
@@ -881,7 +881,7 @@ def test_oom_kill_is_reported_without_a_successor():
 
 @pytest.mark.parametrize("status", [0, 256, 9, None])
 @pytest.mark.parametrize("spec", [SPEC, SMART2])
-def test_end_with_nothing_left_is_checked_and_starts_again_at_once(spec, status):
+def test_exit_without_leftovers_is_checked_and_restarts_immediately(spec, status):
     play = up(spec).exited(status)
     assert play.done == (FindRunning(RUN),)
     play.absent(telling=True)
@@ -899,7 +899,7 @@ def test_exit_after_a_short_run_delays_the_lookup():
     assert play.state == CheckingPidfile(RUN + 1, 1)
 
 
-def test_end_with_0_and_others_left_waits_for_a_successor():
+def test_exit_0_with_leftovers_waits_for_a_successor():
     play = up().exited(0, left=True).absent(left=True)
     assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ)]
     assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + FREQ)]
@@ -951,7 +951,7 @@ def test_failed_exit_waits_briefly_for_a_successor_then_stops_leftovers(status):
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_end_with_a_failure_whose_successor_is_named_in_time_follows_it(last):
+def test_failed_exit_follows_a_successor_named_in_time(last):
     """The old process of an upgrade takes over again when the new one fails."""
     play = up()(PidfileChanged()).found(78, "in the domain")
     play.exited(256, left=True).absent(left=True)
@@ -998,7 +998,7 @@ def test_late_failure_status_shortens_the_wait_and_stops_leftovers(status):
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
 
 
-def test_end_whose_failure_is_reported_shortly_before_the_deadline_does_not_move_it():
+def test_late_failure_status_does_not_extend_the_deadline():
     play = up().exited(None, left=True).absent(left=True)
     play(Reaped(RUN, 256), after=FREQ - SUCCESSOR_TIMEOUT // 2).absent(left=True)
     assert play.done == ()
@@ -1145,7 +1145,7 @@ def test_pidfile_that_names_it_again_in_time_is_not_mentioned(asked):
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_pidfile_that_names_another_in_time_is_followed_without_a_doubt(asked):
+def test_timely_pidfile_change_is_followed_without_a_mismatch(asked):
     play = up()(PidfileChanged()).absent(left=True)
     if asked:
         play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
@@ -1374,7 +1374,7 @@ def test_stop_request_terminates_a_starting_daemon(event, then):
     assert play.count(ReleaseDaemon) == (then != RESTART)
 
 
-def test_broken_when_stopped_goes_down_and_lets_go():
+def test_stop_while_broken_goes_down_and_releases_the_daemon():
     play = Play()(Start()).absent()(SpawnFailed(RUN, "chdir", 2, "/x", cloned=True), Stop())
     play.exited(127 << 8)
     assert play.state == Down(RUN)
@@ -1386,7 +1386,7 @@ def test_broken_when_stopped_goes_down_and_lets_go():
 
 
 @pytest.mark.parametrize("event", [Stop(), Kill(), Reload()])
-def test_backoff_when_asked_to_stop_lets_go(event):
+def test_stop_during_backoff_releases_the_daemon(event):
     play = Play().launch().exited(256).absent()(event)
     assert play.state == Down(RUN)
     assert play.done == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db"))

@@ -35,5 +35,5 @@ def test_master_that_changes_inherited_state_comes_first(options, why):
     assert why in refusal_reason(load_text(f"[lowsuper]\n{options}\n{DAEMON}"))
 
 
-def test_hook_at_the_end_is_in_nobodys_way():
+def test_exit_hook_does_not_prevent_an_early_start():
     assert refusal_reason(load_text(f"[lowsuper]\nexec-as-user-atexit = true\n{DAEMON}")) == ""

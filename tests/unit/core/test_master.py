@@ -185,7 +185,7 @@ def test_boot_runs_everything_in_order():
     ]
 
 
-def test_apply_that_takes_out_a_daemon_that_is_to_be_restarted_does_not_wait_for_it():
+def test_apply_that_removes_a_daemon_does_not_await_its_pending_restart():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     play.step(ControlCommand("restart", ("a",), "uid 0"))
     assert set(play.state.restarting) == {"a", "b"}
@@ -927,7 +927,7 @@ def test_stop_request_persists_across_reload_until_start():
     assert (play.state.active_count, play.state.manually_stopped) == (2, ())
 
 
-def test_asked_to_start_a_daemon_that_runs_changes_nothing():
+def test_start_request_for_a_running_daemon_changes_nothing():
     play = Play(config(daemon("a"))).boot()
     before = play.state
     assert ask(play, "start", "a") == []
@@ -943,7 +943,7 @@ def test_start_request_revives_a_stopping_daemon():
     assert play.state.active_count == 1
 
 
-def test_asked_to_start_a_daemon_that_came_back_holds_nothing_up():
+def test_start_request_for_a_recovered_daemon_blocks_nothing():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     ask(play, "stop", "b")
     play.daemons["b"] = going()
@@ -953,14 +953,14 @@ def test_asked_to_start_a_daemon_that_came_back_holds_nothing_up():
     assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
 
 
-def test_asked_to_start_a_daemon_that_is_to_stop_in_its_turn_keeps_it():
+def test_start_request_keeps_a_daemon_queued_to_stop():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "start", "a") == []
     assert play.down("b") == []
 
 
-def test_asked_to_restart_a_daemon_that_is_to_stop_in_its_turn_brings_it_back():
+def test_restart_request_revives_a_daemon_queued_to_stop():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "restart", "a") == []
@@ -1030,7 +1030,7 @@ def test_lord_restarts_a_legion_daemon_stopped_by_a_reload():
     assert play.state.pending_starts == 0
 
 
-def test_asked_to_start_starts_its_dependencies_first():
+def test_start_request_starts_dependencies_first():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "a")
     assert play.down("b") == [Dispatch("a", Terminate())]
@@ -1041,7 +1041,7 @@ def test_asked_to_start_starts_its_dependencies_first():
     assert play.state.active_count == 2
 
 
-def test_asked_to_restart_restarts_its_dependents_in_order():
+def test_restart_request_restarts_dependents_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)), daemon("c"))).boot()
     assert ask(play, "restart", "a") == [Dispatch("b", Terminate("restart"))]
     assert play.down("b") == [Dispatch("a", Terminate("restart"))]
@@ -1122,7 +1122,7 @@ def test_stop_counts_smart_daemons_as_left_running():
     assert acts(play.down("a")) == [ExitMaster(0)]
 
 
-def test_stop_with_smart_daemons_only_ends_once_they_are_let_go():
+def test_master_with_only_smart_daemons_exits_after_releasing_them():
     play = Play(config(SMART), s=UP).boot()
     assert notes(play.step(SignalReceived(TERM))) == [ShutdownStarted("SIGTERM", 0, 1)]
     assert acts(play.down("s")) == [ExitMaster(0)]
@@ -1136,7 +1136,7 @@ def test_stop_when_a_smart_daemon_does_not_run_does_not_call_it_left_running(sta
     assert notes(play.step(SignalReceived(TERM))) == [ShutdownStarted("SIGTERM", 1 + alive, 1)]
 
 
-def test_reload_when_a_smart_daemon_is_let_go_at_once_looks_for_it_again():
+def test_reload_repeats_the_lookup_of_an_immediately_released_smart_daemon():
     play = Play(config(daemon("a"), SMART)).boot()
     assert acts(play.step(SignalReceived(HUP))) == [LoadConfig()]
     assert acts(play.load(play.spec)) == [Broadcast(Reload())]
@@ -1230,7 +1230,7 @@ def test_successful_control_daemon_does_not_hide_an_unkillable_daemon():
     assert play.down("c")[-1] == ExitMaster(125)
 
 
-def test_control_when_two_end_gives_the_first_code_and_kills_nothing():
+def test_two_control_exits_use_the_first_code_and_kill_nothing():
     play = Play(config(daemon("c"), daemon("d"), daemon("a"))).boot()
     play.step(ControlDaemonExited("c", 256))
     play.down("c")
@@ -1369,7 +1369,7 @@ def test_timed_daemon_whose_last_run_goes_on_is_left_out():
     assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
 
 
-def test_timed_daemon_with_overlap_runs_beside_its_last_run():
+def test_scheduled_daemon_with_overlap_runs_concurrently():
     play = begin(BACKUP.replace(overlap=True))
     assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
     play.daemons["backup"] = run = UP.replace(ready=False)
@@ -1420,7 +1420,7 @@ def test_reload_does_not_start_a_daemon_that_waits_for_its_time():
     assert Dispatch("backup", Start()) not in actions
 
 
-def test_service_that_becomes_a_timed_daemon_ends_and_waits_for_its_time():
+def test_service_changed_to_scheduled_stops_and_awaits_its_schedule():
     play = Play(config(BACKUP), backup=UP)
     play.state = MasterState(phase=RUNNING, active_count=1)
     actions = play.step(ConfigApplied((), (), ("backup",)))
@@ -1630,7 +1630,7 @@ def test_daemon_that_does_not_serve_is_restarted_as_any_other():
     assert play.step(RESTART) == [Dispatch("web", Restart("restart"))]
 
 
-def test_apply_that_takes_a_daemon_out_ends_the_old_instance_too():
+def test_apply_that_removes_a_daemon_also_stops_its_old_instance():
     play = serve()
     play.step(RESTART)
     set_aside(play)

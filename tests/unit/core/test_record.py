@@ -64,7 +64,7 @@ def made(request):
     return type("Made", (), {name: names[name] for name in ("Record", "Point", "Other", "Empty")})
 
 
-def test_record_when_made_by_place_or_name_is_the_same(made):
+def test_positional_and_keyword_construction_are_equal(made):
     point = made.Point
     assert point(1) == point(x=1) == point(1, 2, 3) == point(1, z=3) == point(z=3, y=2, x=1)
     assert (point(1).x, point(1).y, point(1).z) == (1, 2, 3)

@@ -52,7 +52,7 @@ def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
 
 
 @pytest.mark.parametrize("state", [CALM.replace(phase=RELOADING), CALM.replace(loading=True)])
-def test_master_that_is_at_something_goes_on_with_that_first(state):
+def test_busy_master_finishes_its_operation_first(state):
     assert "reloading" in busy_reason(state, {}, {})
 
 

@@ -54,7 +54,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
-def test_value_comes_back_by_way_of_json(value):
+def test_value_round_trips_through_json(value):
     again = from_plain(json.loads(json.dumps(to_plain(value))), CLASSES)
     assert again == value
     assert repr(again) == repr(value)

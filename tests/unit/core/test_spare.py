@@ -45,7 +45,7 @@ def test_daemon_with_per_start_resources_gets_no_spare(line):
     assert not wants(f"{line}\nquick_restart = true")
 
 
-def test_those_are_awaited_that_others_need():
+def test_dependencies_are_awaited():
     text = "".join(f"[daemon:{name}]\ncommand = sleep 1\n" for name in ("a", "b", "c"))
     assert find_dependencies(load_text(f"{text}requires = a\nwants = b\n")) == {"a", "b"}
 

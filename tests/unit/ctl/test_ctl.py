@@ -123,7 +123,7 @@ def test_signal_that_a_daemon_is_named_like_comes_first():
 
 
 @pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
-def test_every_verb_has_a_help_and_a_place_in_the_usage(name):
+def test_every_subcommand_has_help_and_appears_in_the_usage(name):
     text = format_help(name)
     assert text.startswith(f"usage: lowsuper {name}")
     assert subcommands.SUBCOMMANDS[name].description in text
@@ -141,7 +141,7 @@ def test_help_shows_letters_that_work():
     assert "-n, --instance" in format_help("stop")
 
 
-def test_word_that_is_nearly_a_verb_gets_a_hint():
+def test_misspelled_subcommand_gets_a_hint():
     assert "did you mean status?" in main.explain_unknown("statsu")
     assert "did you mean doctor?" in main.explain_unknown("docter")
     assert "did you mean signal?" in main.explain_unknown("kill")
@@ -164,11 +164,11 @@ def test_word_that_is_nearly_a_verb_gets_a_hint():
         ("WorkingDirectory", "set chdir"),
     ],
 )
-def test_word_of_another_supervisor_leads_to_ours(word, hint):
+def test_subcommand_of_another_supervisor_suggests_the_equivalent(word, hint):
     assert hint in main.explain_unknown(word)
 
 
-def test_word_that_is_a_file_gets_none(tmp_path, monkeypatch):
+def test_existing_file_name_gets_no_hint(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "statsu").touch()
     assert main.explain_unknown("statsu") == ""
@@ -320,7 +320,7 @@ def test_long_name_leaves_room_for_the_error():
     assert name in table.format_table(rows_of(daemon))
 
 
-def test_note_that_is_too_long_goes_on_below():
+def test_long_note_wraps():
     words = "up, not ready: 127.0.0.1:5432: nobody listens"
     name = "a-daemon-with-a-long-name"
     late = {"name": name, "state": "running", "ready": False, "pid": 1234, "words": words}

@@ -136,7 +136,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     assert go_on(over_tmp, again) == [*over_tmp.mounts]
 
 
-def test_root_is_mounted_again_as_fstab_has_it():
+def test_root_is_remounted_according_to_fstab():
     text = "#/dev/sda1 / ext4 ro\n\nUUID=1 /data ext4 ro\nUUID=2\t/ ext4 rw,noatime 0 1\nproc\n"
     assert parse_root_options("/dev/vda2 /data ext4 rw 0 2\n") == ""
 

@@ -74,7 +74,7 @@ class Play:
         return self
 
 
-def test_start_makes_the_jail_lets_it_go_and_announces_it_once():
+def test_start_creates_releases_and_announces_the_jail_once():
     play = Play()
     assert play.do(Boot()) == [WritePidfiles(dropped=False), CreateJail()]
     assert play.do(JailEntered()) == [StartJailedMaster()]
@@ -132,7 +132,7 @@ def test_jail_that_could_not_be_made_at_the_start_is_fatal():
     assert play.said[-1] == "no"
 
 
-def test_jail_that_dies_is_made_again_after_growing_pauses():
+def test_dead_jail_is_recreated_with_increasing_delays():
     play = Play().start()
     pauses = []
     for _ in range(4):
@@ -183,7 +183,7 @@ def test_stop_does_not_hide_that_a_hook_of_the_jail_has_failed():
     assert play.do(KILLED)[-1] == ExitMaster(1)
 
 
-def test_stop_during_a_pause_ends_at_once():
+def test_stop_during_backoff_exits_immediately():
     play = Play().start()
     play.do(KILLED)
     assert play.do(SignalReceived(SIGINT)) == [SetJailTimer(None), ExitMaster(0)]
@@ -222,7 +222,7 @@ def test_stop_during_a_reload_does_not_ask_a_second_time():
     assert play.do(JailExited(0, 0))[-1] == ExitMaster(0)
 
 
-def test_reload_before_everything_is_up_comes_afterwards():
+def test_reload_is_deferred_during_startup():
     play = Play()
     play.do(Boot())
     assert play.do(SignalReceived(SIGHUP)) == []
@@ -273,7 +273,7 @@ def test_fifo_commands():
     ]
 
 
-def test_jail_that_dies_during_a_hook_outside_is_made_again_once_that_is_dead():
+def test_jail_that_dies_during_an_outer_hook_is_recreated_after_the_hook_exits():
     play = Play(SPEC.replace(hooks=(hook("post-jail"),)))
     play.do(Boot(), JailEntered())
     done = play.do(KILLED, after=60)

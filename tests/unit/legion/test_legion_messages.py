@@ -181,7 +181,7 @@ def test_message_fits_regardless_of_the_nodes_of_a_view():
     assert view.left_out == 65 - len(view.nodes)
 
 
-def test_view_when_not_even_itself_fits_says_nothing_of_nodes():
+def test_view_omits_all_nodes_if_none_fits():
     view = VIEW.replace(nodes=(NODE.replace(scroll="\udcff" * 60000),))
     assert decode(encode(view), FROM_AGENT) == view.replace(nodes=(), left_out=1)
 

@@ -173,7 +173,7 @@ def test_inner_pid_1_is_accepted_if_it_is_the_daemon():
     assert verify_process(DAEMON.replace(inner_pid=1), CLAIM).trusted
 
 
-def test_judge_when_file_is_older_than_process_takes_the_number_for_another_process():
+def test_pidfile_older_than_the_process_indicates_pid_reuse():
     young = DAEMON.replace(since=READING.changed + 6 * SECOND)
     stale = VerificationResult(False, "the file is older than the process")
     assert verify_process(young, CLAIM) == stale

@@ -43,12 +43,12 @@ def test_environment_when_changed_follows_the_file_in_order():
     assert build_environment({"A": "0", "C": "c"}, changes).variables == {"C": "c", "B": "3"}
 
 
-def test_environment_when_removed_and_set_again_has_it():
+def test_variable_that_is_removed_and_set_again_is_present():
     changes = [EnvChange("A", None), EnvChange("A", "1"), EnvChange("NONE", None)]
     assert build_environment({"A": "0"}, changes).variables == {"A": "1"}
 
 
-def test_environment_when_the_file_asks_for_an_own_variable_gives_it():
+def test_explicitly_configured_lowsuper_variable_is_passed_on():
     changes = [EnvChange("NOTIFY_SOCKET", "/x")]
     assert build_environment({"NOTIFY_SOCKET": "/y"}, changes).variables == {"NOTIFY_SOCKET": "/x"}
 
@@ -75,7 +75,7 @@ def test_program_with_slash_is_taken_as_it_is(program):
     assert plan.programs == plan.argv == (program.encode(),)
 
 
-def test_plan_when_the_identity_has_a_name_lets_the_environment_follow():
+def test_environment_follows_a_named_user():
     plan = plan_of(inherited={"HOME": "/root", "USER": "root", "X": "1"}, identity=WWW)
     assert (plan.uid, plan.gid, plan.groups) == (33, 34, (34, 50))
     assert set(plan.envp) == {b"HOME=/var/www", b"USER=www", b"LOGNAME=www", b"X=1"}
