@@ -11,7 +11,7 @@ from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, normalize_path, parse_smart
 from lowsuper.config.load import load
-from lowsuper.config.read.expand import compute_placeholder, find_references, replace_references
+from lowsuper.config.read.expand import SizeBudget, compute_placeholder, find_references, replace_references
 from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
 from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
 from lowsuper.config.read.requests import (
@@ -146,7 +146,7 @@ def test_magic_keeps_everything_but_percent_pairs(text):
 
 @given(st.text(st.sampled_from("$()ab "), max_size=20))
 def test_references_that_mean_nothing_stay(text):
-    assert replace_references(text, "$", lambda _name: None) == text
+    assert replace_references(text, "$", lambda _name: None, SizeBudget()) == text
     for begin, end in find_references(text, "$"):
         assert text[begin : begin + 2] == "$("
         assert text[end - 1] == ")"
@@ -235,6 +235,10 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         "legion": "l",
         "start": "manual",
         "idle_stop": "5m",
+        "envfile_syntax": "compose",
+        "expand_command": "words",
+        "image": "oci-archive:/a.tar",
+        "log_stderr": "/var/log/y",
     }.get(key.names[0] if key.names[0].startswith(("rlimit_", "cgroup_")) else key.field, "1")
     for name in key.names:
         more = ",ready=pidfile" if name == "start_timeout" else ""
@@ -245,6 +249,8 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
             more = "umask=022" if name in ("at", "every") else "at=@daily"
         if name in ("start", "overlap", "idle_stop"):  # and so do these
             more = "umask=022"
+        if name in ("image", "entrypoint"):
+            more = "image=oci-archive:/a.tar"
         if name == "idle_stop":
             more = "listen=127.0.0.1:80,start=on-demand"
         first = f"attach-daemon2 = cmd=x,name=x,{more},{name}={value}\n"

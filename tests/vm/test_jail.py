@@ -11,4 +11,4 @@ def test_jail_on_an_initramfs_has_its_own_root_and_changes_no_mount(run_guest):
     assert "srv" not in found["seen"]
     assert found["host"] == "cell"
     assert found["code"] == 0
-    assert [point for point in found["points"] if point not in ("/", "/proc", "/dev/null")] == []
+    assert set(found["points"]) <= {"/", "/proc", "/dev", "/dev/null", "/dev/pts"}

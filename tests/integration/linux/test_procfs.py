@@ -263,7 +263,7 @@ def test_effective_user_and_group_are_shown():
 
 REUSE = """
 import os, subprocess
-from lowsuper.core.spec.identity import is_same
+from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import procfs as inspect
 
 def start(number):
@@ -287,7 +287,7 @@ def swap(pid):
 inspect._open_directory = swap
 between = inspect.open_process(5000)
 pidfd, second = inspect.open_process(5000)
-print([first.pid, others[0].pid, between, is_same(process.id, second.id)], flush=True)
+print([first.pid, others[0].pid, between, is_same_process(process.id, second.id)], flush=True)
 others[0].kill()
 """
 

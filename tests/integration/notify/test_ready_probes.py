@@ -167,7 +167,7 @@ def test_command_that_hangs_does_not_outlive_the_wait(masters, puppet):
 
 def test_missing_probe_command_is_reported(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nready = exec:/no/such\nstart_timeout = 200ms\n"
-    masters.begin(text).wait_line("web: not ready after .*: such: execve /no/such: No such file")
+    masters.begin(text).wait_line("web: cannot run probe: such: execve /no/such: No such file")
 
 
 @pytest.mark.parametrize("rung", RUNGS)

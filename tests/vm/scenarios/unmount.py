@@ -44,7 +44,7 @@ def state_of(pid):
 
 
 def main():
-    for kind, mount_point in (("proc", "/proc"), ("devtmpfs", "/dev"), ("tmpfs", "/run")):
+    for kind, mount_point in (("proc", "/proc"), ("tmpfs", "/run")):
         mount(kind, kind, mount_point)
     load_modules()
     for disk in ("vda", "vdb"):
