@@ -5,6 +5,8 @@ Disable hyphenation, which would split the names of settings. Remove table borde
 warnings from man(1), and keep short table cells on one line.
 """
 
+from __future__ import annotations
+
 import re
 import sys
 from pathlib import Path

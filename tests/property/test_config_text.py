@@ -11,7 +11,12 @@ from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, normalize_path, parse_smart
 from lowsuper.config.load import load
-from lowsuper.config.read.expand import SizeBudget, compute_placeholder, find_references, replace_references
+from lowsuper.config.read.expand import (
+    SizeBudget,
+    compute_placeholder,
+    find_references,
+    replace_references,
+)
 from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
 from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
 from lowsuper.config.read.requests import (
