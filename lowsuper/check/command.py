@@ -156,7 +156,9 @@ def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
         if daemon.caps and daemon.caps != spec.caps and (missing := find_unavailable(daemon.caps)):
             origin = daemon.origin.of_key("caps", "")
             reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
-            found.append(ConfigProblem(origin, reason, daemon.name, "remove them from caps"))
+            found.append(
+                ConfigProblem(origin, reason, daemon.name, "remove them from the caps key")
+            )
     return found
 
 

@@ -188,7 +188,7 @@ def _check_seccomp(status: dict[str, str]) -> ReportRow:
     """Check whether seccomp filters can be installed for daemons. See seccomp(2)."""
     name, machine = "seccomp filters", os.uname().machine
     actions = _read_text("/proc/sys/kernel/seccomp/actions_avail")
-    effect = "daemons that set seccomp cannot start; jailed daemons get no default filter"
+    effect = "daemons with the seccomp key cannot start; jailed daemons get no default filter"
     if machine not in MACHINES:
         return ReportRow(name, MISSING, f"unsupported on {machine}", effect, "set seccomp = off")
     if "errno" not in actions.split():
@@ -196,7 +196,9 @@ def _check_seccomp(status: dict[str, str]) -> ReportRow:
         return ReportRow(name, MISSING, "unsupported by the kernel", effect, advice)
     if int(status.get("CapEff", "0"), 16) >> CAPABILITIES["sys_admin"] & 1:
         return ReportRow(name, OK, f"supported on {machine}")
-    effect = "daemons that set seccomp also get no_new_privs; jailed daemons get no default filter"
+    effect = (
+        "daemons with the seccomp key also get no_new_privs; jailed daemons get no default filter"
+    )
     return ReportRow(
         name,
         DEGRADED,
@@ -221,7 +223,9 @@ def _check_limits() -> Iterator[ReportRow]:
     limits = dict(_find_process_limits())
     observed = ", ".join(f"{name} {_format_limit(limit)}" for name, limit in limits.items())
     if any(0 <= limit < MIN_PROCESSES for limit in limits.values()):
-        effect = "at the process limit, daemon starts fail and are retried with increasing delays"
+        effect = (
+            "at the process limit, daemons fail to start and are retried with increasing delays"
+        )
         advice = (
             "raise TasksMax= in the systemd unit, or the cgroup's pids.max (Docker: --pids-limit)"
         )
@@ -370,7 +374,9 @@ def _check_systemd_unit() -> ReportRow:
     if not os.path.isdir("/run/systemd/system"):
         return ReportRow(name, OK, "systemd is not running")
     if not unit:
-        return ReportRow(name, OK, "not running in a service; the master's unit was not checked")
+        return ReportRow(
+            name, OK, "not running as a systemd service; the master's unit was not checked"
+        )
     settings = _read_unit_settings(unit)
     if not settings:
         return ReportRow(name, OK, f"{unit}; cannot read its settings with systemctl")

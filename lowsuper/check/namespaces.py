@@ -32,7 +32,7 @@ def probe_namespaces() -> Iterator[ReportRow]:
     """Try to create each type of namespace and yield the results."""
     effects = {
         "pid": "jails, and daemons with ns_pid or namespaces = pid, cannot start",
-        "mnt": "jails, and daemons with root, mounts or namespaces = mount, cannot start",
+        "mnt": "jails, and daemons that use root=, mounts= or namespaces=mount, cannot start",
         "user": "jails with namespace-user cannot start",
         "time": "none: lowsuper does not use time namespaces",
     }
@@ -70,7 +70,7 @@ def probe_idmapped_mounts(root: str) -> ReportRow:
 def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
     """Probe the mount operations that jails use, given the results of `probe_namespaces`."""
     base = next(row for row in rows if row.name == "namespace mount")
-    no_jails = "jails, and daemons with root or mounts, cannot start"
+    no_jails = "jails, and daemons with the root or mounts key, cannot start"
     for name, action, effect, missing in (
         ("private mounts", _unshare_mounts, no_jails, "use a kernel with mount namespaces"),
         ("open_tree, move_mount", _try_move_mount, no_jails, "use Linux 5.2 or later"),

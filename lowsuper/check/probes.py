@@ -231,7 +231,9 @@ def probe_inotify() -> ReportRow:
     name = "inotify"
     outcome = run_probe(_try_inotify)
     if outcome.errno:
-        effect = "files cannot be watched; a master that uses touch, touch-reload or pidfiles fails"
+        effect = (
+            "files cannot be watched; the master fails if touch, touch-reload or a pidfile is set"
+        )
         advice = (
             "raise fs.inotify.max_user_instances" if outcome.errno == EMFILE else _KERNEL_ADVICE
         )
@@ -366,7 +368,7 @@ class _CgroupProbe:
     def probe(self) -> ReportRow:
         name = "cgroup v2"
         if not self.is_usable:
-            effect = "daemons do not get their own cgroups; see the kill domain row"
+            effect = "daemons do not get their own cgroups; see the 'kill domain' row"
             return ReportRow(name, DEGRADED, self.problem, effect, self._advice)
         kind = "hybrid with v1" if any(proc.mounts("cgroup")) else "unified"
         return ReportRow(name, OK, f"{self.path} ({kind}) is writable and supports cgroup.kill")

@@ -31,8 +31,8 @@ def timing_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
             continue
         origins = [each for each in spec.origins if each.key in ("legion-tolerance", "legion-freq")]
         reason = (
-            f"timings of legion {legion.name} are too tight: a delay of more than "
-            f"{format_duration(max(0, slack))} on a busy host causes a false restart"
+            f"the timings of legion {legion.name} are too tight: a delay of more than "
+            f"{format_duration(max(0, slack))} on a busy host causes a spurious restart"
         )
         advice = "use legion-freq = 1 or more, and a legion-tolerance of at least five times that"
         origin = origins[-1] if origins else legion.origin

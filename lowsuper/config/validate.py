@@ -84,7 +84,7 @@ class SpecValidator:
             if daemon.root is None and hides(daemon, daemon.pidfile) and not is_shared:
                 origin = self._daemons.find_origin(daemon.name, "pidfile")
                 reason = "the pidfile is on a private file system, which the master cannot see"
-                advice = "move the pidfile to /run, or share its directory with mounts"
+                advice = "move the pidfile to /run, or share its directory using the mounts key"
                 self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
 
     def _check_credentials(self) -> None:
@@ -145,7 +145,7 @@ class SpecValidator:
                     continue  # the daemon runs as the master's user
                 origin = self._daemons.find_origin(daemon.name, key)
                 reason = f"requires capabilities that the master drops: {', '.join(names)}"
-                advice = "add them to cap, or set master-as-root = true"
+                advice = "add them to the cap option, or set master-as-root = true"
                 self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
 
     def _check_logs(self) -> None:

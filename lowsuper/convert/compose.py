@@ -32,7 +32,7 @@ _CONVERTERS = {
     "ulimits": compose_container.convert_ulimits,
     "security_opt": compose_container.convert_security_options,
 }
-_HOST_PORTS = "ports are not mapped; every port that the daemon listens on is a port of the host"
+_HOST_PORTS = "ports are not mapped; the daemon listens directly on the host's ports"
 _REASONS = {
     "extends": "cannot read the referenced file; merge the files with docker compose config",
     "include": "cannot resolve this entry; merge the files with docker compose config",
@@ -45,8 +45,8 @@ _REASONS = {
     "network_mode": "the daemon uses the host network",
     "links": "the daemon uses the host network",
     "container_name": "the daemon is named after the service",
-    "healthcheck": "a oneshot is ready when it exits successfully",
-    "secrets": "use credential = NAME:FILE, or mounts with an image",
+    "healthcheck": "a oneshot daemon is ready when it exits successfully",
+    "secrets": "use credential = NAME:FILE, or the mounts key if the daemon has an image",
     "tty": "use tty = /dev/... to attach a terminal",
     "stdin_open": "use stdin = true to keep standard input open",
 }
@@ -226,7 +226,9 @@ class _Service:
             elif command is not None and not text:
                 self._values.report("command", None, "cannot be empty; the image's Cmd is used")
         elif self._project.uses_images and self._service.get("build"):
-            self._daemon.disabled_reason = f"{self.name} has no image: build one and set image."
+            self._daemon.disabled_reason = (
+                f"{self.name} has no image: build one and set the image key."
+            )
         elif not text or text.lstrip("'\"").startswith("-"):
             problem = "only command arguments" if text else "no command"
             source = "another file" if "extends" in self._service else "its image; see --images"
@@ -246,12 +248,14 @@ class _Service:
             self._daemon.require_user("user", format_value(text), "the user name is empty")
         elif "extends" in self._service:
             self._get("extends")
-            self._daemon.require_user("extends", None, "the extended service may set a user")
+            self._daemon.require_user(
+                "extends", None, "the service named in extends may set a user"
+            )
         elif not self._has_image:
             builder = self._find_dockerfile_user()
             is_root = builder in _ROOT
             if not is_root:
-                self._daemon.require_user("build", None, f"the Dockerfile has USER {builder}")
+                self._daemon.require_user("build", None, f"the Dockerfile sets USER {builder}")
         if group:
             self._daemon.set("gid", group)
         if self._get("cap_add") or self._get("cap_drop"):
@@ -318,7 +322,9 @@ class _Service:
         if self.name in self._project.oneshots:
             self._daemon.set("type", "oneshot")
             if restart != "never":
-                values.report("restart", policy, "not applied to a service that must complete")
+                values.report(
+                    "restart", policy, "not applied to a service that must run to completion"
+                )
             return False
         if restart != "always":
             self._daemon.set("restart", restart)

@@ -143,7 +143,9 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
             parent = os.path.join(values.directory, ".volumes")
             name = source or values.daemon.name + target
             source = os.path.join(parent, name if "\0" in name else sanitize_name(name))
-            reason = f"stored in {source}, which starts empty; copy the data and set its owner"
+            reason = (
+                f"stored in {source}, which is initially empty; copy the data and set its owner"
+            )
             values.report("volumes", target, reason)
             config.set("exec-as-root", f"mkdir -p -m 700 {quote(parent)}")
         if not is_bind or (

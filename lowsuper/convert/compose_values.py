@@ -100,7 +100,10 @@ class ServiceValues:
             elif current is not None:
                 values[name] = current
         if deferred:
-            reason = f"export {', '.join(deferred)} for lowsuper; .env and defaults do not apply"
+            reason = (
+                f"export {', '.join(deferred)} before starting lowsuper; "
+                ".env and defaults do not apply"
+            )
         else:
             reason = "using the variable's current or default value"
         self.report(key, text, reason)

@@ -34,7 +34,7 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
     config = ConvertedConfig()
     config.set("chdir", base_dir)
     config.add_comment(
-        "Daemons restart on exit. Set control = true to stop all of them, as honcho does."
+        "Daemons restart on exit. To stop all when one exits, as honcho does, set control = true."
     )
     syntax = _choose_syntax(config, env, env_path)
     seen: set[str] = set()
@@ -95,7 +95,7 @@ def _choose_syntax(config: ConvertedConfig, env: str, path: str) -> str:
         values = _try_parse(line, "sh") if line else {}
         if line and (values is None or values != _try_parse(line, "honcho")):
             config.at(number, path)
-            config.comment_on(".env", None, "envfile and Honcho read this line differently")
+            config.comment_on(".env", None, "lowsuper and Honcho read this line differently")
     return "sh"
 
 

@@ -311,7 +311,8 @@ class _SupervisordConverter:
         mode = int(text, 8)
         if self._socket_mode not in (None, mode):
             section.report(
-                "socket_mode", "all sockets share one mode; using the common permissions"
+                "socket_mode",
+                "all sockets share one mode; using only the permissions that they have in common",
             )
         self._socket_mode = mode if self._socket_mode is None else mode & self._socket_mode
 
@@ -385,7 +386,7 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
     daemon.set("restart", "never")
     if startsecs and retries:
         section.report(
-            "autorestart", "the daemon is not restarted, even after an exit within startsecs"
+            "autorestart", "the daemon is not restarted, even if it exits within startsecs"
         )
 
 

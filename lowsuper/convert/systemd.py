@@ -253,7 +253,7 @@ def _convert_type(unit: Unit, kind: str) -> None:
     if kind == "oneshot":
         daemon.set("type", "oneshot")
     elif unit.flag("RemainAfterExit"):
-        unit.report("RemainAfterExit", "only a oneshot stays active after it exits")
+        unit.report("RemainAfterExit", "only a oneshot daemon stays active after it exits")
     if kind.startswith("notify"):
         daemon.set("ready", "notify")
     elif kind == "dbus":

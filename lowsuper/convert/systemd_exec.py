@@ -166,7 +166,7 @@ def _convert_environment(unit: Unit, directories: dict[str, list[str]]) -> None:
     has_files = bool(unit.raw("EnvironmentFile"))
     unset = set(unit.words("UnsetEnvironment"))
     if unset and (has_files or unset - variables.keys()):
-        unit.report("UnsetEnvironment", "applied only to the variables of Environment=")
+        unit.report("UnsetEnvironment", "applied only to the variables set with Environment=")
     for name, value in variables.items():
         text = f"{name}={value}"
         if unset.isdisjoint((name, text)):
@@ -261,7 +261,9 @@ def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
             daemon.set(new_key, value)
     if unit.raw("RootImage"):
         daemon.location = daemon.config.location
-        daemon.disabled_reason = "RootImage: disk images are not supported; mount it and set root"
+        daemon.disabled_reason = (
+            "RootImage: disk images are not supported; mount the image and set the root key"
+        )
     is_read_only = is_dynamic or unit.raw("ProtectSystem") == "strict" or unit.raw("ReadOnlyPaths")
     _convert_mounts(unit, writable if is_read_only or unit.raw("RootDirectory") else [])
 
@@ -279,9 +281,13 @@ def _convert_mounts(unit: Unit, writable: list[str]) -> None:
             if target == "/" and key == "ReadOnlyPaths":
                 daemon.set("protect_system", "strict")
             elif ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
-                daemon.comment_on(key, word, "unsupported path or option; add it to mounts by hand")
+                daemon.comment_on(
+                    key, word, "unsupported path or option; add it to the mounts key manually"
+                )
             elif word.startswith("-") and not os.path.exists(source):
-                daemon.comment_on(key, word, "skipped because the path does not exist now")
+                daemon.comment_on(
+                    key, word, "skipped because the path does not exist at conversion time"
+                )
             else:
                 mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
     for target in sorted(mounts):  # parents first

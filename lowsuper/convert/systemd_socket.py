@@ -60,6 +60,6 @@ def _convert_mode(unit: Unit) -> None:
     group = unit.text("SocketGroup") or "root"
     if group != settings.get("gid", settings.get("uid", "root")) and mode >> 3 & ~mode & 0o7:
         key = "SocketGroup" if unit.raw("SocketGroup") else "SocketMode"
-        unit.report(key, "the socket has the daemon's group, so group access is removed")
+        unit.report(key, "the socket belongs to the daemon's group, so group access is removed")
         mode &= 0o707 | mode << 3
     unit.daemon.config.set("chmod-socket", f"{mode:03o}")

@@ -65,7 +65,7 @@ def apply(unit: Unit) -> None:
             has_schedule |= _set_interval(daemon, each, has_schedule=has_schedule)
         elif each.key in _STARTUP_KEYS:
             runs_at_start = True
-            reason = _HAS_SCHEDULE if has_calendar else "the first run starts when lowsuper starts"
+            reason = _HAS_SCHEDULE if has_calendar else "the job first runs when lowsuper starts"
             daemon.comment_on(each.key, each.value, reason)
     if has_schedule:
         if jitter not in ("", "0"):
@@ -146,7 +146,9 @@ def convert_calendar(text: str) -> tuple[str, str, str]:
     *rest, month, day = ["*", "*", *re.split("[-~]", date)]
     if rest[-1] != "*":
         raise ConvertError("schedules with a year are not supported")
-    warning = "" if re.fullmatch("0+", second) else "seconds are ignored; runs start on the minute"
+    warning = (
+        "" if re.fullmatch("0+", second) else "seconds are ignored; the job starts on the minute"
+    )
     days = _convert_days(day, weekdays, from_end=from_end)
     fields = (_convert_field("minute", minute), _convert_field("hour", hour), days[0])
     return " ".join((*fields, _convert_field("month", month), days[1])), zone, warning

@@ -128,7 +128,9 @@ def _to_ini(text: str, kind: str) -> list[tuple[int, str]]:
         key = "ini" if line.key in FORMATS and line.value.startswith(":") else line.key
         lines.append((line.number, key if line.bare else f"{key} = {line.value}"))
         if len((section + lines[-1][1]).splitlines()) > 1 or line.value != line.value.strip():
-            raise ConvertError(f"{key!r}: ini cannot express a line break or surrounding spaces")
+            raise ConvertError(
+                f"{key!r}: an INI value cannot contain a line break or surrounding spaces"
+            )
     return [(number, line.replace(_PERCENT, "%")) for number, line in lines]
 
 
@@ -209,9 +211,11 @@ class _UwsgiConverter:
         self._config.master += self._comments
         self._add_inherited_settings()
         if self._ignored:
-            self._config.add_comment("These options name files or addresses of the running uWSGI.")
             self._config.add_comment(
-                "To use one for lowsuper, change its value and remove it from the list."
+                "These options name files or addresses that the running uWSGI uses."
+            )
+            self._config.add_comment(
+                "To enable an option, change its value and remove it from ignore-options."
             )
             self._config.set(options.IGNORE, " ".join(sorted(self._ignored)))
         return self._config

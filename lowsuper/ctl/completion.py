@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 SHELLS = ("bash", "zsh", "fish")
 LOCAL_DESCRIPTIONS = {
-    "run": "supervise daemons, optionally for the duration of a command",
+    "run": "supervise daemons, optionally only while a command runs",
     "check": "validate a configuration",
     "enter": "run a shell or a command in a jail",
     "doctor": "test which features this host supports",

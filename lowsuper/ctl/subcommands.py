@@ -45,7 +45,9 @@ COMMON_OPTIONS = (
 
 SPECIFIC_OPTIONS = (
     OptionSpec("watch", "w", "", "update the table continuously"),
-    OptionSpec("memory", "m", "", "show memory usage even in piped output of over 200 daemons"),
+    OptionSpec(
+        "memory", "m", "", "show memory usage even when piping the status of more than 200 daemons"
+    ),
     OptionSpec("all", "a", "", "select all daemons (reexec: all masters)"),
     OptionSpec("follow", "f", "", "keep printing new output"),
     OptionSpec("lines", "n", "N", "show the last N lines"),
@@ -57,7 +59,9 @@ SPECIFIC_OPTIONS = (
     OptionSpec("stopped", "", "", "wait until the daemons have no processes left"),
     OptionSpec("exited", "", "", "wait for the next exit of each daemon"),
     OptionSpec("kill", "", "", "send SIGKILL instead of stopping gracefully"),
-    OptionSpec("is-lord", "", "", "exit 0 if this node is lord of all selected legions, else 1"),
+    OptionSpec(
+        "is-lord", "", "", "exit 0 if this node is the leader of all selected legions, otherwise 1"
+    ),
 )
 """Subcommand-specific options. After the subcommand, their letters override the common ones."""
 

@@ -90,7 +90,7 @@ ADVICE = {
     **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),
     "priority": "use `requires` or `after` to set the start order",
     "redirect_stderr": "remove it; `log` captures both stdout and stderr",
-    "image": "set image in a [daemon:NAME] section",
+    "image": "set the image key in a [daemon:NAME] section",
 }
 """Advice for keys of other supervisors that have no lowsuper equivalent."""
 

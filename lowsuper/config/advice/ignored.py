@@ -145,7 +145,7 @@ class IgnoredOptions:
         if hook is not None and options.IGNORED_APPLICATION in self._ignored:
             reason = "this hook also runs on every reload, as in uWSGI"
             advice = f"if it is for uWSGI only, add ignore-options = {hook.origin.key}"
-            advice += "; otherwise add an empty ignore-options to silence this warning"
+            advice += "; otherwise add an empty ignore-options line to silence this warning"
             self._problems.append(ConfigProblem(hook.origin, reason, advice=advice, is_error=False))
 
 

@@ -54,7 +54,7 @@ def find_problems(daemons: Iterable[DaemonSpec]) -> Iterator[Finding]:
             reason = "conflicts with `at` and `every`, which schedule the daemon's starts"
             yield daemon.name, "start", reason, "remove one of them", True
         elif daemon.start == MANUAL and daemon.control:
-            reason = "conflicts with control, which requires the daemon to be running"
+            reason = "conflicts with the control key, which requires the daemon to be running"
             yield daemon.name, "start", reason, "remove one of them", True
         elif daemon.start == MANUAL and daemon.pidfile is not None:
             reason = (
@@ -75,7 +75,7 @@ def find_problems(daemons: Iterable[DaemonSpec]) -> Iterator[Finding]:
 def _find_ineffective(daemon: DaemonSpec) -> Iterator[Finding]:
     """Yield the keys that have no effect on this kind of daemon."""
     if daemon.min_uptime and (daemon.kind != "simple" or is_scheduled(daemon)):
-        reason = "ignored for a oneshot or scheduled daemon, which succeeds by exiting"
+        reason = "ignored for a oneshot or scheduled daemon, which is expected to exit"
         yield daemon.name, "min_uptime", reason, "remove it", False
     if daemon.idle_stop is not None and daemon.start != ON_DEMAND:
         reason = "requires on-demand start, or the daemon would never be started again"
@@ -99,7 +99,9 @@ def _check_overlap(daemon: DaemonSpec) -> Iterator[Finding]:
         reason = "conflicts with type = oneshot, which runs once and exits"
         yield daemon.name, "overlap", reason, "remove one of them", True
     elif daemon.ready is None:
-        reason = "stops the old process once the new one has run for min_uptime, ready or not"
+        reason = (
+            "stops the old process once the new one has run for min_uptime, even if it is not ready"
+        )
         yield daemon.name, "overlap", reason, "add ready = ...", False
     elif daemon.listen and daemon.ready.kind in ("tcp", "unix", "http"):
         reason = (

@@ -277,7 +277,9 @@ class DaemonBuilder:
             draft.name, draft.fields["replica"] = f"{name}-{draft.replica}", draft.replica
         else:
             draft.fields.pop("replica", None)
-            self._error(draft, draft.origin, "replicas requires a daemon name", "add name=NAME")
+            self._error(
+                draft, draft.origin, "the replicas key requires a daemon name", "add name=NAME"
+            )
 
     def _name_all(self, drafts: list[_DaemonDraft]) -> None:
         """Reject duplicate names, and name each unnamed daemon after its program."""

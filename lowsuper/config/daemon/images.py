@@ -79,17 +79,25 @@ def _find_conflicts(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[tuple[str,
     """Yield the key, reason and advice for each setting that cannot work."""
     if daemon.image is None:
         if daemon.entrypoint is not None:
-            yield "entrypoint", "has no effect without image", "use command"
+            yield "entrypoint", "has no effect without the image key", "use command"
         return
     if daemon.root is not None:
-        yield "root", "conflicts with image, which also sets the root", "remove one of them"
+        yield (
+            "root",
+            "conflicts with image, which also sets the root directory",
+            "remove one of them",
+        )
     if daemon.pidfile is not None:
         reason = "a daemon with an image cannot outlive the master"
         yield "pidfile", reason, "run the program in the foreground"
     if daemon.start == EARLY:
         yield "start", "images are unavailable during early boot", "use start = auto"
     if spec.jail is not None:
-        yield "image", "not supported in a jail", "use namespace-image, or a separate file"
+        yield (
+            "image",
+            "not supported in a jail",
+            "use namespace-image, or run the daemon under a separate master",
+        )
     elif spec.user not in (None, "0", "root") and not spec.master_as_root:
         reason = "cannot mount an image after the master drops privileges"
         yield "image", reason, "set master-as-root = true"

@@ -138,7 +138,13 @@ def find_problems(
     for field in fields:
         key = field.replace("_", "-")
         if spec.jail is not None:
-            yield "", key, jailed, "rotate the file from outside, and use touch-logreopen", True
+            yield (
+                "",
+                key,
+                jailed,
+                "rotate the file with an external tool, and use touch-logreopen",
+                True,
+            )
         elif not has_log:
             # Only a warning, because uWSGI accepts this.
             yield "", key, "has no effect without a log file", "add logto = FILE", False
@@ -160,7 +166,7 @@ def find_problems(
             reason = "conflicts with tty, which sets standard input, output and error"
             yield daemon.name, "log_stderr", reason, "remove one of them", True
         elif spec.jail is not None and (key != "log" or "ring" in kinds):
-            advice = "write to a file, and rotate it from outside with copytruncate"
+            advice = "write to a file, and rotate it with logrotate's copytruncate option"
             yield daemon.name, key, jailed, advice, True
         elif key != "log" and "file" not in kinds:
             yield daemon.name, key, "has no effect without a log file", "add log = FILE", True

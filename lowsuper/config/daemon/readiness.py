@@ -248,7 +248,7 @@ def _check_probe(daemon: DaemonSpec, ready: ProbeSpec) -> Iterator[Finding]:
         )
         yield daemon.name, "ready", reason, "use fd:N, or remove one of those settings", True
     if ready.kind == "notify" and daemon.command.compound and daemon.notify_access != "all":
-        reason = "only the main process may notify, and this command's main process is a shell"
+        reason = "only the main process may send notifications, but this command runs under a shell"
         yield daemon.name, "ready", reason, "add notify_access = all", False
 
 
@@ -256,7 +256,7 @@ def _check_log_probe(daemon: DaemonSpec) -> Iterator[Finding]:
     """Yield an error if `ready = log:` is used but the daemon's output is not captured."""
     if daemon.tty is not None:
         reason = "output sent to a terminal is not captured"
-        yield daemon.name, "ready", reason, "remove either ready or tty", True
+        yield daemon.name, "ready", reason, "remove either the ready key or the tty key", True
     elif daemon.log is None and (daemon.pidfile is not None or daemon.stdin):
         key = "stdin" if daemon.stdin else "a pidfile"
         reason = f"the output of a daemon with {key} is not captured by default"
@@ -312,7 +312,7 @@ def _explain_invalid_dependency(daemon: DaemonSpec) -> str:
         return f"cannot depend on scheduled daemon {daemon.name}"
     if daemon.start == ON_DEMAND:
         return (
-            f"cannot depend on on-demand daemon {daemon.name}, whose sockets are already open "
+            f"cannot depend on the on-demand daemon {daemon.name}, whose sockets are already open "
             "at startup"
         )
     return f"cannot depend on {daemon.name}, which has start = manual"

@@ -115,7 +115,7 @@ def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[st
             continue
         if word.startswith("-") and word[1:] in ALWAYS_ALLOWED:
             origin = ConfigOrigin(path, number, word, "")
-            reason = "has no effect: this call is needed to start or stop any program"
+            reason = "has no effect: this system call is needed to start or stop any program"
             problems.append(ConfigProblem(origin, reason, "", "remove the line", is_error=False))
             max_problems += 1
         if word == INCLUDE_DEFAULT or word.removeprefix("-") in names:

@@ -399,7 +399,9 @@ def add_jail(
         problems.append(ConfigProblem(origin, reason, advice="remove it"))
     if jail is not None and jail.users is not None and spec.setns_socket is not None:
         origin = next(each for each in reversed(spec.origins) if each.key == "setns-socket")
-        reason = "conflicts with namespace-user: a joining process would be root on the host"
+        reason = (
+            "conflicts with namespace-user: a process joining the jail would be root on the host"
+        )
         problems.append(ConfigProblem(origin, reason, advice="remove one of them"))
     return spec.replace(jail=jail)
 

@@ -368,10 +368,12 @@ class LegionBuilder:
         max_nodes, min_nodes = _count_nodes(legion)
         origin = self._origins.get(("legion-quorum", legion.name), legion.origin)
         if legion.quorum == 0:
-            reason = "no quorum is set, so each side of a network partition would elect a lord"
+            reason = (
+                "no quorum is set, so each side of a network partition would elect a lord (leader)"
+            )
             self._warn_at(legion.origin, reason, f"add legion-quorum = {legion.name} N")
         elif max_nodes and legion.quorum > max_nodes:
-            reason = f"quorum exceeds the {max_nodes} configured nodes"
+            reason = f"quorum exceeds the number of configured nodes ({max_nodes})"
             self._warn_at(origin, reason, "add legion-node lines, or lower the quorum")
         elif min_nodes > 1 and 2 * legion.quorum <= min_nodes:
             reason = f"quorum is not a majority of {min_nodes} nodes, so two lords could be elected"
@@ -446,7 +448,7 @@ class LegionBuilder:
             for other in (*daemon.requires, *daemon.wants, *daemon.after):
                 legion = legion_of.get(other)
                 if legion is not None and legion != daemon.legion:
-                    reason = f"depends on {other}, which runs only on the lord of {legion}"
+                    reason = f"depends on {other}, which runs only on the lord (leader) of {legion}"
                     advice = f"add legion = {legion}"
                     self._problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
 

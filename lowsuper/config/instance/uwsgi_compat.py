@@ -179,7 +179,7 @@ class UwsgiCompatOptions:
             )
             advice = (
                 f"if they are for uWSGI only, add ignore-options = {names}; otherwise add an "
-                "empty ignore-options to silence this warning"
+                "empty ignore-options line to silence this warning"
             )
             self._problems.append(ConfigProblem(first, reason, advice=advice, is_error=False))
         return spec.replace(limits=limits, nice=nice)

@@ -102,7 +102,7 @@ class ConfigReader:
         except expand.LimitError as error:
             self._options = []
             del self._problems[_PROBLEMS_AT_LIMIT:]
-            advice = "use fewer loops, includes and nested references"
+            advice = "use fewer loops, included files and nested references"
             self._error(self._position.replace(value=""), str(error), advice)
         return RawConfig(
             tuple(self._options),
@@ -596,7 +596,7 @@ class ConfigReader:
                 reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
                 advice = (
                     f"set it before starting lowsuper, or use ${name} in a command for a "
-                    "variable set by env"
+                    "variable set by the env key"
                 )
                 self._warn(option.origin, reason, advice)
 

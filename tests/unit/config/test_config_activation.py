@@ -25,11 +25,14 @@ def test_on_demand_daemon_waits_after_a_successful_exit():
         (f"{TOOL}every = 5m\n", "conflicts with `at` and `every`"),
         (f"{TOOL}[daemon:web]\ncommand = y\nrequires = tool\n", "sockets are already open"),
         ("[daemon:a]\ncommand = x\nidle_stop = 5m\n", "requires on-demand start"),
-        ("[daemon:a]\ncommand = x\nstart = manual\ncontrol = true\n", "conflicts with control"),
+        (
+            "[daemon:a]\ncommand = x\nstart = manual\ncontrol = true\n",
+            "conflicts with the control key",
+        ),
         ("[daemon:a]\ncommand = x\nstart = manual\npidfile = /run/x\n", "conflicts with pidfile"),
         ("[daemon:a]\ncommand = x\noverlap = true\npidfile = /run/x\n", "only one process"),
         ("[daemon:a]\ncommand = x\noverlap = true\ntype = oneshot\n", "conflicts with type"),
-        ("[daemon:a]\ncommand = x\noverlap = true\n", "ready or not; add ready"),
+        ("[daemon:a]\ncommand = x\noverlap = true\n", "is not ready; add ready"),
         ("[daemon:a]\ncommand = x\nstart = on-demnd\n", "did you mean on-demand"),
         (
             "[daemon:a]\ncommand = x\nstart = early\nlisten = 127.0.0.1:80\n",

@@ -262,7 +262,7 @@ def test_bad_ids_are_an_error(value):
         (("unshare = pid",), "not supported with unshare"),
         (
             ("namespace = /x", "setns-socket = /run/ns"),
-            "conflicts with namespace-user: a joining process would be root on the host",
+            "conflicts with namespace-user: a process joining the jail would be root on the host",
         ),
     ],
 )

@@ -143,7 +143,7 @@ MISTAKES = {
             *(ONE, "[daemon:x]", "command = x", "legion = l"),
             *("[daemon:y]", "command = y", "requires = x"),
         ],
-        "depends on x, which runs only on the lord of l; add legion = l",
+        "depends on x, which runs only on the lord (leader) of l; add legion = l",
     ),
 }
 
@@ -180,7 +180,7 @@ def test_weakness_of_one_of_two_legions_is_reported_at_its_own_line():
         ([*THREE, "legion-secret-next = l aes-256-cbc:short"], "the secret is short"),
         ([ONE.replace(SECRET, "short"), *THREE[1:]], "the secret is short enough to be guessed"),
         ([*THREE], "no quorum is set"),
-        ([*THREE, "legion-quorum = l 4"], "quorum exceeds the 3 configured nodes"),
+        ([*THREE, "legion-quorum = l 4"], "quorum exceeds the number of configured nodes (3)"),
         ([*THREE, "legion-quorum = l 1"], "quorum is not a majority of 3 nodes, so two lords"),
         (
             [*THREE, "legion-node = l 10.0.0.1:9191", "legion-quorum = l 1"],
