@@ -30,7 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Register the settings for pytest.ini or pyproject.toml."""
     global _parser  # noqa: PLW0603  # a Config has no public reference to its parser
     _parser = parser
-    parser.addini(FILE, "configuration file of the services fixture", default="services.ini")
+    parser.addini(FILE, "configuration file for the services fixture", default="services.ini")
     parser.addini(SCOPE, f"scope of the services fixture: {', '.join(SCOPES)}", default="session")
     parser.addini(TIMEOUT, TIMEOUT_HELP, default="60")
 

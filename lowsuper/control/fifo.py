@@ -103,7 +103,10 @@ class MasterFifo:
             fd = os.open(path, flags)
         except FileExistsError as error:
             # A shell redirection creates a regular file if no master is running.
-            advice = "the file is not a FIFO; remove it if it contains only master commands"
+            advice = (
+                "the file is not a FIFO; remove it if it was created by writing a "
+                "command while no master was running"
+            )
             raise KernelError("master-fifo", error.errno or 0, path, advice) from error
         except OSError as error:
             raise KernelError("master-fifo", error.errno or 0, path) from error

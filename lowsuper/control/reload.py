@@ -117,7 +117,8 @@ class ReloadHandler:
     def _reject_in_jail(self, request: ControlRequest) -> None:
         """Reject a request that must be handled outside the jail, where the files are."""
         reason = (
-            f"{request.command}: the configuration is outside the jail; retry on a new connection"
+            f"{request.command}: this connection is to the jailed master, which cannot read "
+            "the configuration; retry on a new connection"
         )
         raise RequestError(NOT_POSSIBLE, reason)
 

@@ -518,7 +518,7 @@ def timestamp_fields(now: Ns) -> dict[str, object]:
 
 def _not_permitted(peer: ClientIdentity, command: str = "") -> str:
     operation = f"run {quote(command)}" if command else "use the control socket"
-    return f"uid {peer.uid} is not permitted to {operation}; see control-allow"
+    return f"uid {peer.uid} is not permitted to {operation}; see the control-allow option"
 
 
 def _send_rejection(socket: _socket.socket, line: bytes) -> None:

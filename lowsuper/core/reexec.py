@@ -56,7 +56,10 @@ def refusal_reason(spec: MasterSpec, *, has_cgroups: bool) -> str:
             continue
         if daemon.ns_pid or spec.kill_domain == "shim" or not has_cgroups:
             # Only the master that started the daemon can renew its lease.
-            return f"{daemon.name} is a smart legion daemon that does not run in its own cgroup"
+            return (
+                f"{daemon.name} is a smart daemon that belongs to a legion "
+                "but does not run in its own cgroup"
+            )
     return ""
 
 

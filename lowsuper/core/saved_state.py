@@ -77,7 +77,7 @@ if TYPE_CHECKING:
         last: int
         fences: list[tuple[int, *SavedFence]]
 
-    class SavedDomains(TypedDict):
+    class SavedKillDomainManager(TypedDict):
         """The cgroup tree and the guard."""
 
         tried: bool
@@ -263,7 +263,7 @@ if TYPE_CHECKING:
         access: SavedAccess
         surroundings: SavedEnvironment
         files: list[SavedWatch]
-        domains: SavedDomains
+        domains: SavedKillDomainManager
         tee: SavedTee | None
         runs: SavedRuns
         chronicles: dict[str, SavedHistory]

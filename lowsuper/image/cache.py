@@ -101,7 +101,7 @@ class ImageCache:
             ImageError, OSError: The directory is unusable.
         """
         if os.geteuid():
-            raise ImageError("images require root; run lowsuper as root")
+            raise ImageError("using images requires root privileges; run lowsuper as root")
         if not create and not os.path.lexists(self.directory):
             return
         try:

@@ -61,7 +61,9 @@ class OverlayManager:
         """Return a new scratch directory for an image, or raise KernelError."""
         cache, digest = ImageCache.containing(root)
         if not os.path.isdir(root):
-            raise KernelError("image", ENOENT, root, "reload to fetch the image again")
+            raise KernelError(
+                "image", ENOENT, root, "reload the configuration to fetch the image again"
+            )
         try:
             path, fd = cache.create_scratch(digest)
         except OSError as error:

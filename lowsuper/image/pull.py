@@ -59,7 +59,10 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
         stack.callback(unlock, scratch_fd)
         progress(f"fetching {reference}")
         copy = ["copy", "--remove-signatures", "--", reference, "oci:layout:image"]
-        advice = "check the reference, and that its source is reachable and intact"
+        advice = (
+            "check the reference for typos, and make sure that the image "
+            "source is reachable and intact"
+        )
         _run(["skopeo", "--tmpdir", scratch, *copy], scratch, progress, advice)
         digest, config = _read_layout(f"{scratch}/layout")
         pin_fd = cache.pin(digest)
@@ -105,7 +108,7 @@ def _unpack(scratch: str, config: str, progress: Callable[[str], None]) -> None:
     shutil.copyfile(config, f"{scratch}/image/config.json")
     settings = read_settings(f"{scratch}/image")
     unpack = ["umoci", "raw", "unpack", "--image", "layout:image", "image/rootfs"]
-    _run(unpack, scratch, progress, "the image is damaged, or needs a newer umoci")
+    _run(unpack, scratch, progress, "the image is damaged or requires a newer version of umoci")
     shutil.rmtree(f"{scratch}/layout")
     for path in (settings.directory, *settings.volumes):  # as container engines do
         with suppress(FileExistsError):  # a dangling symbolic link

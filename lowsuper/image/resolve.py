@@ -77,7 +77,11 @@ class _Resolver:
 
     def _find_digest(self, reference: str) -> str | None:
         if os.geteuid() and not self._fetch:
-            self._warn(reference, "not checked because images require root", "run as root")
+            self._warn(
+                reference,
+                "not checked because using images requires root privileges",
+                "run as root",
+            )
             return None
         self._cache.open(create=self._fetch)
         if self._fetch:

@@ -403,7 +403,7 @@ def enable_controllers() -> str:
     Controllers are then enabled later, on demand.
     """
     if os.path.exists(f"{CGROUPS}/cgroup.type"):
-        return "skipped: not the root cgroup"
+        return "skipped: the mounted cgroup is not the root cgroup"
     with open(f"{CGROUPS}/cgroup.controllers", encoding="utf-8") as file:
         names = file.read().split()
     for name in names:

@@ -177,7 +177,7 @@ class InitChannel:
         """
         if spec.jail is not None:
             raise LowsuperError(
-                "boot: the boot master cannot run in a jail; run a jailed lowsuper FILE "
+                "boot: the boot master cannot run in a jail; run a second, jailed lowsuper "
                 "as a daemon instead"
             )
         machine = spec.machine or MachineSpec()

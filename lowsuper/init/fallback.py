@@ -42,8 +42,10 @@ def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
     if not os.path.exists(DEGRADED):
         return arguments
     if is_trial_boot():
-        raise RebootRequiredError("cannot start with the configuration of the updated system")
-    boot.report_failure(f"degraded boot: using {FALLBACK}; see {DEGRADED}")
+        raise RebootRequiredError(
+            "the master cannot start with the configuration of the updated system"
+        )
+    boot.report_failure(f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason")
     return (FALLBACK,)
 
 
@@ -57,7 +59,7 @@ def record_failed_start(arguments: Sequence[str], status: int, channel: InitChan
     """Select the fallback for the next master, unless the start should be retried."""
     if not os.path.exists(FALLBACK) or os.path.exists(DEGRADED):
         return
-    lines = [f"cannot start with {arguments[0]}: exit status {status}"]
+    lines = [f"the master cannot start with {arguments[0]}: exit status {status}"]
     try:
         if status == EXIT_CONFIG:
             lines += _list_errors(arguments, channel)

@@ -35,7 +35,7 @@ def take_daemons(
     """
     data = channel.take_daemons()
     if not data:
-        log_line("apply: no daemon configuration was received from outside the jail")
+        log_line("apply: the master outside the jail sent no daemon configuration")
         return None
     # Unmarshalling is safe here: the data comes from the trusted outer process.
     daemons = from_plain(marshal.loads(data), find_classes((command, model, values)))  # noqa: S302

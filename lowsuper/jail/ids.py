@@ -125,7 +125,9 @@ def _choose(fd: int, count: int, key: str) -> IdRange:
     for ids in candidate_ranges(key, count):
         if not any(overlaps(ids, other) for other in taken) and _lock(fd, ids):
             return ids
-    raise KernelError("namespace-user", EBUSY, "", "no free ID range; specify BASE:COUNT")
+    raise KernelError(
+        "namespace-user", EBUSY, "", "no free ID range; specify a range as BASE:COUNT"
+    )
 
 
 def _lock_or_raise(fd: int, ids: IdRange) -> None:

@@ -455,7 +455,7 @@ class _MountPoints:
         except OSError as error:
             raise KernelError("open", error.errno or 0, path) from None
         if self.own_mount_ids is not None and read_mount_id(parent_fd) not in self.own_mount_ids:
-            advice = "cannot create a mount point inside another namespace-keep-mount"
+            advice = "cannot create a mount point inside another namespace-keep-mount directory"
             raise KernelError("mkdir", ENOENT, path, advice)
         if not _make_entry(parent_fd, name, path, as_directory):
             return os.open(name, flags, dir_fd=parent_fd)  # another jail created it and removes it

@@ -393,7 +393,7 @@ class LegionManager:
         if lease.until - self._stop_timeouts[name] > now_boot():
             self._set_lease_timer(name)  # the timer uses a different clock, which excludes suspend
             return
-        self._drop_lease(name, "the agent has not renewed the lease")
+        self._drop_lease(name, "the legion agent has not renewed the lease")
 
     def _try_become_lord(self, name: str) -> None:
         """Let the daemons start once the lord hooks are done."""

@@ -271,7 +271,7 @@ class FileWatcher:
         return entry.entry_id
 
     def expect(self, path: str, callback: Callable[[], None]) -> int:
-        """Watch a path like a pidfile; return an ID for `remove`.
+        """Call `callback` when the file at `path` appears or changes; return an ID for `remove`.
 
         Neither the file nor its directory has to exist. A call to `replace` discards this watch.
         """

@@ -55,7 +55,10 @@ class ReadabilityLatches:
         return was_set
 
     def cancel(self, name: str) -> bool:
-        """Like `take`, but also withdraw the requests, which keep their files open."""
+        """Stop watching a latch's descriptors, clear the latch and return whether it was set.
+
+        Pending AIO poll requests are cancelled because they keep the watched files open.
+        """
         was_set = self.take(name)
         requests = self._requests.get(name, {})
         for request in requests.values():

@@ -120,9 +120,10 @@ class NonBlockingWriter:
             self.unwritten = self.unwritten[:end]
 
     def drain(self, drain: DrainTimeout | None = None) -> None:
-        """Write the remaining lines, waiting for a slow reader until `drain` expires.
+        """Write all buffered log lines, waiting a limited time if the reader is slow.
 
-        Without `drain`, each wait is limited to `FINAL_WRITE_TIMEOUT`.
+        The `drain` argument sets the time limit.
+        If it is None, each wait is limited to `FINAL_WRITE_TIMEOUT`.
         """
         self._stop_waiting()
         self._loop = None

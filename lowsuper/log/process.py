@@ -411,7 +411,7 @@ class LoggerClient:
         if not stat.S_ISFIFO(os.fstat(fd).st_mode):
             os.close(fd)
             raise KernelError(
-                "log", EINVAL, f"{self._directory}/{name}", "remove this file, which is not a FIFO"
+                "log", EINVAL, f"{self._directory}/{name}", "the file is not a FIFO; remove it"
             )
         if os.geteuid() == 0:
             # Allow the daemon's user to open /dev/stdout.
@@ -510,10 +510,13 @@ class LoggerClient:
     def _on_logger_exit(self) -> None:
         self._disconnect()
         self._added.clear()
-        self._log_line("up to 64 KiB of daemon output may be lost if the logger died while copying")
+        self._log_line(
+            "up to 64 KiB of daemon output may be lost if the logger died while writing it"
+        )
         for name in sorted(self._dropping):
             self._log_line(
-                f"{name.lstrip('.')}: the logger died before reporting its dropped lines"
+                f"{name.lstrip('.')}: the logger died before reporting "
+                "how many lines it had dropped"
             )
         self._dropping.clear()
         if time.monotonic() < self._started + 1:
@@ -552,7 +555,7 @@ def _open_directory(name: str, parent_fd: int) -> int:
     if status.st_uid != os.geteuid() or status.st_mode & 0o077:
         os.close(fd)
         raise KernelError(
-            "logger", EACCES, name, "remove this directory, which other users can access"
+            "logger", EACCES, name, "other users can access this directory; remove it"
         )
     return fd
 

@@ -139,7 +139,10 @@ class EarlyBootDaemons:
             if tee is not None and has_pipe:
                 tee.replace_pipe(start.name, daemon.pipe_fds)
             return daemon.child, leaf
-        self._log_line(f"{start.name}: early-boot plan is outdated; restarting")
+        self._log_line(
+            f"{start.name}: early-boot plan is outdated; restarting the "
+            "daemon with its current settings"
+        )
         leaf.kill()
         wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
         leaf.release()

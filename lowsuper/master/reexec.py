@@ -109,7 +109,7 @@ class ReexecCoordinator:
         loader = master.config_source
         assert isinstance(loader, ConfigLoader), "a jailed master cannot re-execute"
         if loader.has_controller and master.init_channel is None:
-            raise LowsuperError("cannot re-execute a master that another process controls")
+            raise LowsuperError("cannot re-execute a master that is controlled by another process")
         self._master, self._supervisor, self._loader = master, supervisor, loader
         self._loop, self._children = master.runtime.loop, master.runtime.children
         self._failure_callbacks: list[Callable[[str], None]] = []  # one per pending request

@@ -99,5 +99,5 @@ class RunSignaller:
                 is_fenced = error.errno in TRANSIENT_ERRORS
             if not is_fenced:
                 self._post(
-                    name, Terminate("the legion deadline cannot be enforced if the master dies")
+                    name, Terminate("the legion deadline could not be enforced if the master died")
                 )

@@ -55,8 +55,8 @@ def read(fd: int) -> SavedState:
     version = fields["version"]
     if not MIN_VERSION <= version <= VERSION:
         raise LowsuperError(
-            f"unsupported state version {version} of lowsuper {fields['release']} "
-            f"({lowsuper.__version__} reads up to {VERSION}); restart the master"
+            f"unsupported state version {version} written by lowsuper {fields['release']} "
+            f"({lowsuper.__version__} supports versions up to {VERSION}); restart the master"
         )
     if fields["tongue"] != lib.LOWSUPER_PROTOCOL_VERSION:
         raise LowsuperError("incompatible internal protocol version; restart the master")

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.timers.scheduler import DaemonScheduler
 
     class SubsystemOwner(
-        legions.LegionOwner, server.StatsSource, activation.ActivationHost, Protocol
+        legions.LegionOwner, server.StatsSource, activation.SocketActivationCallbacks, Protocol
     ):
         """The parts of `MasterProcess` that the optional subsystems use."""
 

@@ -366,7 +366,7 @@ def main(argv: Sequence[str]) -> int:
         from pyroute2 import IPRoute  # type: ignore[attr-defined,unused-ignore]
         from pyroute2.netlink.exceptions import NetlinkError
     except ImportError as error:
-        text = f"pyroute2 is missing ({error}); pip install pyroute2"
+        text = f"pyroute2 is missing ({error}); run pip install pyroute2"
         report("failed", "import pyroute2", arguments[0].partition(",")[0], "0", text)
         return 1
     links = list(read_links(arguments))

@@ -99,7 +99,7 @@ def open_netns(pid: int, pidfd: int) -> int:
     own, target = os.stat("/proc/self/ns/net"), os.fstat(fd)
     if (own.st_dev, own.st_ino) == (target.st_dev, target.st_ino):
         os.close(fd)
-        raise AssertionError("a jail with links must have its own network namespace")
+        raise AssertionError("a jail with network links must have its own network namespace")
     return fd
 
 
@@ -264,4 +264,4 @@ class LinkManager:
 
 
 def _no_callback(_problem: str) -> None:
-    raise AssertionError("no link helper is running")
+    raise AssertionError("the helper process for network links is not running")

@@ -51,7 +51,8 @@ def _check_udp_mappings(path: str, ports: Sequence[PublishedPort]) -> None:
                     return
             raise UnsupportedError(
                 f"this pasta version cannot forward UDP port {port.host_port} to the lower port "
-                f"{port.port}; use the same port on both sides, or passt 2024_08_21 or later"
+                f"{port.port}; use the same port on both sides, or "
+                "install passt 2024_08_21 or later"
             )
 
 

@@ -452,7 +452,7 @@ class NotifyServer:
                 if not is_running(pid):
                     reason = (
                         "the sender exited before it could be identified; it should wait "
-                        "with BARRIER=1"
+                        "for an acknowledgement with BARRIER=1"
                     )
                 self._log_line(f"rejected notification from pid {pid} (uid {uid}): {reason}")
             return None
@@ -463,7 +463,8 @@ class NotifyServer:
             peer,
             "refused",
             f"rejected notification from pid {pid} (uid {uid}): the main process is "
-            f"{main}; set notify_access = all to accept any of the daemon's processes",
+            f"{main}; set notify_access = all to accept notifications "
+            "from any of the daemon's processes",
         )
         return None
 

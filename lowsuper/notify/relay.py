@@ -153,7 +153,9 @@ class OutputRelay:
         match packet[0] if packet else None:
             case None:
                 self._disconnect()
-                self._log("the output relay died; restarting it; up to 64 KiB may be lost")
+                self._log(
+                    "the output relay died; restarting it; up to 64 KiB of output may be lost"
+                )
             case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
                 self.partial_line = self.capture.add(self.partial_line + payload)
             case lib.LOWSUPER_RELAY_FAILED:

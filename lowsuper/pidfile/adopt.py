@@ -328,7 +328,10 @@ class SmartDaemonManager:
             opened = procfs.open_process(launch.pid)
         except OSError as error:
             # Without a record, the keeper dies with the master.
-            self._log_line(f"{spec.name}: {error}; the next master will restart the daemon")
+            self._log_line(
+                f"{spec.name}: {error}; the next master will restart the "
+                "daemon instead of adopting it"
+            )
             return
         if opened is not None:
             os.close(opened[0])

@@ -84,7 +84,9 @@ class ManualAdoptions:
             except KernelError as error:
                 if error.errno != EPERM:
                     raise
-                raise AdoptionError(f"lowsuper has no permission to signal process {pid}") from None
+                raise AdoptionError(
+                    f"lowsuper does not have permission to signal process {pid}"
+                ) from None
             if not is_alive:
                 raise AdoptionError(f"process {pid} has just exited")
             self.cancel_adoption(spec.name)
@@ -125,7 +127,10 @@ class ManualAdoptions:
             if matches(recorded, process, records.boot_id()):
                 yield
                 if os.path.abspath(recorded.pidfile) != path:
-                    return f"the process is the daemon with pidfile {recorded.pidfile}"
+                    return (
+                        "the process is already recorded as the daemon with "
+                        f"pidfile {recorded.pidfile}"
+                    )
             yield
         return ""
 
@@ -138,6 +143,6 @@ class ManualAdoptions:
                 return ""
             os.close(opened[0])
             if opened[1].exe_id == self._helper:
-                return f"the daemon under lowsuper helper process {ancestor}"
+                return f"the daemon running under lowsuper helper process {ancestor}"
             ancestor = procfs.parent_of(ancestor)
         return ""

@@ -194,7 +194,11 @@ class PidfileRegistry:
                 if error.errno not in records.UNWRITABLE_ERRNOS:
                     raise
                 # The lock file cannot be created. Every pidfile check tries again.
-                self._log_once(entry, f"{error}; continuing without a lock against other masters")
+                self._log_once(
+                    entry,
+                    f"{error}; continuing without a lock, so another master "
+                    "could manage the same pidfile",
+                )
                 break
         if entry.lock is None and held is not None:
             return PidfileLocked(entry.run, held.holder)
@@ -236,7 +240,11 @@ class PidfileRegistry:
         try:
             self.store.save(record)
         except (LowsuperError, OSError) as error:
-            self._log_once(entry, f"{error}; the next master will have to rely on the pidfile")
+            self._log_once(
+                entry,
+                f"{error}; the next master will have to rely on the "
+                "pidfile alone to identify the daemon",
+            )
             return
         entry.is_saved, entry.last_error = True, ""
         if not entry.survives and entry.daemon_run is not None:

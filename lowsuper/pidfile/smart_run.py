@@ -166,7 +166,10 @@ class SmartDaemonRun:
         self._launch = launch
 
     def adopt(self, domain: AdoptedKillDomain) -> None:
-        """Take ownership of an existing kill domain, whose callback must be `on_domain`."""
+        """Take ownership of the kill domain of a daemon that is already running.
+
+        The caller must have registered `on_domain` as the callback of `domain`.
+        """
         self._domain = domain
 
     def watch_main(self, identity: ProcessId, pidfd: int) -> None:

@@ -175,7 +175,7 @@ def _find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str
     if program.script == NO_SCRIPT:
         return f"the process runs {exe}, which is too generic to identify the daemon"
     is_right = not program.script or _runs_script(process, program)
-    return "" if is_right else f"the process runs {exe}, but not {_name_of(program)}"
+    return "" if is_right else f"the process runs {exe}, but not the script {_name_of(program)}"
 
 
 def _runs_script(process: ProcessInfo, program: ExpectedProgram) -> bool:

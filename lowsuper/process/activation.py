@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.listener import Listener
     from lowsuper.linux.loop import EventLoop
 
-    class ActivationHost(Protocol):
+    class SocketActivationCallbacks(Protocol):
         """The master methods that socket activation uses."""
 
         def post_master(self, event: StartTriggered) -> None:
@@ -67,7 +67,7 @@ class SocketActivation:
     def __init__(
         self,
         loop: EventLoop,
-        owner: ActivationHost,
+        owner: SocketActivationCallbacks,
         sockets: SocketOwner,
     ) -> None:
         self._loop, self._owner, self._find_sockets = loop, owner, sockets.find_sockets
@@ -211,7 +211,9 @@ class SocketActivation:
         try:
             self._arrivals.arm(spec.name, [each.fd for each in self._find_sockets(spec)])
         except KernelError as error:
-            self._warn_once(f"{spec.name}: {error}; idle_stop may overlook short connections")
+            self._warn_once(
+                f"{spec.name}: {error}; idle_stop may fail to detect short-lived connections"
+            )
             return False
         return True
 

@@ -19,8 +19,8 @@ from lowsuper.process.guard import (
     MAX_DOMAINS,
     TIMEOUT_MS,
     GuardAdded,
-    GuardExpired,
     GuardFull,
+    KillDeadlineExpired,
     publish_deadline,
 )
 from lowsuper.process.spawn import ChannelClosed, wait_readable
@@ -191,7 +191,7 @@ class FenceRegistry:
         except GuardFullError:
             raise
         except KernelError as error:
-            self._log_line(f"guard request failed: {error}; restarting the guard")
+            self._log_line(f"a request to the guard process failed: {error}; restarting the guard")
             self._replace_guard()
             request()
 
@@ -234,10 +234,11 @@ class FenceRegistry:
                         return
                 case GuardFull(id=number) if number == fence.id:
                     advice = (
-                        f"the guard is out of descriptors or at its limit of {MAX_DOMAINS} domains"
+                        "the guard process has run out of file descriptors or reached its "
+                        f"limit of {MAX_DOMAINS} kill domains"
                     )
                     raise GuardFullError("guard", ENOSPC, fence.name, advice)
-                case GuardExpired(id=number):
+                case KillDeadlineExpired(id=number):
                     self._expire(number)
                 case ChannelClosed():
                     raise KernelError("guard", ECONNRESET, fence.name)
@@ -254,7 +255,7 @@ class FenceRegistry:
             match message:
                 case GuardAdded():
                     self._requested_at = 0
-                case GuardExpired(id=number):
+                case KillDeadlineExpired(id=number):
                     self._expire(number)
                 case ChannelClosed():
                     return False
@@ -268,7 +269,9 @@ class FenceRegistry:
             if fence.id == number:
                 del self._by_leaf[leaf_id]
                 fence.close()
-                self._log_line(f"{fence.name}: deadline expired; killed by the guard")
+                self._log_line(
+                    f"{fence.name}: deadline expired; the daemon was killed by the guard process"
+                )
                 return
 
     def renew_all(self, guard: GuardProcess) -> None:

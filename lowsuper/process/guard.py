@@ -44,7 +44,7 @@ class GuardAdded(Record):
     id: int
 
 
-class GuardExpired(Record):
+class KillDeadlineExpired(Record):
     """The guard killed and unregistered a domain whose deadline expired."""
 
     id: int
@@ -72,7 +72,9 @@ class GuardProcess:
         """
         return wait_readable(self.channel_fd, timeout_ms) and isinstance(self.receive(), GuardReady)
 
-    def receive(self) -> GuardReady | GuardFull | GuardAdded | GuardExpired | ChannelClosed | None:
+    def receive(
+        self,
+    ) -> GuardReady | GuardFull | GuardAdded | KillDeadlineExpired | ChannelClosed | None:
         """Return the guard's next message, or None if none is pending."""
         message = self._message
         size = lib.lowsuper_receive(self.channel_fd, message, _SIZE, _passed_fd)
@@ -90,7 +92,7 @@ class GuardProcess:
             case lib.LOWSUPER_GUARD_GUARDED:
                 return GuardAdded(message.id)
             case lib.LOWSUPER_GUARD_EXPIRED:
-                return GuardExpired(message.id)
+                return KillDeadlineExpired(message.id)
         raise AssertionError(f"unexpected guard message {message.op}")
 
     def add(

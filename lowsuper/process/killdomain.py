@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.limits import MasterCgroup
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.saved_state import SavedDomains
+    from lowsuper.core.saved_state import SavedKillDomainManager
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import CgroupSetting
     from lowsuper.linux.loop import EventLoop
@@ -106,7 +106,7 @@ class KillDomainManager:
             self._leave()
             raise
 
-    def save_state(self) -> SavedDomains:
+    def save_state(self) -> SavedKillDomainManager:
         """Return the state for `resume` after a re-exec."""
         from lowsuper.linux.inherited_fds import InheritedFd
 
@@ -126,7 +126,7 @@ class KillDomainManager:
             "fences": None if self._fences is None else self._fences.save_state(),
         }
 
-    def resume(self, spec: MasterSpec, saved: SavedDomains) -> None:
+    def resume(self, spec: MasterSpec, saved: SavedKillDomainManager) -> None:
         """Restore the cgroup tree, its lock and the guard after a re-exec."""
         self._tried, self._controlled = saved["tried"], saved["controlled"]
         self._delegated, self.self_write = saved["delegated"], saved["self_write"]

@@ -239,17 +239,20 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
 
 
 _ADVICE = {
-    ("execveat", EACCES): f"{HELPER} must be executable, and its file system not mounted noexec",
+    (
+        "execveat",
+        EACCES,
+    ): f"{HELPER} must be executable, and its file system must not be mounted noexec",
     (
         "clone3",
         EBUSY,
     ): "a cgroup that enables controllers for its children cannot contain processes",
     ("clone3", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
     ("clone", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
-    ("clone3", ENOSPC): "too many pid namespaces, see user.max_pid_namespaces",
-    ("clone", ENOSPC): "too many pid namespaces, see user.max_pid_namespaces",
-    ("clone3", EAGAIN): "too many processes, see pids.max and kernel.threads-max",
-    ("clone", EAGAIN): "too many processes, see pids.max and kernel.threads-max",
+    ("clone3", ENOSPC): "too many pid namespaces; see user.max_pid_namespaces",
+    ("clone", ENOSPC): "too many pid namespaces; see user.max_pid_namespaces",
+    ("clone3", EAGAIN): "too many processes; see pids.max and kernel.threads-max",
+    ("clone", EAGAIN): "too many processes; see pids.max and kernel.threads-max",
 }
 
 

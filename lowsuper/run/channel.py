@@ -290,7 +290,9 @@ class RunnerChannel:
                     reason = "its dependencies are not ready"
                 self._master.log_line(f"run: waiting for {name}: {reason}")
             if unready[MAX_LISTED:]:
-                self._master.log_line(f"run: waiting for {len(unready) - MAX_LISTED} more")
+                self._master.log_line(
+                    f"run: waiting for {len(unready) - MAX_LISTED} more daemon(s)"
+                )
         self._next_progress_at = Ns(now + PROGRESS_INTERVAL)
         loop.set_timer(
             PROGRESS_TIMER, self._next_progress_at, lambda: None

@@ -214,7 +214,9 @@ def _on_master_stopping(state: RunnerState, *, strict: bool) -> Result:
         case "running" if strict:
             return _terminate_command(state, "the daemons are being stopped")
         case "running":
-            return state, (PrintMessage("the daemons are being stopped while the command runs"),)
+            return state, (
+                PrintMessage("the daemons are being stopped while the command is still running"),
+            )
         case _:
             return state, ()
 

@@ -107,7 +107,7 @@ class DaemonScheduler:
             if overdue >= MINUTE:
                 self._owner.log_line(
                     f"{name}: scheduled run is {format_duration(overdue)} "
-                    "overdue; running it once now"
+                    "overdue; starting a single run now"
                 )
             daemon = self._specs[name]
             if run.every:

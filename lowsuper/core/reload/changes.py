@@ -48,7 +48,7 @@ def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
     previous = {*before.files, *after.files[:1]} - {*before.empty}
     emptied = [path for path in after.empty if path in previous]
     if emptied:
-        reason = "empty file: loading it would stop the daemons it defined"
+        reason = "empty file: loading it would stop the daemons that it previously defined"
         advice = "restore the file, or add a comment line if this is intended"
         raise ConfigError(
             [

@@ -129,7 +129,7 @@ def _format_process_event(event: ProcessLogEvent) -> str:  # noqa: C901
             )
         case log_events.SpawnStalled(waited=waited):
             return (
-                f"start has been blocked for {format_duration(waited)} before execve "
+                f"the new process has been blocked for {format_duration(waited)} before execve "
                 "(unresponsive network file system?)"
             )
         case log_events.DaemonInBackground(pid=pid, age=age):
@@ -224,7 +224,7 @@ def _format_pidfile_event(event: PidfileLogEvent) -> str:  # noqa: C901, PLR0912
             signal_text = "" if signal is None else f", notified with {format_signal(signal)}"
             return f"{reason}: left running{pid_text}{signal_text}"
         case log_events.DaemonReaped(pid=pid, status=status):
-            return f"exit status received late: pid {pid} {format_status(status)}"
+            return f"the exit status is now known: pid {pid} {format_status(status)}"
         case _:
             assert_never(event)
 

@@ -61,5 +61,5 @@ def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
         error = next((t.text for t in node.server_errors if t is not None), "")
         return f"{NOT_RESPONDING}{error and f': {error}'}"
     if not config.valor and not any(m.valor for m in node.members):
-        return "all nodes have valor 0"
+        return "all nodes have valor 0, so none can be elected"
     return "election in progress"

@@ -136,7 +136,7 @@ def _split(data: bytes) -> dict[str, str]:
             fields[key] = text
         is_key = not is_key
     if not is_key:
-        raise ValueError("last key has no value")
+        raise ValueError("the packet's last key has no value")
     return fields
 
 

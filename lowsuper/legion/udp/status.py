@@ -79,7 +79,7 @@ def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     if len(members) + 1 < config.quorum:
         return f"{NO_QUORUM}: {format_count(len(members) + 1, 'node')}, {config.quorum} needed"
     if not config.valor and not any(m.valor for m in members):
-        return "all nodes have valor 0"
+        return "all nodes have valor 0, so none can be elected"
     return _explain_disagreement(config, node, members)
 
 

@@ -19,9 +19,9 @@ from lowsuper.process import spawn
 from lowsuper.process.guard import (
     MAX_DOMAINS,
     GuardAdded,
-    GuardExpired,
     GuardFull,
     GuardProcess,
+    KillDeadlineExpired,
     publish_deadline,
     start_guard,
 )
@@ -101,7 +101,7 @@ def synchronize(guard: GuardProcess, kill_fd: int) -> None:
     """Wait until the guard has processed all messages, by sending one that gets a response."""
     guard.add(0xFFFFFFFF, kill_fd, deadline=1)
     wait_for(guard.channel_fd)
-    assert guard.receive() == GuardExpired(0xFFFFFFFF)
+    assert guard.receive() == KillDeadlineExpired(0xFFFFFFFF)
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_guard_does_not_heed_signals(guard, harmless):
 def test_guard_when_deadline_passes_kills_though_the_master_lives(guard, domain, survives):
     guard.add(7, domain.kill_fd, survives=survives, deadline=later(0.05))
     wait_for(guard.channel_fd)
-    assert guard.receive() == GuardExpired(7)
+    assert guard.receive() == KillDeadlineExpired(7)
     assert guard.receive() is None
     domain.expect_killed()
 
@@ -190,7 +190,7 @@ def test_guard_when_renewed_does_not_kill(guard, domain, harmless):
     assert domain.is_alive()
     guard.renew(7, deadline=1)
     wait_for(guard.channel_fd)
-    assert guard.receive() == GuardExpired(7)
+    assert guard.receive() == KillDeadlineExpired(7)
     domain.expect_killed()
 
 
@@ -207,7 +207,7 @@ def test_guard_when_added_again_replaces(guard, domain, harmless):
     guard.add(7, domain.kill_fd, deadline=later(3600))
     guard.add(7, harmless, deadline=1)
     wait_for(guard.channel_fd)
-    assert guard.receive() == GuardExpired(7)
+    assert guard.receive() == KillDeadlineExpired(7)
     guard.renew(7, deadline=1)
     synchronize(guard, harmless)
     assert domain.is_alive()

@@ -30,7 +30,9 @@ def test_file_that_has_lost_its_text_is_named(name, text):
         again(**{name: text})
     (problem,) = caught.value.problems
     assert problem.origin.file == f"{CWD}/{name}.ini"
-    assert problem.reason == "empty file: loading it would stop the daemons it defined"
+    assert (
+        problem.reason == "empty file: loading it would stop the daemons that it previously defined"
+    )
 
 
 def test_file_that_was_empty_before_or_says_why_is_taken():

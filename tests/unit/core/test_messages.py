@@ -185,7 +185,10 @@ LINES = [
     ),
     (
         SpawnStalled("web", 10 * SECOND),
-        ("web: start has been blocked for 10 s before execve (unresponsive network file system?)"),
+        (
+            "web: the new process has been blocked for 10 s before execve "
+            "(unresponsive network file system?)"
+        ),
     ),
     (DaemonReady("web", 77, SECOND), "web: pid 77 is ready after 1 s"),
     (
@@ -347,7 +350,7 @@ LINES = [
         DaemonLeftRunning("web", 77, "reload", 1),
         "web: reload: left running, pid 77, notified with SIGHUP (1)",
     ),
-    (DaemonReaped("web", 77, 768), "web: exit status received late: pid 77 exited with 3"),
+    (DaemonReaped("web", 77, 768), "web: the exit status is now known: pid 77 exited with 3"),
     (HookStarted("exec-as-root", "mount -a"), "exec-as-root: mount -a"),
     (HookOutput("hello"), "hello"),
     (

@@ -105,7 +105,9 @@ def script(*argv: str) -> ProcessInfo:
         (
             script("python3", "other.py"),
             {"program": APP},
-            VerificationResult(False, "the process runs /usr/bin/python3.11, but not /srv/app.py"),
+            VerificationResult(
+                False, "the process runs /usr/bin/python3.11, but not the script /srv/app.py"
+            ),
         ),
         (
             script("python3", "other.py"),

@@ -178,7 +178,7 @@ def test_machine_that_slept_makes_up_for_a_run_once(begin):
     _, clock, owner = begin(daemon(at=("0 * * * *",)))
     clock.pass_time(5 * HOUR)
     assert owner.due == ["a"]
-    assert owner.lines == ["a: scheduled run is 4 h 0 min overdue; running it once now"]
+    assert owner.lines == ["a: scheduled run is 4 h 0 min overdue; starting a single run now"]
     assert clock.alarm == at("2026-12-23 18:00")
 
 
