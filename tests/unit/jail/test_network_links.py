@@ -8,6 +8,7 @@ import pytest
 
 from lowsuper.config.instance.network import parse_link_name, parse_mac
 from lowsuper.core.spec.values import NetworkLink
+from lowsuper.linux import native
 from lowsuper.network import link_helper
 from lowsuper.network.links import open_netns, ownership_alias, with_defaults
 
@@ -57,7 +58,7 @@ def test_process_that_has_ended_has_no_network():
     pid = os.fork()
     if pid == 0:
         os._exit(0)
-    pidfd = os.pidfd_open(pid)
+    pidfd = native.pidfd_open(pid)
     try:
         os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)
         with pytest.raises(OSError, match="No such"):
@@ -68,7 +69,7 @@ def test_process_that_has_ended_has_no_network():
 
 
 def test_own_network_is_no_jails():
-    pidfd = os.pidfd_open(os.getpid())
+    pidfd = native.pidfd_open(os.getpid())
     try:
         with pytest.raises(AssertionError):
             open_netns(os.getpid(), pidfd)

@@ -9,6 +9,7 @@ import pytest
 
 from lowsuper.legion.udp.promises import PromiseFile
 from lowsuper.legion.udp.states import Member, SavedPromises
+from lowsuper.linux import native
 
 UUID = "1" * 36
 CHOSEN = Member(7, "b", UUID, 50, 1_700_000_000, vote=(7, UUID), seq=9, wish=UUID)
@@ -16,7 +17,7 @@ CHOSEN = Member(7, "b", UUID, 50, 1_700_000_000, vote=(7, UUID), seq=9, wish=UUI
 
 @pytest.fixture
 def fd():
-    found = os.memfd_create("memory")
+    found = native.memfd_create("memory")
     yield found
     os.close(found)
 
