@@ -211,9 +211,8 @@ class DaemonRun:
         has_remaining = False
         if self._child.channel_fd >= 0:
             self.on_channel()
-        elif self._leaf is not None and self._has_remaining(self._leaf):
-            has_remaining = True
-            self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+        elif self._leaf is not None:
+            has_remaining = self._watch_remaining(self._leaf, status)
         self._child_gone = True
         # The pidfd stays readable and would wake the loop until the whole run is over.
         self._loop.unwatch(self._child.pidfd)
@@ -227,7 +226,26 @@ class DaemonRun:
                 self._post_exit(status if main is None else main, has_remaining=False)
             return
         self.over = not has_remaining
-        self._post_exit(status, has_remaining)
+        if not self._main_gone:
+            self._post_exit(status, has_remaining)
+        elif self.over:
+            self._post(KillDomainEmpty(self.run))
+
+    def _watch_remaining(self, leaf: LeafCgroup, status: int) -> bool:
+        """Watch the leaf if it still has processes, and return whether it has.
+
+        Raises:
+            OSError: No descriptor is available. The event loop calls `on_exit` again later.
+        """
+        try:
+            if not self._has_remaining(leaf):
+                return False
+            self._loop.watch(leaf.events_fd(), URGENT, self.on_leaf)
+        except OSError:
+            if not self._main_gone:  # report the exit now, or the delay would count as uptime
+                self._post_exit(status, has_remaining=True)
+            raise
+        return True
 
     def _has_remaining(self, leaf: LeafCgroup) -> bool:
         """Return whether the leaf still has processes. After a stop, an empty leaf is removed."""

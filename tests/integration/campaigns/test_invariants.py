@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -175,3 +176,22 @@ def test_guard_that_misses_its_start_timeout_is_killed(monkeypatch):
         with pytest.raises(KernelError):
             killdomain.KillDomainManager._start_guard(Mock(), Mock())
     assert process.returncode == -signal.SIGKILL
+
+
+def test_crash_at_the_descriptor_limit_keeps_the_old_process(masters):
+    master = masters.start(web("true", "overlap = true", "min_uptime = 1h", "restart = never"))
+    old = master.pid_of("web")
+    with Client(socket_of(masters)) as client:
+        client.request("restart", names=["web"])
+        wait_until(lambda: client.status()["web"].pid not in (0, None, old), "no new process")
+        new = client.status()["web"].pid
+        limits = resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
+        resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        try:
+            send(new, signal.SIGKILL)
+            # An unnoticed exit would count as uptime.
+            master.wait_line(f"web: pid {new} .*SIGKILL")
+        finally:
+            resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
+        wait_until(lambda: client.status()["web"].state == "failed", "the run does not finish")
+    assert is_alive(old)
