@@ -60,7 +60,7 @@ def test_process_that_has_ended_has_no_network():
         os._exit(0)
     pidfd = native.pidfd_open(pid)
     try:
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOWAIT)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         with pytest.raises(OSError, match="No such"):
             open_netns(pid, pidfd)
     finally:
