@@ -255,7 +255,7 @@ def _explain_not_enabled(parent: str, controller: str) -> str:
     file = f"{parent}/{SUBTREE}"
     if _is_systemd():
         return f"{controller} is not enabled in {file}; {_DELEGATE}"
-    return f"{controller} is not enabled in {file}; to enable it, run echo +{controller} > {file}"
+    return f"{controller} is not enabled in {file}; run echo +{controller} > {file}"
 
 
 def explain_absent(controller: str) -> str:

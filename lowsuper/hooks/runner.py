@@ -181,7 +181,7 @@ class HookRunner:
         """Let a command's background processes, and their shim, outlive the master."""
         spawn.send_survive(daemon_run.channel_fd)
         self._owner.log_line(
-            f"{self._title}: the hook left background processes running; they are not supervised"
+            f"{self._title}: left background processes running; they are not supervised"
         )
 
     # File and mount actions.

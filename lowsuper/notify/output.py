@@ -175,9 +175,7 @@ class OutputProbe:
                     self._matcher.schedule(self._job_id)
         else:
             self.close()
-            problem = (
-                f"matching the output against {self._expression} exceeded {BUDGET:g} s of CPU time"
-            )
+            problem = f"matching {self._expression} exceeded {BUDGET:g} s of CPU time"
             self._prober.fail(f"{problem} and was aborted")
 
     def on_worker_exit(self) -> None:
