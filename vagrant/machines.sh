@@ -17,10 +17,9 @@ venv=${LOWSUPER_VENV:-$root/.venv}
 logs=$root/vagrant/logs
 box=$venv/lowsuper.box
 old_kernel=$venv/vm-6.1
-# The examples' packages are preinstalled so that the box needs no network. libpam-systemd closes SSH
-# sessions before a reboot takes the network down; otherwise Vagrant would wait forever.
-box_packages='dbus libpam-systemd rsync memcached redis-server postgresql celery ruby-daemons
-  ruby-delayed-job-active-record ruby-sqlite3 dropbear-bin busybox-static nginx'
+# libpam-systemd closes SSH sessions before a reboot takes the network down; otherwise Vagrant would
+# wait forever.
+box_packages='dbus libpam-systemd rsync'
 failed=0
 
 die() {
@@ -37,11 +36,24 @@ run_tests() {
   find "$log_directory" -type f -size +4M -delete
 }
 
+# Print the packages that the Vagrantfile installs. The box contains them, so it needs no network.
+list_provisioned_packages() (
+  wheels=
+  . "$root/vagrant/provision/common.sh"
+  . "$root/vagrant/provision/packages.sh"
+  for name in $default_examples appliance; do list_example_packages "$name" 2>/dev/null; done
+)
+
+box_is_current() {
+  [ -e "$box" ] &&
+    [ -z "$(find "$root/vagrant/machines" "$root/vagrant/provision/packages.sh" -newer "$box")" ]
+}
+
 build_box() {
   work=$(mktemp -d "$venv/box.XXXXXX")
   trap 'rm -rf "$work"' EXIT
-  # shellcheck disable=SC2086
-  sh "$root/vagrant/machines/disk.sh" "$work" $box_packages
+  # shellcheck disable=SC2046,SC2086
+  sh "$root/vagrant/machines/disk.sh" "$work" $box_packages $(list_provisioned_packages)
   PYTHONPATH=$root/vagrant/appliance \
     "$venv/bin/python" "$root/vagrant/machines/box.py" "$work" "$box"
   rm -rf "$work"
@@ -134,6 +146,8 @@ if [ "${LOWSUPER_STATE:-}" ]; then
   test_with_vagrant "$@"
   exit "$failed"
 fi
+# Only the on-demand tests need the packages for armhf.
+[ "$command" != test ] || export LOWSUPER_TIER=vm
 sh "$root/vagrant/provision.sh" setup
 mkdir -p "$logs"
 case $command in
@@ -148,7 +162,7 @@ box)
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
   ;;
 vagrant)
-  [ -e "$box" ] || build_box
+  box_is_current || build_box
   sh "$root/vagrant/provision.sh" wheels "$root/vagrant/wheels"
   enter_namespaces "$@"
   ;;

@@ -51,8 +51,8 @@ command=${1:-}
 case $command in
 run | test | unit | setup | install | appliance) ;;
 examples)
-  [ $# -gt 0 ] || set -- quickstart memcached-smart postgresql celery delayed_job dropbear-jail \
-    nginx mongodb gunicorn node sidekiq cron test-services
+  # shellcheck disable=SC2086
+  [ $# -gt 0 ] || set -- $default_examples
   ;;
 kernel) [ $# -eq 2 ] || die 'kernel requires a directory and a package' ;;
 wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;

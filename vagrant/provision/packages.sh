@@ -25,6 +25,9 @@ policy=/usr/sbin/policy-rc.d
 clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
 policy_mark='made by lowsuper/vagrant/provision.sh'
 
+default_examples='quickstart memcached-smart postgresql celery delayed_job dropbear-jail nginx
+  mongodb gunicorn node sidekiq cron test-services'
+
 # list_example_packages NAME: print the packages that an example needs.
 list_example_packages() {
   case $1 in
