@@ -30,7 +30,7 @@
 #define CONSOLE "/dev/console"
 #define CHANNEL_FD 3			/* descriptor number in the master */
 #define CHANNEL_VARIABLE "LOWSUPER_INIT_FD=3"
-#define CHANNEL_BYTES (1 << 20)		/* holds about 1,300 unread messages */
+#define CHANNEL_BYTES (4 << 20)		/* over 1,300 unread messages; see report_orphan() */
 #define STACK_BYTES (24 << 10)		/* more than one event loop iteration uses */
 #define STACK_UNMAP (256 << 10)		/* more than the kernel's initial stack mapping */
 #define BATCH_MAX 1000			/* children or messages per event loop iteration */
@@ -430,6 +430,18 @@ static void read_button(struct init *init, int *fd)
 	}
 }
 
+/*
+ * Drop the report if the master is far behind. A UNIX socket polls as writable only while three
+ * quarters of its buffer are free, so there is always space for a watchdog ping or a shutdown.
+ */
+static void report_orphan(const struct init *init, pid_t pid, int status)
+{
+	struct pollfd channel = { .fd = init->channel, .events = POLLOUT };
+
+	if (poll(&channel, 1, 0) > 0)
+		send_master(init, LOWSUPER_INIT_REAPED, pid, status);
+}
+
 static void on_child_exit(struct init *init, pid_t pid, int status)
 {
 	if (pid == init->master) {
@@ -445,8 +457,7 @@ static void on_child_exit(struct init *init, pid_t pid, int status)
 	} else if (pid == init->unmounter) {
 		init->unmounter = 0;
 	} else {
-		/* The message is dropped if the master has let the socket buffer fill up. */
-		send_master(init, LOWSUPER_INIT_REAPED, pid, status);
+		report_orphan(init, pid, status);
 	}
 }
 

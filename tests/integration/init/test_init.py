@@ -30,7 +30,16 @@ from tests.support.init_process import (
     WATCHDOG,
     Init,
 )
-from tests.support.masters import DEADLINE, find_v1, need, own_cgroup, wait_file
+from tests.support.masters import (
+    DEADLINE,
+    children_of,
+    find_v1,
+    need,
+    own_cgroup,
+    wait_file,
+    wait_gone,
+)
+from tests.support.smart_daemons import wait_until
 from tests.support.spawn_fixtures import remove_cgroup
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -52,6 +61,10 @@ def start(init_program, tmp_path):
     yield start_init
     for init in started:
         init.close()
+
+
+def is_idle(pid):
+    return not int(read_status(pid, "ShdPnd")[0], 16) and read_status(pid, "State")[0] == "S"
 
 
 def read_status(pid, name):
@@ -342,13 +355,18 @@ def test_ten_thousand_orphans_at_once_are_reaped(start, compiled):
     )
     init = start()
     master = init.next_master()
+    known = set(children_of(init.pid))
     assert master.evaluate(f"os.spawnv(os.P_WAIT, {program!r}, ['orphans'])") == 0
-    # Other events are still handled meanwhile.
+    # The master has read none of the exit reports. They must not displace the shutdown request.
+    for pid in set(children_of(init.pid)) - known:
+        wait_gone(pid)
     init.signal(SIGINT)
+    wait_until(lambda: is_idle(init.pid), "init to handle the signal")
     seen = 0
     while (message := master.channel.recv(64)) and struct.unpack_from("i", message)[0] == REAPED:
         seen += 1
     assert struct.unpack_from("i", message)[0] == SHUTDOWN
+    assert seen > 1000
     master.tell(DOWN, REBOOT)
     assert init.wait() == SIGHUP
 
