@@ -10,15 +10,14 @@ import pytest
 from tests.support.masters import has_cgroups, need, status_of
 
 FEW, MANY = 10, 60
-OF_A_TURN = re.compile(
+PER_ITERATION = re.compile(
     r"(?:epoll_wait|write|timerfd_settime)\(|read\(\d+, .*, (?:8|128)\) +=|waitid\(P_ALL"
 )
-"""What comes with each turn of the loop: to wait, signals, timers, and who has ended. A turn takes
-all that there is, so a busy machine has more of them."""
+"""The calls of each event loop iteration. The number of iterations depends on the system load."""
 
 CALLS_TO_START = 45  # 14 of them for a pipe of its own
 CALLS_TO_STOP = 15.5  # one of them checks for unwritten output
-BYTES = 6_200
+BYTES = 7_500  # about 6,200, depending on how much free heap the imports have left
 
 
 @pytest.fixture
@@ -43,7 +42,7 @@ def measure(masters, tmp_path):
 
 def count_calls(trace: str) -> int:
     lines = re.findall(r"^\w+\(.*", trace, re.MULTILINE)
-    return sum(not OF_A_TURN.match(line) for line in lines)
+    return sum(not PER_ITERATION.match(line) for line in lines)
 
 
 @pytest.mark.timing  # the number of calls during shutdown varies with scheduling
