@@ -2,6 +2,8 @@
  * daemon PATH,NUMBER: send the start time to a socket, then wait. The argument is a single word so
  * that it fits in a shebang line. Readiness is reported on descriptor 3, if that is open.
  *
+ * With the second argument "once", accept a connection on descriptor 3 if possible, and exit.
+ *
  * Built without libc to minimize startup time. x86-64 only.
  */
 #include <stdint.h>
@@ -48,6 +50,10 @@ __attribute__((used, noreturn)) void start(const long *stack)
 	fd = call(SYS_socket, AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0, 0, 0, 0);
 	call(SYS_sendto, fd, (long)&report, sizeof report, 0, (long)&address, sizeof address);
 	call(SYS_close, fd, 0, 0, 0, 0, 0);
+	if (stack[0] > 2 && *(const char *)stack[3] == 'o') {
+		call(SYS_accept, 3, 0, 0, 0, 0, 0);
+		call(SYS_exit, 0, 0, 0, 0, 0, 0);
+	}
 	call(SYS_write, 3, (long)"\n", 1, 0, 0, 0);
 	for (;;)
 		call(SYS_pause, 0, 0, 0, 0, 0, 0);

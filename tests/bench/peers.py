@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -13,11 +15,23 @@ class Peer:
     """A benchmarked supervisor. Commands take one argument, without spaces or quotes."""
 
     program = ""
+    package = ""  # the Debian package, for a program without --version
     stop_signal = signal.SIGTERM
 
     def find(self) -> str | None:
         """Return the path of the program, or None if it is not installed."""
         return shutil.which(self.program)
+
+    def version(self) -> str:
+        """Return the version number, or "" if it is unknown."""
+        query = ["dpkg-query", "-W", "-f", "${Version}", self.package]
+        argv = query if self.package else [self.program, "--version"]
+        try:
+            output = subprocess.run(argv, capture_output=True, text=True, check=False).stdout
+        except OSError:
+            return ""
+        match = re.search(r"\d+(\.\w+)+", output)
+        return match[0] if match else ""
 
     def configure(self, work_dir: Path, commands: list[str]) -> list[str]:
         """Write the configuration into an empty directory; return the supervisor's argv."""
@@ -25,9 +39,10 @@ class Peer:
 
 
 class Lowsuper(Peer):
-    """The lowsuper installed in the current Python environment."""
+    """A lowsuper program, by default the one in the current Python environment."""
 
-    program = str(Path(sys.executable).with_name("lowsuper"))
+    def __init__(self, program: str = ""):
+        self.program = program or str(Path(sys.executable).with_name("lowsuper"))
 
     def configure(self, work_dir, commands):
         lines = "".join(f"attach-daemon = {command}\n" for command in commands)
@@ -39,6 +54,7 @@ class Uwsgi(Peer):
     """A uWSGI master without workers. It closes all descriptors up to max-fd per spawn."""
 
     program = "uwsgi-core"
+    stop_signal = signal.SIGKILL  # a graceful stop takes a second per daemon
 
     def configure(self, work_dir, commands):
         lines = "".join(f"attach-daemon = exec {command}\n" for command in commands)
@@ -89,6 +105,7 @@ class ScanDirectoryPeer(Peer):
 
 class Runit(ScanDirectoryPeer):
     program = "runsvdir"
+    package = "runit"
     stop_signal = signal.SIGHUP  # SIGTERM would leave the daemons running
 
 
@@ -96,6 +113,7 @@ class S6(ScanDirectoryPeer):
     """s6, with readiness notification to avoid its one-second restart delay."""
 
     program = "s6-svscan"
+    package = "s6"
 
     def configure(self, work_dir, commands):
         program, *rest = super().configure(work_dir, commands)
@@ -104,10 +122,10 @@ class S6(ScanDirectoryPeer):
         return [program, "-c", str(len(commands) + 10), *rest]
 
 
-PEERS: dict[str, Peer] = {
-    "lowsuper": Lowsuper(),
-    "dinit": Dinit(),
-    "runit": Runit(),
-    "s6": S6(),
-    "uWSGI": Uwsgi(),
-}
+def find_peers() -> dict[str, Peer]:
+    """Return the installed supervisors, by name."""
+    peers: dict[str, Peer] = {"lowsuper": Lowsuper()}
+    if baseline := os.environ.get("LOWSUPER_BASELINE"):
+        peers["baseline"] = Lowsuper(baseline)
+    peers |= {"dinit": Dinit(), "runit": Runit(), "s6": S6(), "uWSGI": Uwsgi()}
+    return {name: peer for name, peer in peers.items() if peer.find()}

@@ -1,0 +1,62 @@
+"""Format benchmark results as sections of docs/figures.rst."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable
+
+from tests.bench.workload import Table
+
+END = ".. end of the generated sections\n"
+WIDTH = 120
+
+
+def format_number(value: float, digits: int = 3) -> str:
+    """Round a number to at least `digits` significant digits."""
+    rounded = float(f"{value:.{digits}g}")
+    return f"{value:,.0f}" if abs(rounded) >= 10 ** (digits - 1) else f"{value:#.{digits}g}"
+
+
+def format_cell(values: dict[str, float], column: str, subject: str | None) -> str:
+    if column not in values:
+        return "n/a"
+    text = format_number(values[column])
+    if subject == column or subject not in values or not values[column]:
+        return text
+    return f"{text} ({format_number(values[subject] / values[column], 2)})"
+
+
+def format_table(table: Table) -> str:
+    columns = list(dict.fromkeys(column for values in table.rows.values() for column in values))
+    rows = [[table.title, *columns]] + [
+        [label, *(format_cell(values, column, table.subject) for column in columns)]
+        for label, values in table.rows.items()
+    ]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rule = "  ".join("=" * width for width in widths)
+    head, *body = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join((rule, head, rule, *body, rule))
+
+
+def format_section(description: str, tables: Iterable[Table], conditions: str) -> str:
+    """Return a workload's section. `description` is the docstring of its module."""
+    title, _, method = description.strip().partition("\n")
+    title = title.rstrip(".")
+    parts = [f"{title}\n{'=' * len(title)}"]
+    for table in tables:
+        parts += [format_table(table), _fill(table.note)]
+    parts += [method.strip(), _fill(conditions)]
+    return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _fill(text: str) -> str:
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
+
+
+def replace_section(page: str, name: str, section: str) -> str:
+    """Return the page with a workload's section replaced or added."""
+    marker = f".. workload {name}\n"
+    generated, tail = page.split(END)
+    before, _, rest = generated.partition(marker)
+    _, following, after = rest.partition(".. workload ")
+    return f"{before}{marker}\n{section}\n{following}{after}{END}{tail}"
