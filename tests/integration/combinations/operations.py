@@ -145,6 +145,15 @@ def restart(bed, checker, targets):
 
 
 @operation(6)
+def reload_daemons(bed, checker, targets):
+    """Run `reload_command`. Whether it succeeds, fails or is refused, no daemon may be affected."""
+    # Without the command the request sends `reloadsignal`, which makes the test daemon exit.
+    chosen = [each for each in targets if each.has("control-commands") or not each.has("signals")]
+    for request in [bed.send("reload", subject) for subject in chosen]:
+        bed.response(request, "reload")
+
+
+@operation(6)
 def start(bed, checker, targets):
     checker.permit_start(each for each in targets if not each.active or each.has(*TIMERS))
     bed.call("start", *targets)
