@@ -6,8 +6,8 @@ tee can be replaced without a broken pipe. If the master is killed, the tee runs
 writer exits.
 
 Smart daemons, which outlive the master, bypass the tee, as do daemons that share the master's
-standard input. All daemons bypass it if the output is the system console or a socket, because the
-journal records the sender of each line.
+standard input. All daemons bypass it if the output is the system console, or a socket that
+preserves message boundaries.
 """
 
 from __future__ import annotations
@@ -591,7 +591,9 @@ class TeeClient:
 
 def _find_kind(fd: int, mode: int) -> str:
     if stat.S_ISSOCK(mode):
-        return DIRECT
+        output = _socket.socket(fileno=fd)
+        output.detach()
+        return PLAIN if output.type == _socket.SOCK_STREAM else DIRECT
     if not os.isatty(fd):
         return PLAIN
     try:

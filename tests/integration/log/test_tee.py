@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 import select
@@ -248,7 +249,7 @@ def test_some_write_to_the_masters_output_themselves(masters, out, tmp_path):
     assert find_tee(master) == 0
 
 
-def test_journal_identifies_the_writer(masters):
+def test_output_to_a_journal_socket_is_also_kept_in_memory(masters, shell):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         text = "attach-daemon2 = name=web,cmd=sh -c 'echo one; exec sleep 1000'\n"
@@ -257,7 +258,9 @@ def test_journal_identifies_the_writer(masters):
         seen = b""
         while b"one\n" not in seen or b"ready" not in seen:
             seen += ours.recv(4096)
-        assert find_tee(master) == 0
+        assert find_tee(master)
+        assert shell.pipe("logs", "web").stdout == "one\n"
+        assert json.loads(shell.pipe("why", "web", "--json").stdout)["lines"] == ["one"]
 
 
 def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_path):
