@@ -1,4 +1,4 @@
-"""The pytest plugin: the `services` fixture, and daemon output in the reports of failed tests.
+"""The pytest plugin: the `services` fixture, crash warnings, and daemon output in reports.
 
 pytest loads this module automatically wherever lowsuper is installed. It must therefore work with
 old versions of pytest and pluggy, and it imports the client only when a test uses the fixture.
@@ -7,6 +7,7 @@ old versions of pytest and pluggy, and it imports the client only when a test us
 from __future__ import annotations
 
 import sys
+import warnings
 
 import pytest
 
@@ -15,15 +16,26 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
     from typing import Any
 
+    from lowsuper.client.crashes import CrashMonitor
     from lowsuper.client.launch import Launched
 
 FILE, SCOPE, TIMEOUT = "lowsuper_file", "lowsuper_scope", "lowsuper_timeout"
 # "package" is missing because pytest treats it as "session" for a fixture defined in a plugin.
 SCOPES = ("session", "module", "class", "function")
+ON_CRASH = "lowsuper_on_crash"  # the name of a setting, an option and a marker
+CRASH_ACTIONS = ("warn", "fail", "ignore")
+CRASH_HELP = f"action if a daemon crashes during a passing test: {', '.join(CRASH_ACTIONS)}"
 LINES = 20
 TIMEOUT_HELP = "seconds to wait for all daemons to become ready"
 
 _parser: pytest.Parser
+_monitors: dict[Launched, CrashMonitor] = {}
+_crashes: list[str] = []  # not reported yet
+_excused: set[str] = set()  # the ID of the current test, if it has failed or was skipped
+
+
+class DaemonCrashWarning(UserWarning):
+    """A daemon crashed during a test that passed."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -33,10 +45,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini(FILE, "configuration file for the services fixture", default="services.ini")
     parser.addini(SCOPE, f"scope of the services fixture: {', '.join(SCOPES)}", default="session")
     parser.addini(TIMEOUT, TIMEOUT_HELP, default="60")
+    parser.addini(ON_CRASH, CRASH_HELP, default="warn")
+    group = parser.getgroup("lowsuper")
+    group.addoption("--lowsuper-on-crash", choices=CRASH_ACTIONS, help=CRASH_HELP)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Validate the scope, and accept the timeout as either a string or a number."""
+    """Validate the settings, and accept the timeout as either a string or a number."""
+    config.addinivalue_line("markers", f"{ON_CRASH}(action): {CRASH_HELP}")
+    action = config.getini(ON_CRASH)
+    if action not in CRASH_ACTIONS:
+        raise pytest.UsageError(f"{ON_CRASH} = {action}: must be one of {', '.join(CRASH_ACTIONS)}")
     scope = config.getini(SCOPE)
     if scope not in SCOPES:
         raise pytest.UsageError(f"{SCOPE} = {scope}: must be one of {', '.join(SCOPES)}")
@@ -74,22 +93,80 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
         raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: must be a number") from None
     try:
         with lowsuper.launch(directory / config.getini(FILE), timeout=timeout) as master:
+            _collect_crashes()  # start monitoring before dependent fixtures run
             yield master
+            _collect_crashes()
     except lowsuper.LaunchError as error:
         # The message is complete, so omit the traceback and the cause.
         raise pytest.fail.Exception(f"{error}", pytrace=False) from None
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Validate the crash marker."""
+    _excused.clear()
+    if _crash_action(item) not in CRASH_ACTIONS:
+        choices = ", ".join(CRASH_ACTIONS)
+        pytest.fail(f"the {ON_CRASH} marker requires one argument: {choices}", pytrace=False)
+
+
 @pytest.hookimpl(hookwrapper=True)  # wrapper=True would require pluggy 1.2
-def pytest_runtest_makereport() -> Generator[None, Any, None]:
-    """Add the last output of each daemon to the report of a failed test."""
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Report crashes, and add the last output of each daemon to the report of a failed test."""
     outcome = yield
-    launching = sys.modules.get("lowsuper.client.launch")
-    if launching is None or outcome.excinfo is not None:
+    if outcome.excinfo is not None:
         return
     report = outcome.get_result()
+    _collect_crashes()
+    if not report.passed:
+        _excused.add(item.nodeid)
+    if _crashes and not (report.when == "setup" and report.passed):
+        _report_crashes(item, report)
     if report.failed:
-        for master in launching.list_launched():
+        for master in _list_masters():
             report.sections += (
                 (f"Daemon {name}", text) for name, text in master.describe(LINES).items()
             )
+
+
+def _list_masters() -> list[Launched]:
+    launching = sys.modules.get("lowsuper.client.launch")
+    return [] if launching is None else launching.list_launched()
+
+
+def _collect_crashes() -> None:
+    """Add new crashes to `_crashes`, and keep one monitor for each running master."""
+    masters = _list_masters()
+    for master in _monitors.keys() - masters:
+        _monitors.pop(master).close()
+    for master in masters:
+        if master in _monitors:
+            _crashes.extend(_monitors[master].poll())
+        else:
+            from lowsuper.client.crashes import CrashMonitor
+
+            _monitors[master] = CrashMonitor(master)
+
+
+def _crash_action(item: pytest.Item) -> object:
+    marker = item.get_closest_marker(ON_CRASH)
+    if marker is None:
+        return item.config.getoption(ON_CRASH, None) or item.config.getini(ON_CRASH)
+    return marker.args[0] if len(marker.args) == 1 else marker.kwargs.get("action")
+
+
+def _report_crashes(item: pytest.Item, report: pytest.TestReport) -> None:
+    text = "\n  ".join([f"a daemon crashed during {item.nodeid}:", *_crashes[:LINES]])
+    _crashes.clear()
+    action = _crash_action(item)
+    if item.nodeid in _excused:
+        report.sections.append(("Daemon crashes", text))
+        return
+    if action == "warn":
+        path, line, _ = item.location
+        try:
+            warnings.warn_explicit(text, DaemonCrashWarning, path, (line or 0) + 1)
+        except DaemonCrashWarning:  # a filter turns the warning into an error
+            action = "fail"
+    if action == "fail":
+        report.outcome, report.longrepr = "failed", text
+        _excused.add(item.nodeid)

@@ -173,12 +173,16 @@ class ControlConnection:
     def read_available(self) -> list[str] | None:
         """Return the available lines without blocking, or None at end of file."""
         self.socket.settimeout(0)
-        try:
-            data = self._receive()
-        except BlockingIOError:
-            return []
-        *lines, self._buffer = (self._buffer + data).split(b"\n")
-        return [line.decode("utf-8", "surrogateescape") for line in lines] if data else None
+        while b"\n" not in self._buffer:
+            try:
+                data = self._receive()
+            except BlockingIOError:
+                return []
+            if not data:
+                return None
+            self._buffer += data
+        *lines, self._buffer = self._buffer.split(b"\n")
+        return [line.decode("utf-8", "surrogateescape") for line in lines]
 
     def drain(self) -> tuple[bool, bool]:
         """Discard pending data; return (data was pending, connection is still open)."""

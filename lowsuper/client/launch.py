@@ -18,6 +18,7 @@ from contextlib import contextmanager
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client
+from lowsuper.core.base.errors import escape_output
 from lowsuper.linux import unix
 
 TYPE_CHECKING = False
@@ -80,7 +81,7 @@ class Launched(Client):
         """Return each daemon's state and up to `lines` lines of output, keyed by name.
 
         This method is meant for failure reports, so it does not raise if the master has exited. The
-        error is returned under the key "master" instead.
+        error is returned under the key "master" instead. Unprintable bytes are escaped.
         """
         reports: dict[str, str] = {}
         try:
@@ -96,7 +97,7 @@ class Launched(Client):
                     reports[name] = "\n".join([daemon.words + last, *texts])
         except (ClientError, OSError) as error:
             reports.setdefault("master", str(error))
-        return reports
+        return {name: escape_output(text) for name, text in reports.items()}
 
 
 @contextmanager
@@ -201,7 +202,7 @@ class _LauncherProcess:
                 case ["own", address, directory]:
                     pass
                 case ["failed", name, reason]:
-                    self.failed[name] = reason
+                    self.failed[name] = escape_output(reason)
                 case ["export", name, value]:
                     environ[name] = value
                 case ["ready", path]:
@@ -222,7 +223,7 @@ class _LauncherProcess:
         """Return the tail of the master's log."""
         size = os.fstat(self._log.fileno()).st_size
         data = os.pread(self._log.fileno(), LOG_BYTES, max(0, size - LOG_BYTES))
-        return data.decode("utf-8", "replace").strip()
+        return escape_output(data.decode("utf-8", "surrogateescape").strip())
 
     def stop(self) -> str:
         """Stop all processes and wait for them; return an error message, or "" on success."""

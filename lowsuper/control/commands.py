@@ -14,6 +14,7 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER, PARK
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
+from lowsuper.core.report.log_events import DaemonSignalled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class CommandHandler:
     def signal(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Send a signal to the main process of each selected daemon."""
         names = yield from self._context.resolve(request.names)
-        yield from self._send_signals(names, lambda _: request.signal)
+        yield from self._send_signals(names, "signal", lambda _: request.signal)
         yield success_response(names=names)
 
     def reload_daemons(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -80,7 +81,7 @@ class CommandHandler:
         for name in by_command:
             self._require_up(name)
         by_signal = [name for name in names if name not in by_command]
-        yield from self._send_signals(by_signal, lambda spec: spec.reload_signal)
+        yield from self._send_signals(by_signal, "reload", lambda spec: spec.reload_signal)
         for name in by_command:
             yield from self._run_reload_command(name, connection)
         yield success_response(names=names)
@@ -173,11 +174,11 @@ class CommandHandler:
         return eligible
 
     def _send_signals(
-        self, names: list[str], signal_for: Callable[[DaemonSpec], int | None]
+        self, names: list[str], reason: str, signal_for: Callable[[DaemonSpec], int | None]
     ) -> ResponseJob:
         """Signal the daemons, after checking that every one of them can be signalled."""
         specs = self._supervisor.specs
-        targets: list[tuple[str, RunId, int]] = []
+        targets: list[tuple[str, RunId, int, int]] = []
         for count, name in enumerate(names, 1):
             if count % BATCH_SIZE == 0:
                 yield b""
@@ -192,7 +193,8 @@ class CommandHandler:
             if not isinstance(state, Up | Stopping | AwaitingPidfile) or not state.pid:
                 description = "gone" if state is None else describe.describe(state)
                 raise RequestError(NOT_POSSIBLE, f"{name} is not running: {description}")
-            targets.append((name, state.run, number))
-        for name, run, number in targets:
+            targets.append((name, state.run, state.pid, number))
+        for name, run, pid, number in targets:
             self._master.runs.signal(name, run, number, group=False)
+            self._master.log_event(DaemonSignalled(name, pid, number, reason))
             yield b""

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
     from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
@@ -72,6 +73,9 @@ if TYPE_CHECKING:
         @property
         def has_pending_daemons(self) -> bool:
             """Whether a jailed master has received daemon specifications to apply."""
+
+        def log_event(self, event: LogEvent) -> None:
+            """Log an event and send it to subscribers."""
 
         def next_run(self, name: str) -> Ns | None:
             """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""

@@ -16,7 +16,7 @@ import os
 from lowsuper.config.daemon.keys import is_variable_name
 from lowsuper.control import describe
 from lowsuper.control.discovery import find_directory
-from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
 from lowsuper.core.base.units import SECOND, SIGINT, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.events import ControlCommand
@@ -41,6 +41,7 @@ READY_TIMER, PROGRESS_TIMER = "(front)", "(front tells)"  # no daemon can have s
 MAX_LISTED = 5  # daemons listed in a progress report
 TAIL_LINES = 10
 MAX_TEXT = 6000  # bytes; a text of this size fits in one packet
+MAX_LINE = 500  # bytes; long lines must not displace the last line from a report
 MAX_PACKET = 8192
 RING_BYTES = 64 * 1024  # recent output kept per daemon with --quiet
 PROGRESS_INTERVAL: Ns = 3 * SECOND  # between reports of the daemons that are not ready yet
@@ -362,21 +363,32 @@ class RunnerChannel:
             report.append(f"earlier: {self._address_conflicts[name][1]}")
         report.append(f"command: {spec.command.text}")
         try:
-            lines = self._master.tail(spec, TAIL_LINES).decode("utf-8", "replace").splitlines()
+            lines = self._master.tail(spec, TAIL_LINES).splitlines()[-TAIL_LINES:]
         except (LowsuperError, OSError):
             lines = []  # the output already went to our standard error
         if lines:
-            report += ["recent output:", *(f"  {line}" for line in lines)]
+            report += ["recent output:", *(f"  {_format_line(line)}" for line in lines)]
         return "\n  ".join(report)
 
     def _send(self, *fields: str) -> None:
         if fields[2:]:
-            fields = (*fields[:2], fields[2][:MAX_TEXT])
+            fields = (*fields[:2], _truncate(escape_output(fields[2]), MAX_TEXT))
         data = self._prefix + unix.encode_fields(fields)
         try:
             os.write(self._send_fd, data[:MAX_PACKET])
         except (BrokenPipeError, ConnectionResetError):
             return  # the front process has exited, which is detected elsewhere
+
+
+def _format_line(line: bytes) -> str:
+    text = line[: MAX_LINE + 1].decode("utf-8", "surrogateescape")
+    return _truncate(escape_output(text), MAX_LINE)
+
+
+def _truncate(text: str, size: int) -> str:
+    """Shorten text to `size` bytes and an ellipsis, without splitting a character."""
+    data = text.encode()
+    return text if len(data) <= size else data[:size].decode("utf-8", "ignore") + "..."
 
 
 def validate_exports(spec: MasterSpec) -> None:

@@ -108,3 +108,9 @@ def escape_controls(message: str) -> str:
         else char
         for char in message
     )
+
+
+def escape_output(text: str) -> str:
+    """Escape control characters and undecodable bytes, so that any report can include the text."""
+    data = text.encode("utf-8", "surrogateescape")
+    return escape_controls(data.decode("utf-8", "backslashreplace"))

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -26,6 +27,44 @@ def note(services):
     with open(Path(__file__).parent / "seen", "a") as file:
         file.write(f"{web.pid} {services.address} {services.logs('web')[0]}\\n")
 """
+CRASHES = {
+    "services.ini": "".join(
+        f"[daemon:{name}]\ncommand = sleep 1000\nrestart = never\n" for name in "abcd"
+    ),
+    "test_a.py": """
+import os, pytest
+
+def crash(services, name):
+    pid = services.status()[name].pid
+    os.kill(pid, 9)
+    services.wait(name, "stopped")
+
+@pytest.fixture
+def crashing_fixture(services):
+    crash(services, "d")
+
+def test_fixture(crashing_fixture):
+    pass
+
+def test_requested(services):
+    services.restart("a")
+    services.stop("a")
+    services.start("a")
+    services.signal("a", "KILL")
+    services.wait("a", "stopped")
+
+def test_crash(services):
+    services.signal("b", "WINCH")
+    crash(services, "b")
+
+@pytest.mark.lowsuper_on_crash("ignore")
+def test_expected(services):
+    crash(services, "c")
+
+def test_shutdown(services):
+    services.shutdown()
+""",
+}
 
 
 @pytest.fixture
@@ -40,7 +79,8 @@ def project(tmp_path):
         drop = ("PYTEST_", "COV_", "CI", "BUILD_NUMBER")  # pytest is more verbose in CI
         env = {name: value for name, value in os.environ.items() if not name.startswith(drop)}
         env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(tmp_path)}
-        plugins = ("-p", "lowsuper.pytest_plugin", "-p", "xdist", "-p", "no:cacheprovider")
+        plugins = ("-p", "lowsuper.pytest_plugin", "-p", "no:cacheprovider")
+        plugins += ("-p", "xdist") if "-n" in options else ()
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *plugins, *options],
             cwd=tmp_path,
@@ -140,13 +180,64 @@ def test_timeout_in_native_toml_is_a_number_or_a_string(project, value):
     project(files, "-c", "pyproject.toml")
 
 
-def test_plugin_works_with_the_distributions_pytest(tmp_path):
-    """Debian 12 has pytest 7.2 and pluggy 1.0."""
+def read_failures(directory):
+    """Return the names of the tests with a failure or an error in the JUnit report."""
+    cases = ElementTree.parse(directory / "junit.xml").iter("testcase")
+    return {case.get("name") for case in cases for each in case if each.tag in ("failure", "error")}
+
+
+def test_only_unrequested_exits_cause_a_warning(project):
+    output = project(CRASHES, "-n", "1")
+    assert "5 passed" in output
+    warned = [line for line in output.splitlines() if "DaemonCrashWarning" in line]
+    assert [line.rpartition("::")[2] for line in warned] == ["test_fixture:", "test_crash:"]
+
+
+@pytest.mark.parametrize("option", ["--lowsuper-on-crash=fail", "-Werror::UserWarning:test_a"])
+def test_crash_can_fail_the_test(project, tmp_path, option):
+    project(CRASHES, option, "--junitxml=junit.xml", code=1)
+    assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
+
+
+def test_unknown_crash_action_is_rejected(project):
+    project({}, "-o", "lowsuper_on_crash=abort", code=4)
+    test = "import pytest\n@pytest.mark.lowsuper_on_crash\ndef test_a(): pass\n"
+    assert "1 error" in project({"test_a.py": test}, code=1)
+
+
+def test_arbitrary_bytes_reach_xdist_and_junit_reports(project, tmp_path):
+    (tmp_path / "bytes").write_bytes(bytes(range(256)) + "€".encode() * 9000 + b"\nend\0\xe9\n")
+    test = """
+import lowsuper
+def test_fails(services):
+    assert 0
+def test_launch():
+    with lowsuper.launch({"web": {"command": "sh -c 'cat bytes; exit 1'", "type": "oneshot"}}):
+        pass
+def test_passes(services):
+    pass
+"""
+    files = {"services.ini": "[daemon:a]\ncommand = cat bytes\ntype = oneshot\n", "test_a.py": test}
+    output = project(files, "-n", "1", "--junitxml=junit.xml", code=1)
+    assert "2 failed, 1 passed" in output
+    assert "\nend\\x00\\xe9\n" in output
+    assert read_failures(tmp_path) == {"test_fails", "test_launch"}
+    assert "    end\\x00\\xe9" in (tmp_path / "junit.xml").read_text()
+
+
+def test_plugin_works_with_the_distributions_pytest(project, tmp_path):
+    """Debian 12 has pytest 7.2 and pluggy 1.0. The other tests use the latest release."""
     need(os.path.exists("/usr/bin/pytest-3"), "Debian's python3-pytest")
-    (tmp_path / "test_a.py").write_text("def test_a(): pass\n")
-    env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = ["/usr/bin/pytest-3", "-p", "lowsuper.pytest_plugin"]
-    subprocess.run(command, cwd=tmp_path, env=env, check=True)
+    packages = Path("/usr/lib/python3/dist-packages")
+    for name in ("pytest", "_pytest", "pluggy", "attr", "py"):
+        if (packages / name).exists():
+            (tmp_path / name).symlink_to(packages / name)
+    conftest = (
+        f"import os, pytest\nassert os.path.realpath(pytest.__file__).startswith('{packages}')"
+    )
+    options = ("-o", "lowsuper_on_crash=fail", "--junitxml=junit.xml", "test_a.py")
+    project({**CRASHES, "conftest.py": conftest}, *options, code=1)
+    assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
 
 
 def test_plugin_is_registered_and_loads_nothing():

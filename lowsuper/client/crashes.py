@@ -1,0 +1,103 @@
+"""Detect daemon crashes from a master's events.
+
+Only the control protocol is used, so the master can be behind a forwarded socket.
+"""
+
+from __future__ import annotations
+
+import os
+from signal import SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM
+from time import monotonic
+
+from lowsuper.client.connection import ClientError
+from lowsuper.core.base.errors import escape_output
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Set as AbstractSet
+
+    from lowsuper.client.daemon import Fields
+    from lowsuper.client.master import Client
+
+STOP_SIGNALS = frozenset((SIGINT, SIGKILL, SIGQUIT, SIGTERM))
+SHELL_SIGNAL_BASE = 128
+MAX_POLL_TIME = 2.0  # seconds; a busy master may never stop sending events
+
+
+def is_crash(status: int | None, signals: AbstractSet[int]) -> bool:
+    """Return whether a wait status is a failure that the requested signals do not explain."""
+    if status is None:
+        return not signals
+    if os.WIFSIGNALED(status):
+        return os.WTERMSIG(status) not in signals
+    code = os.WEXITSTATUS(status)
+    return bool(code) and code - SHELL_SIGNAL_BASE not in signals and not signals & STOP_SIGNALS
+
+
+class CrashMonitor:
+    """Collects the crashes that occur after its creation. The caller must close it."""
+
+    def __init__(self, master: Client) -> None:
+        """Subscribe to the events of a master, if it is running. Its connection is not used."""
+        self._master = master
+        self._signals: dict[int, set[int]] = {}  # sent at a client's request, by pid
+        self._crashes: list[str] = []
+        self._events: Client | None = None
+        self._subscribe()
+
+    def close(self) -> None:
+        """Cancel the subscription."""
+        if self._events is not None:
+            self._events.close()
+            self._events = None
+
+    def poll(self) -> list[str]:
+        """Return a description of each crash since the previous call."""
+        deadline = monotonic() + MAX_POLL_TIME
+        while self._events is not None and monotonic() < deadline:
+            self._synchronize()
+            if not self._read(self._events):
+                break
+        crashes, self._crashes = self._crashes, []
+        return crashes
+
+    def _subscribe(self) -> None:
+        self.close()
+        try:
+            self._events = self._master.open_another()
+            self._events.listen()
+        except (ClientError, OSError):
+            self.close()
+
+    def _synchronize(self) -> None:
+        """Wait until the master has sent the events of the exits so far."""
+        try:
+            with self._master.open_another() as connection:
+                connection.status()
+                connection.hello()  # the first response can overtake events of the same iteration
+        except (ClientError, OSError):
+            return  # `_read` detects the exit of the master
+
+    def _read(self, events: Client) -> bool:
+        """Handle the available events; return whether there were any."""
+        has_read = False
+        while lines := events.take_lines():
+            has_read = True
+            for line in lines:
+                self._handle(events.parse(line))
+        if lines is None:
+            self._subscribe()  # recreating a jail also closes the stream
+        return has_read
+
+    def _handle(self, event: Fields) -> None:
+        match event.get("event"):
+            case "DaemonSignalled":
+                self._signals.setdefault(event["pid"], set()).add(event["signal"])
+            case "DaemonDied":
+                if is_crash(event["status"], self._signals.pop(event["pid"], set())):
+                    self._crashes.append(escape_output(event["line"]))
+            case "DaemonUnwell" | "DaemonSilent":
+                if SIGSTOP not in self._signals.pop(event["pid"], ()):
+                    self._crashes.append(escape_output(event["line"]))
+            case "lost":
+                self._crashes.append(f"{event['count']} events were lost and may include crashes")
