@@ -54,7 +54,7 @@ struct program {
  * would dominate the cost of a spawn (0.37 ms instead of 0.16 ms with 2,000 descriptors).
  */
 
-#if defined(__x86_64__) || defined(__aarch64__)
+#if defined(__x86_64__) || defined(__aarch64__) || (defined(__ARM_EABI__) && __ARM_ARCH >= 7)
 #define HAVE_CLONE3 1
 /*
  * Call clone3(2) and return its result or -errno. The child calls close_range(2) to get a private
@@ -108,7 +108,7 @@ static long clone3_exec(struct clone_args *args, struct program *program)
 		  [execveat] "i"(SYS_execveat), [exit_group] "i"(SYS_exit_group)
 		: "rcx", "rdx", "r11", "memory");
 	return result;
-#else
+#elif defined(__aarch64__)
 	register long x0 __asm__("x0") = (long)args;
 	register long x1 __asm__("x1") = (long)sizeof *args;
 	register long x3 __asm__("x3") = (long)program->envp;
@@ -146,6 +146,47 @@ static long clone3_exec(struct clone_args *args, struct program *program)
 		  [execveat] "i"(SYS_execveat), [exit_group] "i"(SYS_exit_group)
 		: "x2", "memory");
 	return x0;
+#else
+	register long r0 __asm__("r0") = (long)args;
+	register long r1 __asm__("r1") = (long)sizeof *args;
+	register long r3 __asm__("r3") = (long)program->envp;
+	register long r4 __asm__("r4") = AT_EMPTY_PATH;
+	register struct program *r5 __asm__("r5") = program;
+	register const char *path __asm__("r6") = "";
+
+	/* r7 takes the system call number. It may be the frame pointer, so save it in r2. */
+	__asm__ volatile(
+		"mov r2, r7\n\t"
+		"movw r7, %[clone3]\n\t"
+		"svc #0\n\t"
+		"mov r7, r2\n\t"
+		"cmp r0, #0\n\t"
+		"bne 1f\n\t"
+		"ldr r0, [r5, %[fds]]\n\t"
+		"mvn r1, #0\n\t"
+		"mov r2, %[unshare]\n\t"
+		"movw r7, %[close_range]\n\t"
+		"svc #0\n\t"
+		"ldr r0, [r5, %[fd]]\n\t"
+		"mov r1, r6\n\t"
+		"ldr r2, [r5, %[argv]]\n\t"
+		"movw r7, %[execveat]\n\t"
+		"svc #0\n\t"
+		"str r0, [r5, %[err]]\n\t"
+		"mov r0, #127\n\t"
+		"movw r7, %[exit_group]\n\t"
+		"svc #0\n\t"
+		"udf #0\n"
+		"1:"
+		: "+r"(r0)
+		: "r"(r1), "r"(r3), "r"(r4), "r"(r5), "r"(path),
+		  [fd] "i"(offsetof(struct program, fd)), [fds] "i"(offsetof(struct program, fds)),
+		  [argv] "i"(offsetof(struct program, argv)),
+		  [err] "i"(offsetof(struct program, err)), [clone3] "i"(SYS_clone3),
+		  [close_range] "i"(SYS_close_range), [unshare] "i"(CLOSE_RANGE_UNSHARE),
+		  [execveat] "i"(SYS_execveat), [exit_group] "i"(SYS_exit_group)
+		: "r2", "cc", "memory");
+	return r0;
 #endif
 }
 

@@ -293,7 +293,7 @@ def probe_spawn() -> Iterator[ReportRow]:
         outcome,
         state=DEGRADED,
         effect="falls back to clone; joining the cgroup adds 7 to 15 ms to each start",
-        advice=f"use Linux 5.7 or later on x86_64 or aarch64; {_SECCOMP_ADVICE}",
+        advice=f"use Linux 5.7 or later on x86_64, aarch64 or armv7; {_SECCOMP_ADVICE}",
     )
 
 

@@ -22,7 +22,7 @@ type = oneshot
 seccomp = default
 """
 BASIC = """
-set -e
+set -ex
 lowsuper wait web filtered --ready -q --timeout 300
 wget -qO /dev/null localhost
 grep -q ' /data ext4 rw' /proc/mounts
@@ -92,5 +92,6 @@ def test_arm64_boots_from_a_root_disk(images, tmp_path):
 
 @on_demand
 def test_armhf_supports_large_ids_large_files_and_seccomp(images, tmp_path):
-    output = build_and_run(tmp_path, "armhf", EXTRA + WORD_SIZE_CONFIG, BASIC + WORD_SIZE)
+    script = BASIC + EARLY + WORD_SIZE
+    output = build_and_run(tmp_path, "armhf", EXTRA + WORD_SIZE_CONFIG, script)
     assert output == "armv7l\n"
