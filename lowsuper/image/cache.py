@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import json
 import os
-import subprocess
 from contextlib import suppress
 
 from lowsuper.config.daemon.images import FILE_TRANSPORTS
+from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import mount, safepath
 from lowsuper.linux.statedir import DIRECTORY
@@ -76,10 +75,19 @@ def remove_scratch(path: str, *, wait: bool = False) -> None:
             mount.detach(f"{path}/merged")
         with suppress(FileNotFoundError):
             os.rmdir(f"{path}/merged")  # fails rather than let rm descend into a mount
-        # Unlike shutil.rmtree, rm copes with any depth that a container may have created.
-        subprocess.run(["rm", "-rf", path], env={"PATH": DEFAULT_PATH}, check=False)
+        _remove_tree(path)
     finally:
         unlock(fd)
+
+
+def _remove_tree(path: str) -> None:
+    """Run rm(1), which unlike shutil.rmtree copes with any depth that a container creates."""
+    programs = (f"{directory}/rm" for directory in DEFAULT_PATH.split(":"))
+    program = next((each for each in programs if os.access(each, os.X_OK)), "/bin/rm")
+    # Importing `subprocess` takes longer than a typical removal.
+    pid = os.posix_spawn(program, ["rm", "-rf", path], {"PATH": DEFAULT_PATH})
+    with suppress(ChildProcessError):  # SIGCHLD is ignored
+        os.waitpid(pid, 0)
 
 
 class ImageCache:
@@ -145,7 +153,7 @@ class ImageCache:
     def set_reference(self, reference: str, digest: str, scratch: str) -> None:
         """Atomically point a reference to an image, using a temporary file in `scratch`."""
         with open(f"{scratch}/reference", "w", encoding="ascii") as file:
-            json.dump({"reference": reference, "digest": digest}, file)
+            file.write(jsonline.encode({"reference": reference, "digest": digest}))
             file.flush()
             os.fsync(file.fileno())
         os.rename(file.name, self._record_path(reference))
@@ -218,7 +226,7 @@ def _read_record(path: str) -> tuple[str, str]:
     """Return a reference and its digest, or empty strings if the file is missing or damaged."""
     try:
         with open(path, "rb") as file:
-            record = json.load(file)
+            record = jsonline.decode(file.read().decode())
         return str(record["reference"]), str(record["digest"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return "", ""

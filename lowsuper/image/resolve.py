@@ -7,7 +7,6 @@ is an ordinary specification, so a newly pulled image appears as a change in `di
 from __future__ import annotations
 
 import os
-import shlex
 
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_SIGNAL
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError
@@ -15,7 +14,6 @@ from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import ImageCache, ImageError, normalize
-from lowsuper.image.pull import print_progress, pull, require_tools
 from lowsuper.image.settings import read_settings
 from lowsuper.linux import passwd
 from lowsuper.process.user import resolve_identity
@@ -89,6 +87,8 @@ class _Resolver:
         name = normalize(reference)
         if digest := self._cache.find(name):
             return digest
+        from lowsuper.image.pull import print_progress, pull, require_tools  # slow to import
+
         if self._fetch:
             return pull(self._cache, name, print_progress)
         require_tools()
@@ -97,7 +97,7 @@ class _Resolver:
             raise ImageError(f"{path} does not exist")
         reason = "not checked because the image is not cached yet"
         option = ("--image-dir", self._spec.image_dir) if self._spec.image_dir else ()
-        self._warn(reference, reason, f"run lowsuper image pull {shlex.join((*option, reference))}")
+        self._warn(reference, reason, f"run lowsuper image pull {_join((*option, reference))}")
         return None
 
     def resolve_daemon(self, daemon: DaemonSpec) -> DaemonSpec:
@@ -121,7 +121,7 @@ class _Resolver:
             return daemon
         command = IMAGE_COMMAND
         if daemon.expand_command and daemon.command != IMAGE_COMMAND:
-            prefix = shlex.join(settings.entrypoint).replace("$", "$$")
+            prefix = _join(settings.entrypoint).replace("$", "$$")
             text = f"{prefix} {daemon.command.text}".lstrip()
             command = Command(text, (*settings.entrypoint, daemon.command.text.split()[0]))
         return self._apply(daemon.replace(command=command), settings).replace(
@@ -172,11 +172,18 @@ class _Resolver:
             daemon = daemon.replace(stop_signal=settings.stop_signal)
         if daemon.command == IMAGE_COMMAND:
             if argv := (*settings.entrypoint, *settings.cmd):
-                daemon = daemon.replace(command=Command(shlex.join(argv), argv))
+                daemon = daemon.replace(command=Command(_join(argv), argv))
             else:
                 reason, advice = "the image has no Entrypoint or Cmd", "specify a command"
                 self.problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
         return daemon.replace(bounding_caps=CONTAINER_CAPS)
+
+
+def _join(words: Iterable[str]) -> str:
+    """Return a shell command line."""
+    import shlex  # slow to import
+
+    return shlex.join(words)
 
 
 def _unmounted(settings: ImageSettings, targets: Iterable[str]) -> list[str]:

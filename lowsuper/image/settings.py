@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
 
+from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import parse_signal
 from lowsuper.core.spec.values import EnvChange
@@ -28,7 +28,7 @@ def read_settings(directory: str) -> ImageSettings:
     """Read config.json in an image's directory, or raise ImageError."""
     try:
         with open(f"{directory}/config.json", "rb") as file:
-            config = json.load(file).get("config") or {}
+            config = jsonline.decode(file.read().decode()).get("config") or {}
         pairs = (each.partition("=") for each in _strings(config.get("Env")))
         env = {"PATH": DEFAULT_PATH} | {name: value for name, equals, value in pairs if equals}
         user, workdir, stop_signal = _strings(
