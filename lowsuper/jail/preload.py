@@ -1,7 +1,8 @@
 """Import the modules that a jailed master needs before its root directory changes.
 
 `sys.path` lists host directories. After the change of root, a file that the jail has at such a path
-would be imported and run as root, so imports from files are then disabled.
+would be imported and run as root, so imports from files are then disabled. Modules that most jails
+do not need at startup are only read into memory, and executed when they are first imported.
 """
 
 from __future__ import annotations
@@ -10,13 +11,21 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MODULES = {
     "master": (
+        "collections",
         "resource",
         "select",
         "termios",
+        "lowsuper.config.daemon.keys",
+        "lowsuper.config.instance.options",
+        "lowsuper.core.base.jsonline",
         "lowsuper.core.history",
         "lowsuper.core.report.messages",
         "lowsuper.core.reload.succession",
@@ -39,6 +48,7 @@ MODULES = {
         "lowsuper.process.spare",
         "lowsuper.core.reload.succession",
         "lowsuper.core.spec.hook",
+        "lowsuper.core.spec.jail",
         "lowsuper.core.spec.legion",
         "lowsuper.core.spec.machine",
         "lowsuper.core.supervisor",
@@ -85,6 +95,81 @@ MODULES = {
     "times": ("cronsim", "zoneinfo", "lowsuper.timers.scheduler"),
 }
 """Lazily imported modules, by the feature that needs them; see `list_modules`."""
+
+DEFERRED = (
+    "lowsuper.control.adopt",
+    "lowsuper.control.commands",
+    "lowsuper.control.context",
+    "lowsuper.control.describe",
+    "lowsuper.control.difference",
+    "lowsuper.control.follow",
+    "lowsuper.control.handlers",
+    "lowsuper.control.permissions",
+    "lowsuper.control.protocol",
+    "lowsuper.control.queries",
+    "lowsuper.control.reload",
+    "lowsuper.control.server",
+    "lowsuper.control.waiting",
+    "lowsuper.control.worker",
+    "lowsuper.core.base.bpf",
+    "lowsuper.core.base.serialize",
+    "lowsuper.core.master.overlap",
+    "lowsuper.core.master.replicas",
+    "lowsuper.core.master.rollout",
+    "lowsuper.core.master.watched_files",
+    "lowsuper.core.reload.changes",
+    "lowsuper.core.reload.names",
+    "lowsuper.core.reload.succession",
+    "lowsuper.core.spare_policy",
+    "lowsuper.core.spec.legion",
+    "lowsuper.core.spec.machine",
+    "lowsuper.core.spec.replicas",
+    "lowsuper.core.spec.seccomp",
+    "lowsuper.core.spec.syscalls",
+    "lowsuper.jail.handover",
+    "lowsuper.linux.fork",
+    "lowsuper.linux.inherited_fds",
+    "lowsuper.linux.locks",
+    "lowsuper.linux.unix",
+    "lowsuper.log.output",
+    "lowsuper.log.streams",
+    "lowsuper.log.tail",
+    "lowsuper.process.auxiliary",
+    "lowsuper.process.seccomp_filter",
+    "lowsuper.process.signals",
+    "lowsuper.process.spare",
+)
+"""Modules that are executed on first use. They must not access files when they are imported.
+
+Each module that they import must be listed here too, or be loaded by `MODULES["master"]`.
+"""
+
+
+class _DeferredFinder:
+    """An import finder for modules whose bytecode is already in memory."""
+
+    def __init__(self) -> None:
+        self.specs: dict[str, ModuleSpec] = {}
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return a spec only once, because its loader would read the file the second time."""
+        return self.specs.pop(name, None)
+
+    def add(self, name: str) -> bool:
+        """Read a module's bytecode; return False unless `lowsuper.importer` provides it."""
+        package = name.rpartition(".")[0]
+        __import__(package)
+        for finder in sys.meta_path:
+            if (spec := finder.find_spec(name, sys.modules[package].__path__)) is not None:
+                if getattr(spec.loader, "data", None) is not None:
+                    self.specs[name] = spec
+                break
+        return name in self.specs
+
+
+_deferred = _DeferredFinder()
 
 
 def list_modules(spec: MasterSpec) -> list[str]:
@@ -135,16 +220,20 @@ def _probe_types(spec: DaemonSpec) -> set[str]:
 
 
 def preload(spec: MasterSpec) -> None:
-    """Import every module that a jailed master may need for this configuration."""
+    """Import or read every module that a jailed master may need for this configuration."""
     for name in list_modules(spec):
-        __import__(name)
+        if name not in DEFERRED:
+            __import__(name)
+    for name in DEFERRED:
+        if name not in sys.modules and not _deferred.add(name):
+            __import__(name)
 
 
 def disable_imports() -> None:
-    """Disable all further imports except those of built-in and frozen modules."""
+    """Disable all further imports except those of deferred, built-in and frozen modules."""
     from _frozen_importlib import BuiltinImporter, FrozenImporter
 
     sys.path[:] = []
     sys.path_hooks[:] = []
     sys.path_importer_cache.clear()
-    sys.meta_path[:] = [BuiltinImporter, FrozenImporter]
+    sys.meta_path[:] = [_deferred, BuiltinImporter, FrozenImporter]

@@ -94,6 +94,10 @@ class ResolverFile:
         except OSError as error:
             self._log_line(f"cannot update the jail's {HOST_FILE}: {error.strerror}")
 
+    def prepare_close(self) -> None:
+        """Stop following the host's file because the jail is about to exit."""
+        self._watcher.prepare_close()
+
     def close(self) -> None:
-        """Stop following the host's file."""
+        """Release the watches on the host's file."""
         self._watcher.close()

@@ -13,7 +13,6 @@ redirect a mount onto /etc.
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import os
 import stat
@@ -173,8 +172,10 @@ def _private_filesystems(
     if jail.users is not None or (jail.standard_mounts and not keeps_dev):
         yield from _make_dev(jail.users or _HOST_IDS)
     elif not keeps_dev and standard_mounts.has_empty_dev(jail.root):
-        with contextlib.suppress(KernelError):  # this jail does not require CAP_MKNOD
+        try:  # noqa: SIM105  # contextlib is slow to import
             yield from _make_dev(_HOST_IDS)
+        except KernelError:
+            pass  # this jail does not require CAP_MKNOD
     if jail.standard_mounts:
         yield "/sys", standard_mounts.make_sys()
     if jail.standard_mounts or jail.published:
@@ -322,13 +323,14 @@ def _attach_ptmx(points: _MountPoints) -> None:
 
     The host's /dev/ptmx would not work, because the kernel looks for `pts` next to the node.
     """
-    # This fails on a read-only root, which is harmless if the jail needs no terminal.
-    with contextlib.suppress(KernelError):
+    try:
         tree_fd = mount.clone_tree(f"{DEV_PTS}/ptmx")
         try:
             points.attach(tree_fd, PTMX)
         finally:
             os.close(tree_fd)
+    except KernelError:
+        pass  # the root is read-only, which is harmless if the jail needs no terminal
 
 
 def make_proc() -> int:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
@@ -55,6 +54,8 @@ def make_etc_files(jail: JailSpec, on_resolver: Callable[[int], None]) -> Iterat
 
     `on_resolver` borrows a writable descriptor of the resolv.conf, which is still empty.
     """
+    from contextlib import ExitStack  # slow to import; the root has not changed yet
+
     assert jail.root is not None
     owner = jail.users[0] if jail.users else 0
     with ExitStack() as stack:
@@ -79,9 +80,11 @@ def make_etc_files(jail: JailSpec, on_resolver: Callable[[int], None]) -> Iterat
 
 def _build_hosts(hostname: str) -> bytes:
     text = os.fsencode(f"127.0.0.1 localhost\n::1 localhost\n127.0.1.1 {hostname}\n")
-    with suppress(OSError), open("/etc/hosts", "rb") as file:
-        text += file.read()
-    return text
+    try:
+        with open("/etc/hosts", "rb") as file:
+            return text + file.read()
+    except OSError:
+        return text
 
 
 def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:

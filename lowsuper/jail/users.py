@@ -14,7 +14,6 @@ See user_namespaces(7) and "Restrictions on mount namespaces" in mount_namespace
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
 from errno import EINVAL, ENOSPC, ENOSYS, EPERM
@@ -175,8 +174,10 @@ def clone_submounts(path: str, userns_fd: int) -> Iterator[tuple[str, int]]:
 
 def _clone_one(mount_point: str, userns_fd: int) -> int:
     if userns_fd >= 0:
-        with contextlib.suppress(KernelError):
+        try:
             return clone_mapped(mount_point, userns_fd, recursive=False)
+        except KernelError:
+            pass  # the file system does not support ID mapping
     return mount.clone_tree(mount_point, recursive=False)
 
 

@@ -286,15 +286,26 @@ class FileWatcher:
 
     def remove(self, entry_id: int) -> None:
         """Remove a watch created by `add` or `expect`. Unknown IDs are ignored."""
-        entry = self._entries.pop(entry_id, None)
-        if entry is None:
-            return
+        if entry_id in self._entries:
+            self._discard(entry_id)
+            if not self._entries:
+                self.close()
+
+    def _discard(self, entry_id: int) -> None:
+        entry = self._entries.pop(entry_id)
         self._loop.cancel_timer(f"{self._key}\0{entry_id}")
         self._unwatched.pop(entry_id, None)
         self._remote.discard(entry_id)
         self._set_watches(entry, {})
-        if not self._entries:
-            self.close()
+
+    def prepare_close(self) -> None:
+        """Remove all watches, so that a later `close` is fast.
+
+        close(2) waits until the kernel has freed the watches, which can take 20 ms. After this
+        call, the kernel frees them in the background.
+        """
+        for entry_id in list(self._entries):
+            self._discard(entry_id)
 
     def close(self) -> None:
         """Remove all watches and close the inotify instance."""

@@ -153,6 +153,7 @@ class JailSupervisor:
         return code
 
     def _close(self, code: int) -> None:
+        self._runtime.attempt(self._runtime.watcher.prepare_close)
         self._interfaces.remove_files()
         if self._overlays is not None:
             self._runtime.attempt(self._overlays.close)
@@ -256,6 +257,8 @@ class JailSupervisor:
                 jail_process.failure, jail_process.code = text, int(code)
             case ["finished", code]:
                 jail_process.code = int(code)
+                if jail_process.resolver is not None:
+                    jail_process.resolver.prepare_close()
             case ["front", *rest] if self.relay is not None:
                 self.relay(rest)
             case _:

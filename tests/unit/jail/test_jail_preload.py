@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import compileall
+import subprocess
 import sys
+
+import pytest
 
 from lowsuper.jail import preload
 from tests.unit.project.test_layers import EXTENSIONS, MODULES, foreign, own, read_imports
@@ -88,3 +92,41 @@ def test_everything_that_is_imported_late_is_preloaded():
         name for name in missing if name.partition(".")[0] not in NEVER_IN_A_JAIL
     } == COMES_ALONG.keys()
     assert outside - BUILT_IN - NOT_ASKED - listed == set()
+
+
+def test_deferred_modules_import_only_what_is_available():
+    """On failure, add the missing module to `preload.DEFERRED` or `preload.MODULES["master"]`."""
+    eager = set(preload.MODULES["master"]) - set(preload.DEFERRED)
+    loaded, _, _ = reach(own(eager))
+    available = BUILT_IN | eager
+    for name in loaded:
+        available |= modules(read_imports(name)["now"])
+    deferred = own(preload.DEFERRED)
+    assert len(deferred) == len(preload.DEFERRED)
+    for name in deferred:
+        imports = read_imports(name)["now"]
+        assert own(imports) - loaded - deferred - EXTENSIONS <= {"__init__"}, name
+        assert modules(imports) - available == set(), name
+
+
+IMPORT_DEFERRED = """
+import sys
+from lowsuper import importer
+if sys.argv[1] == "fast":
+    importer.install()
+from lowsuper.core.spec.model import MasterSpec
+from lowsuper.jail import preload
+preload.preload(MasterSpec("test", (), ()))
+preload.disable_imports()
+print("lowsuper.control.handlers" in sys.modules)
+sys.addaudithook(lambda event, arguments: event == "open" and print(arguments))
+for name in preload.DEFERRED:
+    __import__(name)
+"""
+
+
+@pytest.mark.parametrize(("finder", "is_eager"), [("fast", False), ("standard", True)])
+def test_deferred_modules_load_without_opening_files(finder, is_eager):
+    compileall.compile_dir(MODULES["__init__"].parent, quiet=1)
+    output = subprocess.check_output([sys.executable, "-c", IMPORT_DEFERRED, finder], text=True)
+    assert output == f"{is_eager}\n"
