@@ -20,6 +20,7 @@ from lowsuper.core.base.errors import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from typing import Never
 
     from lowsuper.core.saved_state import SavedInit
     from lowsuper.master.start import ControllerChannel
@@ -107,6 +108,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args[:1] != ["boot"]:  # `boot` must mount /dev first
         _fill_standard_descriptors()
     return _run_reporting_errors(lambda: _dispatch(args))
+
+
+def main_and_exit() -> Never:
+    """Run the `lowsuper` command, and exit without the milliseconds of freeing every object."""
+    code = main()
+    if "atexit" in sys.modules:  # a library may have registered a handler
+        sys.exit(code)
+    try:
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()
+    except (OSError, ValueError):
+        sys.exit(code)  # the interpreter reports the error
+    os._exit(code)
 
 
 def _run_reporting_errors(function: Callable[[], int]) -> int:
