@@ -113,11 +113,12 @@ if TYPE_CHECKING:
         deadlines: dict[str, tuple[Ns, Ns]]  # last watchdog ping or 0, extended start timeout
 
     class SavedRelay(TypedDict):
-        """An output pipe of a daemon with `ready = log:`. Bytes are hexadecimal."""
+        """An output pipe of a daemon. Bytes are hexadecimal."""
 
         name: str
         fds: tuple[Fd, Fd]  # source and destination
         channel: Fd  # -1 while no relay process is running
+        file: NotRequired[tuple[str, int] | None]  # path and UID, if the destination is -1
         captured: bool
         partial_line: str
 
@@ -164,6 +165,7 @@ if TYPE_CHECKING:
     class SavedRuns(TypedDict):
         """The processes of all daemons."""
 
+        relays: NotRequired[SavedRelays | None]
         told: SavedReadiness | None
         lives: dict[str, SavedRun]  # of plain daemons
         smart: SavedSmart | None

@@ -86,6 +86,7 @@ MODULES = {
     ),
     "http": ("socket", "lowsuper.notify.http"),
     "output": ("re", "lowsuper.notify.output", "lowsuper.notify.relay"),
+    "relays": ("lowsuper.log.reopen", "lowsuper.master.relays"),
     "hooks": ("lowsuper.hooks.file_actions", "lowsuper.hooks.runner"),
     "title": ("prctl",),
     "caps": ("lowsuper.linux.capabilities",),
@@ -183,6 +184,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
     )
 
     daemons, is_root = spec.daemons, spec.master_as_root
+    has_users = spec.user or spec.group or any(each.user or each.group for each in daemons)
     needs = {
         "master": True,
         "pidfile": any(each.pidfile for each in daemons),
@@ -203,11 +205,15 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "monitoring": any(map(needs_monitoring, daemons)),
         "http": any("http" in _probe_types(each) for each in daemons),
         "output": any("log" in _probe_types(each) for each in daemons),
+        "relays": has_users
+        or spec.caps is not None
+        or (spec.jail is not None and spec.jail.users is not None)
+        or any(each.log is not None and each.log.piped for each in daemons),
         "hooks": spec.hooks,
         "title": spec.procname_master or spec.auto_procname,
         "caps": spec.caps is not None and not is_root,
         "drop": (spec.user, spec.group, spec.caps) != (None, None, None) and not is_root,
-        "users": spec.user or spec.group or any(each.user or each.group for each in daemons),
+        "users": has_users,
         "json": spec.log_format == "json",
         "times": any(map(is_scheduled, daemons)),
     }

@@ -82,7 +82,10 @@ def enter(
     mount.unshare(flags if userns_fd < 0 else mount.NEWNS)
     mount.make_private("/")
     if userns_fd >= 0:
-        users.allow_output_reopen()
+        from lowsuper.log.reopen import share_pipe
+
+        share_pipe(1)
+        share_pipe(2)
     private_trees: list[tuple[str, int]] = []
     trees: list[tuple[BindMount, int]] = []
     try:

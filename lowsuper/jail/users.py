@@ -114,17 +114,6 @@ def _write_maps(pid: int, ids: tuple[int, int]) -> None:
             raise KernelError(name, error.errno or 0, subject, advice) from None
 
 
-def allow_output_reopen() -> None:
-    """Allow the jail to reopen output pipes through /dev/stdout and /dev/stderr.
-
-    By default only a pipe's owner can reopen it. Relaxing the mode is safe, because an anonymous
-    pipe is reachable only through a process that has it open.
-    """
-    for fd in (1, 2):
-        if os.readlink(f"/proc/self/fd/{fd}").startswith("pipe:["):
-            os.fchmod(fd, 0o622)
-
-
 def join(userns_fd: int) -> None:
     """Join a user namespace as its root user. The process must be single-threaded.
 

@@ -78,6 +78,10 @@ class CommandSpawner:
             if batch.key == ON_FAILURE:
                 input_fd = self._open_last_output(batch.spec, plan.uid, stack)
                 plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
+            opened: list[int] = []
+            plan = self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
+            for fd in opened:
+                stack.callback(os.close, fd)
             return plan, view.call_inside(view.shared, lambda: self._spawner.spawn(plan))
 
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:

@@ -94,6 +94,10 @@ class ConfigApplier:
             from lowsuper.log.process import prepare_state_directory
 
             prepare_state_directory(spec, identity)
+        from lowsuper.log.reopen import share_pipe
+
+        share_pipe(1)
+        share_pipe(2)
         drop_privileges(identity, spec.caps)
         self.dropped = True
         self._runs.smart.open_records(spec)
@@ -112,6 +116,7 @@ def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None
     import lowsuper.core.spec.hook
     import lowsuper.core.spec.machine
     import lowsuper.linux.unix
+    import lowsuper.master.relays
     import lowsuper.process.auxiliary
     import lowsuper.process.spare
 

@@ -117,6 +117,7 @@ class DaemonRunner:
             self.table,
             self.preparer,
             domains,
+            logs=logs,
             readiness=self._readiness,
             smart=self.smart,
             signaller=self.signaller,
@@ -313,7 +314,7 @@ class DaemonRunner:
             self.starter.spares.close()
         self.table.close()
         self.preparer.close()
-        for component in (self.smart.manager, self._readiness.monitor):
+        for component in (self.smart.manager, self._readiness.monitor, self._logs.relays):
             if component is not None:
                 component.close()
 
@@ -329,6 +330,7 @@ class DaemonRunner:
             "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
+            "relays": self._logs.relays.save_state() if self._logs.relays else None,
             "checks": self._readiness.next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
@@ -350,6 +352,8 @@ class DaemonRunner:
         self.preparer.resume(saved.get("environments", {}))
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
+        if relays := saved.get("relays"):
+            self._logs.get_relays().resume(relays)
         if saved["told"] is not None:
             self._readiness.get_monitor().resume(saved["told"])
 

@@ -119,6 +119,10 @@ class EarlyBootDaemons:
         for daemon in self._daemons.values():
             children[daemon.child.pid] = lambda child=daemon.child: _save_exit_status(child)  # type: ignore[misc]
 
+    def has(self, name: str) -> bool:
+        """Return whether a daemon was started early and has not been taken over yet."""
+        return name in self._daemons
+
     def take(self, start: PreparedStart) -> tuple[ChildProcess, LeafCgroup] | None:
         """Transfer an early daemon's process and cgroup to the caller.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.log.tee import TeeClient, captured_daemons
 
@@ -16,12 +18,16 @@ if TYPE_CHECKING:
     from lowsuper.log.master import MasterLog
     from lowsuper.log.process import LoggerClient
     from lowsuper.log.tail import LogFollower, RingBufferSource
+    from lowsuper.master.relays import LogRelays
     from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.process.plan import UserIdentity
+    from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 
 class LogManager:
     """Manages the master's log and the optional logger and tee processes."""
+
+    relays: LogRelays | None = None  # created on first use
+    _has_user_namespace = False
 
     def __init__(
         self,
@@ -50,6 +56,7 @@ class LogManager:
 
     def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
+        self._has_user_namespace = spec.jail is not None and spec.jail.users is not None
         self._configure_tee(spec)
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
@@ -92,6 +99,35 @@ class LogManager:
             if self.tee.is_syncing:
                 return
         self._log.flush()
+
+    def get_relays(self) -> LogRelays:
+        """Return the log relays, importing and creating them on first use."""
+        if self.relays is None:
+            from lowsuper.master.relays import LogRelays
+
+            self.relays = LogRelays(self._runtime.loop, self._runtime.spawner, self._log.put)
+        return self.relays
+
+    def select_relayed(self, spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
+        """Return the descriptors that a daemon can reopen only if they go through a relay."""
+        is_unprivileged = plan.uid or self._has_user_namespace or os.geteuid()
+        if spec.tty is not None or not (is_unprivileged or (spec.log and spec.log.piped)):
+            return []
+        if not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
+            return []  # the pipes of the tee; avoids the import
+        from lowsuper.log.reopen import select_streams
+
+        return select_streams(spec, plan)
+
+    def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
+        """Return a plan with the necessary relays. The caller closes the additions to `opened`."""
+        targets = self.select_relayed(spec, plan)
+        return self.get_relays().add(plan, targets, opened) if targets else plan
+
+    def flush_relays(self, name: str) -> None:
+        """Wait briefly for the relayed output of a daemon that has exited."""
+        if self.relays is not None:
+            self.relays.flush(name)
 
     def find_rings(self, spec: DaemonSpec) -> RingBufferSource | None:
         """Return the process that buffers a daemon's recent output: tee, logger or None."""

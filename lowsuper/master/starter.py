@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.listener import Listener
     from lowsuper.master.early import EarlyBootDaemons
+    from lowsuper.master.logs import LogManager
     from lowsuper.master.prepare import StartPreparer
     from lowsuper.master.readiness import ReadinessChecks
     from lowsuper.master.run_table import RunTable
@@ -55,6 +56,7 @@ class DaemonStarter:
         preparer: StartPreparer,
         domains: KillDomainManager,
         *,
+        logs: LogManager,
         readiness: ReadinessChecks,
         smart: SmartDaemons,
         signaller: RunSignaller,
@@ -64,7 +66,7 @@ class DaemonStarter:
         log_line: Callable[[str], None],
     ) -> None:
         self._runtime, self._loop, self._table = runtime, runtime.loop, table
-        self._preparer, self._domains = preparer, domains
+        self._preparer, self._domains, self._logs = preparer, domains, logs
         self._readiness, self._smart, self._signaller = readiness, smart, signaller
         self._get_spec, self._legion_deadline = get_spec, legion_deadline
         self._post, self._log_line = post, log_line
@@ -117,13 +119,15 @@ class DaemonStarter:
             opened.append(mount_fd)
         if spec.ready is not None:
             self._readiness.get_monitor().record_baseline(spec)
-            if spec.ready.kind == "fd":
-                write_fd, packed = self._readiness.get_monitor().open_pipe(spec, run, plan)
-                opened.append(write_fd)
-                return start.replace(plan=plan, packed=(packed,))
             if spec.ready.kind == "log":
                 daemons = self._get_spec().daemons
                 plan = self._readiness.get_monitor().relay_output(spec, run, plan, daemons, opened)
+        if self.early is None or not self.early.has(spec.name):
+            plan = self._logs.add_relays(spec, plan, opened)
+        if spec.ready is not None and spec.ready.kind == "fd":
+            write_fd, packed = self._readiness.get_monitor().open_pipe(spec, run, plan)
+            opened.append(write_fd)
+            return start.replace(plan=plan, packed=(packed,))
         return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
 
     def _spawn(
@@ -169,6 +173,8 @@ class DaemonStarter:
         """Add a plain daemon's process to the run table, and return the new run."""
 
         def post(event: DaemonEvent) -> None:
+            if isinstance(event, Exited | KillDomainEmpty):
+                self._logs.flush_relays(daemon_run.name)
             self._post(daemon_run.name, event)
             if daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
                 self._table.defer_release(daemon_run)
@@ -197,10 +203,11 @@ class DaemonStarter:
         self.spares.schedule(spec, run + 1)
 
     def _prepare_spare(self, spec: DaemonSpec) -> PreparedStart | None:
-        """Prepare the start of a spare process, or return None if descriptors are scarce."""
+        """Prepare the start of a spare process, or return None if a spare cannot be used."""
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
-        return self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
+        start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
+        return None if self._logs.select_relayed(spec, start.plan) else start
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""

@@ -23,7 +23,7 @@ from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.saved_state import SavedRelays
@@ -87,6 +87,7 @@ class OutputRelay:
         self._owner, self.name, self.capture = owner, name, capture
         self.source, self.destination = fds
         self.channel = self._watched = -1
+        self.file: tuple[str, int] | None = None  # without a destination: log path and daemon's UID
         self.partial_line = b""
         self._is_done = False
         self._started_at: Ns = 0
@@ -100,6 +101,8 @@ class OutputRelay:
         self._started_at = self._owner.loop.now()
         fds = (FdSource(0, self.source), FdSource(0, self.destination))
         plan = SpawnPlan(name="relay", role=EXEC, programs=(), argv=(), envp=(), fds=fds)
+        if self.file is not None:
+            plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
         os.close(child.error_fd)
         os.close(child.pidfd)  # end of file on the channel reports the exit
@@ -168,18 +171,20 @@ class OutputRelay:
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
 
-    def finish(self) -> None:
-        """Wait for the remaining output and close; the master is exiting."""
+    def finish(self, timeout_ms: int = FINAL_TIMEOUT_MS) -> bool:
+        """Wait for the remaining output, close, and return whether all was written."""
         self._drain(0)
         if not self._is_done:
-            with suppress(OSError):  # in a larger pipe, the rest need not wait for a slow reader
+            # In a larger pipe, the rest need not wait for a slow reader.
+            with suppress(OSError, ValueError):
                 fcntl(self.destination, F_SETPIPE_SZ, FINAL_PIPE_SIZE)
             if self.channel < 0:
                 self._restart()
-            self._drain(FINAL_TIMEOUT_MS)
+            self._drain(timeout_ms)
         if not self._is_done:
             self._log("the output relay has not finished; the last lines may be lost")
         self.close()
+        return self._is_done
 
     def _drain(self, timeout_ms: int) -> None:
         while self.channel >= 0 and not self._is_done and wait_readable(self.channel, timeout_ms):
@@ -196,7 +201,8 @@ class OutputRelay:
         self._owner.loop.cancel_timer(self._timer)
         self._disconnect()
         os.close(self.source)
-        os.close(self.destination)
+        if self.destination >= 0:
+            os.close(self.destination)
         self._owner.active.remove(self)
         if self.capture is not None:
             self.capture.relays.remove(self)
@@ -223,24 +229,44 @@ class OutputRelays:
         """
         self.stop_capture(plan.name)
         capture = LineCapture(run)
-        pipes: dict[FdSource, int] = {}
         fds = [source for source in plan.fds if source.target not in (1, 2)]
-        for source in plan.fds:
-            if source.target in (1, 2):
-                key = source.replace(target=1)  # one pipe for both keeps their order
-                if key not in pipes:
-                    pipes[key] = self._open(plan, source, capture, opened)
-                fds.append(FdSource(source.target, pipes[key]))
+        fds += self._open_pipes(plan, (1, 2), capture, opened)
         self.captures[plan.name] = capture
         return plan.replace(fds=tuple(fds), log=None)
 
+    def _open_pipes(
+        self,
+        plan: SpawnPlan,
+        targets: Collection[int],
+        capture: LineCapture | None,
+        opened: list[int],
+    ) -> list[FdSource]:
+        pipes: dict[object, int] = {}
+        fds = []
+        for source in plan.fds:
+            if source.target in targets:
+                # One pipe for both streams keeps their order.
+                key: object = source.path or plan.log
+                if source.fd >= 0:
+                    status = os.fstat(source.fd)
+                    key = status.st_dev, status.st_ino
+                if key not in pipes:
+                    pipes[key] = self._open(plan, source, capture, opened)
+                fds.append(FdSource(source.target, pipes[key]))
+        return fds
+
     def _open(
-        self, plan: SpawnPlan, source: FdSource, capture: LineCapture, opened: list[int]
+        self, plan: SpawnPlan, source: FdSource, capture: LineCapture | None, opened: list[int]
     ) -> int:
         uid = os.geteuid() if plan.uid is None else plan.uid
+        path = None
+        if capture is None and (source.fd == LOG_FD or source.flags == OPEN_AS_LOG):
+            path = source.path or plan.log
         with ExitStack() as on_error:
-            destination = move_high(_open_destination(plan, source, uid))
-            on_error.callback(os.close, destination)
+            destination = -1
+            if path is None:
+                destination = move_high(_open_destination(plan, source, uid))
+                on_error.callback(os.close, destination)
             if os.isatty(destination):  # programs buffer their output unless it is a terminal
                 from lowsuper.log.terminal import open_terminal
 
@@ -251,6 +277,7 @@ class OutputRelays:
             on_error.pop_all()
         opened.append(write_fd)
         relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
+        relay.file = None if path is None else (os.fsdecode(path), uid)
         try:
             relay.start()
         except OSError:
@@ -275,6 +302,7 @@ class OutputRelays:
                 {
                     "name": each.name,
                     "fds": (InheritedFd(each.source), InheritedFd(each.destination)),
+                    "file": each.file,
                     "captured": each.capture is not None,
                     "channel": InheritedFd(each.channel),
                     "partial_line": each.partial_line.hex(),
@@ -290,7 +318,7 @@ class OutputRelays:
         for saved in state["relays"]:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
             relay = OutputRelay(self, saved["name"], saved["fds"], capture)
-            relay.channel = saved["channel"]
+            relay.channel, relay.file = saved["channel"], saved.get("file")
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 
@@ -298,12 +326,14 @@ class OutputRelays:
         """Deliver the remaining output and close every relay."""
         for name in tuple(self.captures):
             self.stop_capture(name)
+        timeout_ms = FINAL_TIMEOUT_MS
         for relay in tuple(self.active):
-            relay.finish()
+            if not relay.finish(timeout_ms):
+                timeout_ms //= 2  # many relays can share one stalled log
 
 
 def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
-    """Return a nonblocking descriptor for the file that the daemon would have written to."""
+    """Return a descriptor, nonblocking if possible, for the daemon's original destination."""
     if source.path and source.flags != OPEN_AS_LOG:
         return os.open(source.path, source.flags | os.O_NOFOLLOW | _REOPEN)
     if source.path or source.fd == LOG_FD:
@@ -317,4 +347,7 @@ def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
     if S_ISREG(os.fstat(source.fd).st_mode):
         return os.dup(source.fd)
     # A duplicate would share O_NONBLOCK with other processes.
-    return os.open(f"/proc/self/fd/{source.fd}", os.O_WRONLY | _REOPEN)
+    try:
+        return os.open(f"/proc/self/fd/{source.fd}", os.O_WRONLY | _REOPEN)
+    except OSError:  # a socket, or another user's file
+        return os.dup(source.fd)

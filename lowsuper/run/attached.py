@@ -53,7 +53,7 @@ class AttachedRunner(CommandRunner):
         directory = f"{resources.directory}/.lowsuper"
         name = f"{_instance_stem(arguments)}-{resources.directory.rpartition('-')[2]}"
         self._control_path = f"{directory}/{name}.sock"
-        # Daemons write directly to files, so their last output is available as soon as they exit.
+        # Unlike ring buffers, files hold all the output and also work in a jail.
         logs = f"{resources.directory}/.logs"
         os.mkdir(logs)
         make_world_writable(logs)

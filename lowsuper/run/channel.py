@@ -132,12 +132,12 @@ class RunnerChannel:
             return OutputTarget("ring", size=RING_BYTES)
         path = f"{self._log_directory}/{name}.log"
         if not is_jailed:
-            return OutputTarget("file", path)
+            return OutputTarget("file", path, piped=True)
         if path not in self._log_fds:
             from lowsuper.log.tail import open_log
 
             self._log_fds[path] = open_log(path)
-        return OutputTarget("open", path, fd=self._log_fds[path])
+        return OutputTarget("open", path, fd=self._log_fds[path], piped=True)
 
     def report_jailed(self) -> None:
         """Report that this process supervises a jail and is controlled by signals."""
@@ -362,6 +362,7 @@ class RunnerChannel:
         if name in self._address_conflicts and self._address_conflicts[name][1] not in report[0]:
             report.append(f"earlier: {self._address_conflicts[name][1]}")
         report.append(f"command: {spec.command.text}")
+        self._master.logs.flush_relays(name)
         try:
             lines = self._master.tail(spec, TAIL_LINES).splitlines()[-TAIL_LINES:]
         except (LowsuperError, OSError):

@@ -1,6 +1,6 @@
 /*
- * The relay copies one output pipe of a daemon with `ready = log:` to its log. Until the daemon is
- * ready, the master gets a copy. The relay exits at end of file, even if the master is gone.
+ * The relay copies one output pipe of a daemon to its log. With `ready = log:`, the master gets a
+ * copy until the daemon is ready. The relay exits at end of file, even if the master is gone.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -11,15 +11,17 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "common/logfile.h"
 #include "helper/helper.h"
 #include "helper/output/text.h"
+#include "protocol/constants.h"
 #include "protocol/relay_messages.h"
 
 #define BLOCK 65536		/* a whole pipe, so that no write of the daemon is split */
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
 
 struct relay {
-	int source, destination, channel;
+	int source, destination, channel;	/* `destination` is -errno if its open failed */
 	int is_capturing;
 	int64_t lost;		/* bytes that were dropped and not reported yet */
 };
@@ -70,7 +72,8 @@ static void write_log(struct relay *relay, const char *bytes, size_t size)
 			wait_for_log(relay);
 		} else {
 			if (!relay->lost)
-				report(relay, LOWSUPER_RELAY_FAILED, errno);
+				report(relay, LOWSUPER_RELAY_FAILED,
+				       relay->destination < 0 ? -relay->destination : errno);
 			relay->lost += (int64_t)size;
 			return;
 		}
@@ -101,17 +104,23 @@ static void send_copy(struct relay *relay, const char *bytes, size_t size)
 
 void relay_run(struct task *task)
 {
-	struct relay relay = { task->fds[0].fd, task->fds[1].fd, task->head.channel_fd, 1, 0 };
-	int fds[] = { relay.source, relay.destination, relay.channel };
+	const int opens_log = task->plan->flags & LOWSUPER_HAS_LOG;
+	struct relay relay = { task->fds[0].fd, opens_log ? -1 : task->fds[1].fd,
+			       task->head.channel_fd, 1, 0 };
+	int fds[] = { relay.source, relay.channel, relay.destination };
 	struct pollfd source = { relay.source, POLLIN, 0 };
 	char block[BLOCK];
 	ssize_t size;
+	int32_t reason;
 
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	setsid();
 	if (chdir("/"))
 		errno = 0; /* the chdir only avoids keeping a file system busy */
-	close_fds_except(fds, sizeof fds / sizeof *fds);
+	close_fds_except(fds, opens_log ? 2 : 3);
+	if (opens_log) /* here, so that a hung mount cannot block the master */
+		relay.destination =
+			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &reason);
 	drop_capabilities(0);
 	while ((size = read(relay.source, block, sizeof block))) {
 		if (size > 0) {

@@ -1,8 +1,11 @@
 /* Steps that set up the daemon's log file, descriptors and terminal. */
 #define _GNU_SOURCE
+#include <endian.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <sys/ioctl.h>
+#include <sys/stat.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
 #include "common/logfile.h"
@@ -11,6 +14,51 @@
 #include "helper/start/steps.h"
 #include "protocol/constants.h"
 #include "protocol/plan.h"
+
+/* See acl(5) and linux/posix_acl_xattr.h. */
+#define ACL_NAME "system.posix_acl_access"
+#define ACL_VERSION 2
+#define ACL_WRITE 2
+
+enum acl_tag { ACL_OWNER = 1, ACL_USER = 2, ACL_GROUP = 4, ACL_MASK = 16, ACL_OTHER = 32 };
+
+struct acl_entry {
+	uint16_t tag, permissions;
+	uint32_t id;
+};
+
+static struct acl_entry pack(enum acl_tag tag, mode_t mode, uint32_t id)
+{
+	return (struct acl_entry){ htole16((uint16_t)tag), htole16((uint16_t)(mode & 7)),
+				   htole32(id) };
+}
+
+static void set_acl(int fd, mode_t mode, uint32_t uid)
+{
+	const struct {
+		uint32_t version;
+		struct acl_entry entries[5];
+	} acl = { htole32(ACL_VERSION),
+		  { pack(ACL_OWNER, mode >> 6, 0), pack(ACL_USER, ACL_WRITE, uid),
+		    pack(ACL_GROUP, mode >> 3, 0), pack(ACL_MASK, mode >> 3 | ACL_WRITE, 0),
+		    pack(ACL_OTHER, mode, 0) } };
+
+	fsetxattr(fd, ACL_NAME, &acl, sizeof acl, 0);
+}
+
+/*
+ * Allow a daemon that writes directly to a new log file to open it as /dev/stdout or /dev/stderr.
+ * Unlike a change of owner, an ACL entry does not let the user read the file or change its mode.
+ * An inherited ACL is kept. Errors are ignored, because most daemons never reopen their output.
+ */
+static void allow_log_reopen(int fd, uint32_t uid)
+{
+	struct stat status;
+
+	if (!fstat(fd, &status) && S_ISREG(status.st_mode) && !status.st_size &&
+	    status.st_uid != uid && fgetxattr(fd, ACL_NAME, NULL, 0) < 0)
+		set_acl(fd, status.st_mode, uid);
+}
 
 /* Duplicate `*fd` to `first` or above, where it cannot collide with a target descriptor. */
 static int move_fd(int *fd, int first)
@@ -26,9 +74,22 @@ static int move_fd(int *fd, int first)
 	return 0;
 }
 
-/* Open a log file with the checks of logfile.c. Returns -1 and sets errno on failure. */
-static int open_log(const struct lowsuper_plan *plan, const char *path, int32_t *reason)
+/* Return whether a later entry, the pipe of a relay, replaces the first entry for `target`. */
+static int is_relayed(const struct task *task, int target)
 {
+	int count = 0;
+
+	for (uint32_t i = 0; i < task->plan->fds; i++)
+		count += task->fds[i].target == target;
+	return count > 1;
+}
+
+/* Open a log file with the checks of logfile.c. Returns -1 and sets errno on failure. */
+static int open_log(const struct task *task, int target, const char *path, int32_t *reason)
+{
+	const struct lowsuper_plan *plan = task->plan;
+	const int needs_access =
+		plan->flags & LOWSUPER_HAS_UID && !is_relayed(task, target) && access(path, F_OK);
 	uid_t real, effective, saved;
 	int fd;
 
@@ -36,6 +97,8 @@ static int open_log(const struct lowsuper_plan *plan, const char *path, int32_t 
 		return -1;
 	fd = lowsuper_log_open(path, plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
 			       LOWSUPER_LOG_APPEND, reason);
+	if (fd >= 0 && needs_access)
+		allow_log_reopen(fd, plan->uid);
 	if (fd >= 0)
 		return fd;
 	errno = -fd;
@@ -61,7 +124,7 @@ int step_log(struct task *task, int32_t *arg)
 {
 	if (!(task->plan->flags & LOWSUPER_HAS_LOG))
 		return 0;
-	task->log_fd = open_log(task->plan, task->log, arg);
+	task->log_fd = open_log(task, STDOUT_FILENO, task->log, arg);
 	return task->log_fd < 0 ? -1 : 0;
 }
 
@@ -95,7 +158,7 @@ int step_fds(struct task *task, int32_t *arg)
 		} else if (fds[i].flags == LOWSUPER_OPEN_AS_LOG) {
 			int32_t reason;
 
-			fds[i].fd = open_log(task->plan, *path++, &reason);
+			fds[i].fd = open_log(task, fds[i].target, *path++, &reason);
 			if (fds[i].fd < 0 || move_fd(&fds[i].fd, first))
 				return -1;
 		} else {

@@ -116,6 +116,7 @@ class OutputTarget(Record):
     path: str = ""  # for "file": as configured, relative to the master's working directory
     size: int = 0  # for "ring": the buffer size in bytes
     fd: int = -1  # for "open": a file whose path the spawning process cannot access
+    piped: bool = False  # always write through a relay, so that `>/dev/stderr` cannot truncate
 
 
 class Credential(Record):
