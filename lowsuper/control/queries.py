@@ -63,7 +63,7 @@ class QueryHandler:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
         self._name, self._events, self._waiters = name, events, waiters
         self._output = OutputReader(context.master, workers)
-        self._status_cache: dict[str, tuple[Names | None, str]] = {}
+        self._status_cache: dict[str, tuple[object, str]] = {}  # see `_render`
         self._rollout_stages: dict[str, str] = {}
 
     def invalidate(self, name: str) -> None:
@@ -224,32 +224,34 @@ class QueryHandler:
         """Yield the status of each daemon as comma-separated JSON objects."""
         waiting = self._find_waiting()
         self._update_rollout_stages()
-        rendered = self._status_cache
         parts: list[str] = []
-        size = count = 0
+        size = uncached = 0
         comma = ""
         for name in names:
             spec = self._supervisor.specs.get(name)
             if spec is None:
                 continue  # removed by a concurrent reload
-            count += name not in rendered
-            parts.append(self._render(name, spec, waiting.get(name)))
-            size += len(parts[-1])
-            if count >= BATCH_SIZE or size >= CHUNK_SIZE:
+            text, was_cached = self._render(name, spec, waiting.get(name))
+            parts.append(text)
+            size += len(text)
+            uncached += not was_cached
+            if uncached >= BATCH_SIZE or size >= CHUNK_SIZE:
                 yield (comma + ",".join(parts)).encode()
-                comma, count, size = ",", 0, 0
+                comma, uncached, size = ",", 0, 0
                 parts.clear()
         if parts:
             yield (comma + ",".join(parts)).encode()
 
-    def _render(self, name: str, spec: DaemonSpec, waiting: Names | None) -> str:
-        """Return a daemon's status as JSON, from the cache if possible."""
+    def _render(self, name: str, spec: DaemonSpec, waiting: Names | None) -> tuple[str, bool]:
+        """Return a daemon's status as JSON, and whether it came from the cache."""
+        # The key holds the facts that can change without a state change.
+        key = waiting if starts_with_master(spec) else (waiting, self._trigger_info(name, spec))
         cached = self._status_cache.get(name)
-        # The next run time and socket activation can change without a state change.
-        if cached is None or cached[0] != waiting or not starts_with_master(spec):
-            cached = waiting, encode(self._describe(name, spec, waiting))
-            self._status_cache[name] = cached
-        return cached[1]
+        if cached is not None and cached[0] == key:
+            return cached[1], True
+        text = encode(self._describe(name, spec, waiting))
+        self._status_cache[name] = key, text
+        return text, False
 
     def _describe(self, name: str, spec: DaemonSpec, waiting: Names | None) -> dict[str, object]:
         runs = self._master.runs

@@ -81,13 +81,15 @@ class SocketActivation:
         self._backlogs: dict[str, list[int]] = {}  # the waiting connections at the last start
         self._progressed: set[str] = set()  # the last run accepted a connection
         self._held: tuple[str, ...] = ()
-        self._is_current = False  # no change since `update_watches`
+        self._wanted: dict[str, set[int]] = {}  # by daemon, as of its last update
+        self._changed: set[str] = set()  # daemons that `update_watches` has to examine
 
     def configure(self, spec: MasterSpec | None) -> None:
         """Apply a configuration, or clear it with None. Call before closing old sockets."""
         for fd in self._watched:
             self._loop.unwatch(fd)
         self._watched.clear()
+        self._wanted.clear()
         self._requested.clear()
         daemons = () if spec is None else spec.daemons
         self._specs = {each.name: each for each in daemons if each.start == ON_DEMAND}
@@ -117,13 +119,13 @@ class SocketActivation:
         for name, state in self._idle.items():
             if take(name):
                 self._idle[name] = state.replace(is_busy=True)
-        self._is_current = False
+        self._changed = set(self._specs)
 
     def on_state_change(self, name: str) -> None:
         """Record that a daemon has changed state."""
         if name in self._specs:
             self._requested.discard(name)
-            self._is_current = False
+            self._changed.add(name)
 
     def update_watches(self, states: Mapping[str, State], held: tuple[str, ...]) -> None:
         """Update the set of watched sockets at the end of an event loop iteration.
@@ -132,34 +134,44 @@ class SocketActivation:
             states: The state of every daemon, by name.
             held: Manually stopped daemons, which a connection must not start.
         """
-        if self._is_current and held is self._held:
+        if held is not self._held:
+            self._changed.update(self._specs.keys() & set(held).symmetric_difference(self._held))
+            self._held = held
+        if not self._changed:
             return
-        self._is_current, self._held = True, held
         self._requested.difference_update(held)  # their start requests were ignored
-        for name, spec in self._specs.items():
+        for name in tuple(self._changed):
             if isinstance(states.get(name), Down | Finished):
                 with suppress(KernelError):  # reported by the next start
-                    self._repair(spec)
-        wanted: dict[int, set[str]] = {}
-        for name, spec in self._specs.items():
-            state = states.get(name)
-            if not (
-                self._track_idle(spec)
-                if isinstance(state, Up)
-                else self._awaits_connection(spec, state)
-            ):
-                continue
+                    self._repair(self._specs[name])
+        changed, self._changed = sorted(self._changed), set()
+        self._set_watches({n: self._find_wanted(self._specs[n], states.get(n)) for n in changed})
+
+    def _find_wanted(self, spec: DaemonSpec, state: State | None) -> set[int]:
+        """Return the descriptors to watch for a daemon."""
+        is_up = isinstance(state, Up)
+        if self._track_idle(spec) if is_up else self._awaits_connection(spec, state):
             try:
-                for listener in self._find_sockets(spec):
-                    wanted.setdefault(listener.fd, set()).add(name)
+                return {listener.fd for listener in self._find_sockets(spec)}
             except KernelError:
-                self._request_start((name,))  # the start reports the error and is retried
-        for fd in self._watched.keys() - wanted.keys():
-            self._loop.unwatch(fd)
-        for fd in wanted.keys() - self._watched.keys():
-            # Edge-triggered, so that a connection left in the backlog is reported only once.
-            self._loop.watch(fd, READ | EPOLLET, partial(self._on_connection, fd))
-        self._watched = wanted
+                self._request_start((spec.name,))  # the start reports the error and is retried
+        return set()
+
+    def _set_watches(self, wanted: Mapping[str, set[int]]) -> None:
+        """Replace the watches of some daemons, which may share sockets with others."""
+        for name, fds in wanted.items():
+            for fd in fds:
+                if fd not in self._watched:
+                    # Edge-triggered: a connection left in the backlog is reported only once.
+                    self._loop.watch(fd, READ | EPOLLET, partial(self._on_connection, fd))
+                self._watched.setdefault(fd, set()).add(name)
+        for name, fds in wanted.items():
+            for fd in self._watched.keys() & (self._wanted.get(name, set()) - fds):
+                self._watched[fd].discard(name)
+                if not self._watched[fd]:
+                    del self._watched[fd]
+                    self._loop.unwatch(fd)
+        self._wanted.update(wanted)
 
     def _awaits_connection(self, spec: DaemonSpec, state: State | None) -> bool:
         """Return whether the next connection should start this stopped daemon."""
@@ -179,9 +191,10 @@ class SocketActivation:
         """Unwatch the socket, start its stopped daemons and mark its running ones as busy."""
         self._loop.unwatch(fd)
         names = self._watched.pop(fd)
+        self._changed.update(names)
         for name in names & self._idle.keys():
             self._schedule_sample(self._specs[name], self._idle[name].replace(is_busy=True))
-        absent = tuple(name for name in self._specs if name in names and name not in self._idle)
+        absent = tuple(name for name in sorted(names) if name not in self._idle)
         if absent:
             self._request_start(absent)
 
@@ -227,7 +240,7 @@ class SocketActivation:
         self._loop.set_timer(
             IDLE_TIMER + spec.name, state.at, partial(self._stop_if_idle, spec.name)
         )
-        self._is_current = False
+        self._changed.add(spec.name)
 
     def _forget(self, name: str) -> None:
         if self._idle.pop(name, None) is not None:

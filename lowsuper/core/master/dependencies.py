@@ -11,7 +11,6 @@ from __future__ import annotations
 from lowsuper.core.base.units import exit_code
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Stopping, Up
 from lowsuper.core.daemon.states import DOWN, FAILED
-from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import (
     DependenciesReady,
     Dispatch,
@@ -22,6 +21,7 @@ from lowsuper.core.events import (
     Stop,
     Terminate,
 )
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import (
     BOOTING,
     ENDED,
@@ -42,6 +42,14 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def without(names: Names, name: str) -> Names:
+    """Remove a name. With thousands of names, this is much faster than a comprehension."""
+    while name in names:
+        position = names.index(name)
+        names = names[:position] + names[position + 1 :]
+    return names
 
 
 def is_ordered(daemon: DaemonSpec) -> bool:
@@ -102,19 +110,19 @@ def find_serving_old_instances(state: MasterState, daemons: Daemons) -> dict[str
     }
 
 
-def find_non_propagating(spec: MasterSpec, state: MasterState, daemons: Daemons) -> set[str]:
+def find_non_propagating(spec: MasterSpec, state: MasterState, daemons: Daemons) -> frozenset[str]:
     """Return the daemons whose restart or failure does not stop their dependents.
 
     A oneshot is only a precondition for starting them, and a daemon whose old instance is still
     serving remains available.
     """
-    oneshots = {each.name for each in spec.daemons if each.kind == ONESHOT}
-    return oneshots.union(find_serving_old_instances(state, daemons))
+    oneshots, covered = index_of(spec).oneshots, find_serving_old_instances(state, daemons)
+    return oneshots.union(covered) if covered else oneshots
 
 
 def exclude_covered(spec: MasterSpec, names: Collection[str], daemons: Daemons) -> Collection[str]:
     """Return the daemons among `names` whose absence no other replica makes up for."""
-    if not any(each.replica_sets for each in spec.daemons):
+    if not index_of(spec).has_replica_sets:
         return names
     from lowsuper.core.master import replicas
 
@@ -138,11 +146,14 @@ def start(state: MasterState, daemons: Sequence[DaemonSpec]) -> Result:
 
 def start_waiting(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Start the queued daemons whose dependencies are now satisfied."""
-    specs = {daemon.name: daemon for daemon in spec.daemons}
-    state, actions = _block_unsatisfiable(specs, state, daemons)
+    if not state.waiting:
+        return state, ()
+    specs = index_of(spec).by_name
+    required = index_of(spec).required
+    state, actions = _block_unsatisfiable(specs, required, state, daemons)
     successors = find_successors(state)
     pending = _find_pending(state)
-    unready = {name for name in specs if not is_ready(daemons.get(name, Down()))}
+    unready = {name for name in required if not is_ready(daemons.get(name, Down()))}
     unready.update(pending, state.stopping, (name for name, _ in state.stop_queue))
     eligible = dict.fromkeys(
         name
@@ -194,9 +205,9 @@ def _remove_predecessors(state: MasterState, names: Iterable[str]) -> MasterStat
 def _drop_waiting(state: MasterState, name: str) -> MasterState:
     counts = name not in state.blocked
     return state.replace(
-        waiting=tuple(each for each in state.waiting if each != name),
-        blocked=tuple(each for each in state.blocked if each != name),
-        background_starts=tuple(each for each in state.background_starts if each != name),
+        waiting=without(state.waiting, name),
+        blocked=without(state.blocked, name),
+        background_starts=without(state.background_starts, name),
         pending_starts=max(0, state.pending_starts - counts),
     )
 
@@ -239,13 +250,13 @@ def _find_pending(state: MasterState) -> set[str]:
 
 
 def _block_unsatisfiable(
-    specs: dict[str, DaemonSpec], state: MasterState, daemons: Daemons
+    specs: dict[str, DaemonSpec], all_required: set[str], state: MasterState, daemons: Daemons
 ) -> Result:
     """Mark queued daemons as blocked if a required dependency is not going to start."""
     pending = _find_pending(state)
     unavailable = {
         name
-        for name in specs
+        for name in all_required.union(state.blocked)
         if name not in pending
         and is_inactive(daemon_state := daemons.get(name, Down()))
         and not is_ready(daemon_state)
@@ -271,7 +282,7 @@ def stop(spec: MasterSpec, state: MasterState, names: Names, mode: str, daemons:
     `mode` is STOP, RELOAD or TERMINATE. Any other text is the logged reason for a TERMINATE.
     """
     state = drop_waiting(state, names)
-    requeued = [name for name, _ in state.stop_queue if name in names]
+    requeued = frozenset(names)
     pairs = [pair for pair in state.stop_queue if pair[0] not in requeued]
     pairs += [
         (name, mode)
@@ -286,9 +297,9 @@ def advance_stop_queue(spec: MasterSpec, state: MasterState) -> Result:
     if not state.stop_queue:
         return state, ()
     eligible = {name for name, _ in state.stop_queue}
-    stopping = eligible.union(state.stopping)
-    for daemon in spec.daemons:
-        if daemon.name in stopping:
+    specs = index_of(spec).by_name
+    for name in (*state.stopping, *eligible):
+        if (daemon := specs.get(name)) is not None:
             eligible.difference_update(daemon.requires, daemon.wants, daemon.after)
             if not eligible:
                 return state, ()
@@ -331,8 +342,8 @@ def mark_down(spec: MasterSpec, state: MasterState, name: str) -> Result:
         return state, ()
     state = state.replace(
         stop_queue=tuple(pair for pair in state.stop_queue if pair[0] != name),
-        stopping=tuple(each for each in state.stopping if each != name),
-        starting=tuple(each for each in state.starting if each != name),
+        stopping=without(state.stopping, name),
+        starting=without(state.starting, name),
     )
     return advance_stop_queue(spec, state)
 
@@ -341,15 +352,14 @@ def pop_restart(state: MasterState, name: str) -> tuple[bool, MasterState]:
     """Clear a stopped daemon's pending restart and return whether it had one."""
     if name not in state.restarting or state.phase in (STOPPING, ENDED):
         return False, state
-    restarting = tuple(each for each in state.restarting if each != name)
-    return True, state.replace(restarting=restarting)
+    return True, state.replace(restarting=without(state.restarting, name))
 
 
 def mark_start_outcome(state: MasterState, name: str) -> MasterState:
     """Record that a daemon's first start attempt has succeeded or failed."""
     if name not in state.starting:
         return state
-    return state.replace(starting=tuple(each for each in state.starting if each != name))
+    return state.replace(starting=without(state.starting, name))
 
 
 def block_dependents(spec: MasterSpec, state: MasterState, name: str) -> MasterState:
@@ -376,10 +386,11 @@ def stop_with_dependents(
 
     The dependents start again when their dependencies do. `mode` is as in `stop`.
     """
+    excluded = {*names, *state.waiting}
     dependents = tuple(
         name
         for name in with_dependents(spec, exclude_covered(spec, names, daemons))
-        if name not in (*names, *state.waiting)
+        if name not in excluded
         and (not is_inactive(daemons.get(name, Down())) or name in state.starting)
     )
     if START not in state.tasks:  # otherwise the pending START task starts them
@@ -401,9 +412,8 @@ def resume_restarts(spec: MasterSpec, state: MasterState, daemons: Daemons) -> R
     serving = find_serving_old_instances(state, daemons)
     eligible = tuple(
         daemon.name
-        for daemon in spec.daemons
-        if daemon.name in waiting
-        and daemon.name not in to_stop
+        for daemon in index_of(spec).select(waiting)
+        if daemon.name not in to_stop
         and all(name in serving for name in find_unmet_dependencies(daemon, daemons))
     )
     state = state.replace(restart_waiting=tuple(name for name in waiting if name not in eligible))
@@ -453,7 +463,7 @@ def _is_starting(state: State) -> bool:
 
 def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
     """Return these daemons and their transitive `requires` and `wants`, in file order."""
-    specs = {daemon.name: daemon for daemon in spec.daemons}
+    specs = index_of(spec).by_name
     found: set[str] = set()
     todo = [name for name in names if name in specs]
     while todo:
@@ -461,20 +471,20 @@ def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
         if name not in found:
             found.add(name)
             todo += [*specs[name].requires, *specs[name].wants]
-    return tuple(name for name in specs if name in found)
+    return index_of(spec).in_file_order(found)
 
 
 def with_dependents(spec: MasterSpec, names: Iterable[str]) -> Names:
     """Return these daemons and all daemons that transitively require them, in file order."""
-    found = set(names)
-    grown = True
+    index, found = index_of(spec), set(names)
+    grown = not index.required.isdisjoint(found)
     while grown:
         grown = False
-        for daemon in spec.daemons:
+        for daemon in index.dependents:
             if daemon.name not in found and not found.isdisjoint(daemon.requires):
                 found.add(daemon.name)
                 grown = True
-    return tuple(daemon.name for daemon in spec.daemons if daemon.name in found)
+    return index.in_file_order(found)
 
 
 def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:

@@ -15,6 +15,7 @@ from lowsuper.core.events import (
     StartOutcome,
 )
 from lowsuper.core.master import dependencies, legion
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import ENDED, RELOADING, START, STOPPING, TERMINATE, MasterState
 from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -42,8 +43,9 @@ def handle_notification(
 
                 state, actions = overlap.stop_old_instances(spec, state, event.name, daemons)
         case DaemonDown():
-            code = state.code or (EXIT_ABANDONED if event.abandoned else 0)
-            state, actions = _on_down(spec, state.replace(code=code), event.name)
+            if event.abandoned:
+                state = state.replace(code=state.code or EXIT_ABANDONED)
+            state, actions = _on_down(spec, state, event.name)
         case DaemonFinished():
             state, actions = _on_finished(spec, state, event, daemons)
         case AwaitDependencies():
@@ -65,7 +67,7 @@ def find_fatal(
 ) -> str | None:
     """Return the daemon whose failure now shuts the master down (`on_give_up = exit`), if any."""
     name, failed = _resolve_failure(state, event, daemons)
-    daemon = _find_spec(spec, name)
+    daemon = index_of(spec).by_name.get(name)
     is_fatal = (
         daemon is not None
         and failed
@@ -94,15 +96,11 @@ def _resolve_failure(
     return name, isinstance(new, Finished) and new.outcome == FAILED and name not in state.starting
 
 
-def _find_spec(spec: MasterSpec, name: str) -> DaemonSpec | None:
-    return next((daemon for daemon in spec.daemons if daemon.name == name), None)
-
-
 def _on_start_outcome(spec: MasterSpec, state: MasterState, event: StartOutcome) -> MasterState:
     if not event.first:
         return state
     state = dependencies.mark_start_outcome(state, event.name)
-    background_starts = tuple(name for name in state.background_starts if name != event.name)
+    background_starts = dependencies.without(state.background_starts, event.name)
     state = state.replace(
         pending_starts=max(0, state.pending_starts - 1), background_starts=background_starts
     )
@@ -122,7 +120,7 @@ def _on_down(
     )
     if state.phase == STOPPING:
         return state, actions
-    daemon = _find_spec(spec, name)
+    daemon = index_of(spec).by_name.get(name)
     if daemon is None:
         old_instances = tuple(pair for pair in state.old_instances if pair[1] != name)
         return state.replace(old_instances=old_instances), (*actions, RemoveDaemon(name))
@@ -146,7 +144,7 @@ def _on_down(
 
 def _find_blocked_dependents(spec: MasterSpec, state: MasterState, name: str) -> list[DaemonSpec]:
     """Return the blocked daemons that directly require the named daemon."""
-    return [each for each in spec.daemons if each.name in state.blocked and name in each.requires]
+    return [each for each in index_of(spec).select(state.blocked) if name in each.requires]
 
 
 def _on_finished(

@@ -50,6 +50,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import dependencies, legion, outcomes, reconfigure, requests, throttle
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.reconfigure import find_hooks
 from lowsuper.core.master.states import (
     BOOTING,
@@ -442,7 +443,7 @@ def _on_control_command(
             request = f"{' '.join((event.command, *event.names))} ({event.client})"
             return state, (Log(RequestIgnored(request, "the master is shutting down")),)
         case _:
-            configured = {daemon.name for daemon in spec.daemons}
+            configured = index_of(spec).by_name
             names = tuple(name for name in event.names if name in configured)
             if event.command == "rolling-restart" or state.failed_rollouts:
                 from lowsuper.core.master import rollout

@@ -9,6 +9,7 @@ from __future__ import annotations
 from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
 from lowsuper.core.master import dependencies, legion, throttle
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunSkipped
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
@@ -57,9 +58,7 @@ def _dispatch_command(  # noqa: PLR0917
     if command == "stop":
         return _stop(spec, state, names, daemons)
     if command == "allow":
-        return state.replace(
-            manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
-        ), ()
+        return _allow(state, names), ()
     if command == "reset-failed":
         return state, tuple(Dispatch(name, ResetFailures()) for name in names)
     if command == "try-restart":
@@ -71,16 +70,26 @@ def _dispatch_command(  # noqa: PLR0917
         return _restart(spec, state, names, daemons, reason)
     if command == "restart":
         active = tuple(name for name in names if not is_stopped(state, name, daemons))
-        rest = tuple(name for name in names if name not in active)
+        rest = tuple(name for name in names if is_stopped(state, name, daemons))
         state, actions = _restart(spec, state, active, daemons, reason, rest)
         state, more = _start(spec, state, rest, daemons)
         return state, (*actions, *more)
     return _start(spec, state, names, daemons)
 
 
+def _allow(state: MasterState, names: Names) -> MasterState:
+    """Clear the manual stop of these daemons."""
+    allowed = frozenset(names)
+    if allowed.isdisjoint(state.manually_stopped):
+        return state
+    return state.replace(
+        manually_stopped=tuple(n for n in state.manually_stopped if n not in allowed)
+    )
+
+
 def has_overlap(spec: MasterSpec) -> bool:
     """Return whether any daemon is configured with `overlap`."""
-    return any(each.overlap for each in spec.daemons)
+    return index_of(spec).has_overlap
 
 
 def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
@@ -92,16 +101,13 @@ def _start(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons)
     named = frozenset(names)
     names = dependencies.with_dependencies(spec, names)
     reloading = legion.find_reloading(spec, state, daemons)
-    state = state.replace(
-        manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
-    )
+    state = _allow(state, names)
     if START in state.tasks:
         return state, ()  # the pending START task starts them
     requested = [
         daemon
-        for daemon in spec.daemons
-        if daemon.name in names
-        and daemon.name not in state.waiting
+        for daemon in index_of(spec).select(names)
+        if daemon.name not in state.waiting
         and daemon.name not in state.restarting
         and (daemon.name in named or not dependencies.has_finished(daemons.get(daemon.name)))
     ]
@@ -127,8 +133,8 @@ def start_triggered(spec: MasterSpec, state: MasterState, daemons: Daemons, now:
     """Start the daemons that are due; on-demand daemons over the rate limit remain due."""
     actions: Actions = ()
     delayed = []
-    for each in spec.daemons:
-        if each.start == ON_DEMAND and each.name in state.due:
+    for each in index_of(spec).select(state.due):
+        if each.start == ON_DEMAND:
             admitted, state, more = throttle.admit(state, throttle.on_demand_start(each.name), now)
             actions = (*actions, *more)
             if not admitted:
@@ -142,7 +148,7 @@ def _start_due(
     spec: MasterSpec, state: MasterState, due: frozenset[str], daemons: Daemons
 ) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
-    selected = legion.select_enabled(state, (each for each in spec.daemons if each.name in due))
+    selected = legion.select_enabled(state, index_of(spec).select(due))
     inactive = [
         each
         for each in selected
@@ -153,7 +159,8 @@ def _start_due(
         background_starts=background_starts, pending_starts=state.pending_starts + len(inactive)
     )
     state, actions = dependencies.start(state, inactive)
-    busy = [each for each in selected if each not in inactive and is_scheduled(each)]
+    started = {each.name for each in inactive}
+    busy = [each for each in selected if each.name not in started and is_scheduled(each)]
     overlapping: Names = ()
     if any(each.overlap for each in busy):
         from lowsuper.core.master import overlap
@@ -193,7 +200,7 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
 def replace(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Stop these active daemons and start them again with the current configuration."""
     missing = {*names}.difference(state.restarting)
-    selected = (each for each in spec.daemons if each.name in missing and not is_scheduled(each))
+    selected = (each for each in index_of(spec).select(missing) if not is_scheduled(each))
     to_restart = legion.select_enabled(state, selected)
     state = state.replace(restarting=(*state.restarting, *(each.name for each in to_restart)))
     return dependencies.stop(spec, state, names, TERMINATE, daemons)
@@ -209,12 +216,10 @@ def _restart(  # noqa: PLR0917
 ) -> Result:
     """Restart the named daemons. `others` are started next and may have to wait for them."""
     reloading = legion.find_reloading(spec, state, daemons)
-    state = state.replace(
-        manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
-    )
+    state = _allow(state, names)
     if START in state.tasks:
         return state, ()
-    requested = [daemon for daemon in spec.daemons if daemon.name in names]
+    requested = index_of(spec).select(names)
     refusals = legion.log_refused_starts(state, requested)
     names = tuple(daemon.name for daemon in legion.select_enabled(state, requested))
     state = legion.restart_when_down(
@@ -228,18 +233,16 @@ def _restart_enabled(  # noqa: PLR0917
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str, others: Names
 ) -> Result:
     needed = set(dependencies.exclude_covered(spec, names, daemons))
-    needed -= dependencies.find_non_propagating(spec, state, daemons)
+    needed = needed - dependencies.find_non_propagating(spec, state, daemons)
     affected = {*names, *dependencies.with_dependents(spec, needed)}
     to_stop = tuple(
         name
-        for name in (daemon.name for daemon in spec.daemons)
-        if name in affected
-        and not is_stopped(state, name, daemons)
-        and name not in state.restarting
+        for name in index_of(spec).in_file_order(affected)
+        if not is_stopped(state, name, daemons) and name not in state.restarting
     )
     concerned = {*to_stop, *others, *state.waiting}  # any of these may depend on a restarted daemon
     if set(to_stop) <= set(names) and not any(
-        dependencies.is_ordered(daemon) for daemon in spec.daemons if daemon.name in concerned
+        dependencies.is_ordered(daemon) for daemon in index_of(spec).select(concerned)
     ):
         # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
         # no reload is replacing, therefore complete their stop and are then started again.
@@ -252,16 +255,13 @@ def _restart_enabled(  # noqa: PLR0917
         deferred = tuple(name for name in to_stop if name in must_stop)
         immediate = tuple(
             name
-            for name in names
-            if name in to_stop
-            and name not in deferred
+            for name in to_stop
+            if name not in must_stop
             and not (name in state.starting and dependencies.is_inactive(daemons.get(name, Down())))
         )
         state, stop_actions = dependencies.cancel_stop(spec, state, immediate)
         state = state.replace(restarting=(*state.restarting, *deferred))
         return state, (*(Dispatch(name, Restart(reason)) for name in immediate), *stop_actions)
-    to_restart = legion.select_enabled(
-        state, (daemon for daemon in spec.daemons if daemon.name in to_stop)
-    )
+    to_restart = legion.select_enabled(state, index_of(spec).select(to_stop))
     state = state.replace(restarting=(*state.restarting, *(daemon.name for daemon in to_restart)))
     return dependencies.stop(spec, state, to_stop, reason, daemons)
