@@ -20,6 +20,7 @@ __all__ = [
     "is_running",
     "may_report_status",
     "open_pidfd",
+    "peek_changed_child",
     "peek_child",
     "peek_status",
     "read_state",
@@ -183,6 +184,15 @@ def exit_info(pidfd: int) -> ExitInfo | None:
         if error.errno != ESRCH:
             raise
         return None
+
+
+def peek_changed_child() -> tuple[int, bool]:
+    """Return any exited or stopped child, or 0, and whether it is stopped. Consumes no report."""
+    try:
+        report = os.waitid(os.P_ALL, 0, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        report = None
+    return (0, False) if report is None else (report.si_pid, report.si_code == os.CLD_STOPPED)
 
 
 def stopped_child(pid: int = 0, *, consume: bool = False) -> int:

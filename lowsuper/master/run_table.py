@@ -72,6 +72,11 @@ class RunTable:
     def defer_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         """Release a run's resources after this event loop iteration."""
         self._finished.append(daemon_run)
+        if isinstance(daemon_run, DaemonRun) and daemon_run.over:
+            # Without its callback, the child has been reaped and the PID may have been reused.
+            callback = self._runtime.children.get(daemon_run.pid)
+            if callback is not None and daemon_run.owns(callback):
+                self._runtime.exited.add(daemon_run.pid)
 
     def release_batch(self) -> None:
         """Release a batch of finished runs, leaving the rest for later loop iterations."""

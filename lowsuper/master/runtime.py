@@ -81,6 +81,8 @@ class ProcessRuntime:
         self._log, self._owner, self._post_signal = log, owner, on_signal
         self.children: dict[int, Callable[[], None]] = {}
         """The exit callback of each child process, by PID."""
+        self.exited: set[int] = set()
+        """Children whose exit a pidfd has reported. They can be reaped without a search."""
         self.exec_context = ExecContext(log.put)
         self.loop = EventLoop(log.put)
         self.loop.watch_signals(SIGNALS, self._on_signal)
@@ -117,17 +119,30 @@ class ProcessRuntime:
         A child's callback may already have seen the exit through its pidfd in this iteration.
         Auxiliary processes that were stopped by a signal are continued.
         """
-        while (pid := pidfd.peek_child()) != 0:
+        has_stopped = False
+        while True:
+            # Each search visits every child, so one search covers both exits and stops.
+            if self.exited:
+                pid = next(iter(self.exited))
+            elif has_stopped:
+                pid = pidfd.peek_child()
+            else:
+                pid, has_stopped = pidfd.peek_changed_child()
+                if has_stopped:
+                    continue
+            if not pid:
+                break
             if deadline is not None and monotonic_ns() >= deadline:
                 return False
             callback = self.children.pop(pid, None)
             if callback is not None:
                 self.loop.call_guarded(callback)
+            self.exited.discard(pid)
             try:
                 os.waitpid(pid, os.WNOHANG)
             except ChildProcessError:
                 continue  # the callback has reaped the child
-        if not self.loop.timer_deadline(CONTINUE_TIMER):
+        if has_stopped and not self.loop.timer_deadline(CONTINUE_TIMER):
             self.loop.call_guarded(self._continue_stopped)
         return True
 
