@@ -25,10 +25,13 @@ SCOPES = ("session", "module", "class", "function")
 ON_CRASH = "lowsuper_on_crash"  # the name of a setting, an option and a marker
 CRASH_ACTIONS = ("warn", "fail", "ignore")
 CRASH_HELP = f"action if a daemon crashes during a passing test: {', '.join(CRASH_ACTIONS)}"
+VAGRANT, SSH_CONFIG = "--lowsuper-vagrant", "--lowsuper-ssh-config"
+MACHINE_PLUGIN = "lowsuper-machine"
 LINES = 20
 TIMEOUT_HELP = "seconds to wait for all daemons to become ready"
 
 _parser: pytest.Parser
+_remote_masters: list[Launched] = []
 _monitors: dict[Launched, CrashMonitor] = {}
 _crashes: list[str] = []  # not reported yet
 _excused: set[str] = set()  # the ID of the current test, if it has failed or was skipped
@@ -48,6 +51,37 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini(ON_CRASH, CRASH_HELP, default="warn")
     group = parser.getgroup("lowsuper")
     group.addoption("--lowsuper-on-crash", choices=CRASH_ACTIONS, help=CRASH_HELP)
+    group.addoption(
+        VAGRANT,
+        nargs="?",
+        const="",
+        metavar="=MACHINE",
+        help="run the daemons of the services fixture in a Vagrant machine",
+    )
+    group.addoption(SSH_CONFIG, metavar="FILE", help="use the machine of this ssh configuration")
+    parser.addini("lowsuper_copy", "paths to copy to the machine", type="args", default=["."])
+    parser.addini("lowsuper_env", "environment variables to pass to the machine", type="args")
+
+
+def pytest_load_initial_conftests(args: list[str]) -> None:
+    """Keep --lowsuper-vagrant from taking a test path as the machine's name."""
+    args[:] = [f"{VAGRANT}=" if each == VAGRANT else each for each in args]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_cmdline_main(config: pytest.Config) -> int | None:
+    """Start again with `--lowsuper-ssh-config=FILE` if FILE was a separate argument.
+
+    pytest chooses its root directory and settings before it loads plugins. At that point it takes
+    FILE for a test path, so it may have searched the wrong directory.
+    """
+    invocation = config.invocation_params
+    args = [str(each) for each in invocation.args]
+    if SSH_CONFIG not in args[:-1]:
+        return None
+    index = args.index(SSH_CONFIG)
+    args[index : index + 2] = [f"{SSH_CONFIG}={args[index + 1]}"]
+    return pytest.main(args, invocation.plugins)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -64,6 +98,10 @@ def pytest_configure(config: pytest.Config) -> None:
     except (TypeError, pytest.UsageError):
         # In native TOML tables, pytest 9 requires the value to have the registered type.
         _parser.addini(TIMEOUT, TIMEOUT_HELP, type="float", default=60)
+    if any(config.getoption(option, None) is not None for option in (VAGRANT, SSH_CONFIG)):
+        from lowsuper.remote.plugin import MachinePlugin
+
+        config.pluginmanager.register(MachinePlugin(config, _remote_masters), MACHINE_PLUGIN)
 
 
 def _choose_scope(fixture_name: str, config: pytest.Config) -> Any:  # noqa: ANN401  # a private type
@@ -91,8 +129,9 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
         timeout = float(config.getini(TIMEOUT))
     except ValueError:
         raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: must be a number") from None
+    launcher: Any = config.pluginmanager.get_plugin(MACHINE_PLUGIN) or lowsuper
     try:
-        with lowsuper.launch(directory / config.getini(FILE), timeout=timeout) as master:
+        with launcher.launch(directory / config.getini(FILE), timeout=timeout) as master:
             _collect_crashes()  # start monitoring before dependent fixtures run
             yield master
             _collect_crashes()
@@ -130,7 +169,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 def _list_masters() -> list[Launched]:
     launching = sys.modules.get("lowsuper.client.launch")
-    return [] if launching is None else launching.list_launched()
+    return [] if launching is None else launching.list_launched() + _remote_masters
 
 
 def _collect_crashes() -> None:

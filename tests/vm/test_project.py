@@ -1,73 +1,107 @@
-"""Test provisioning a VM with the vagrant/project template and running tests against it."""
+"""Test the vagrant/project template with real Vagrant. See vagrant/machines.sh."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
-from machine import ROOT, TIMEOUT, on_demand
+from machine import ROOT
 
-pytestmark = [pytest.mark.xdist_group("machine"), on_demand]
+pytestmark = [
+    pytest.mark.xdist_group("machine"),
+    pytest.mark.skipif(
+        "LOWSUPER_BOX" not in os.environ or "LOWSUPER_STATE" not in os.environ,
+        reason="on demand: sh vagrant/machines.sh vagrant",
+    ),
+]
 
-PROJECT = ROOT / "vagrant/project"
-# Stub out Vagrant's methods and print the commands that each machine would run.
-READER = """
-class Any
-  def method_missing(name, *words, **options)
-    puts options[:inline] if name == :provision
-    self
-  end
-end
-module Vagrant
-  def self.configure(version) = yield(Any.new)
-end
-load ARGV[0]
-"""
-REDIS = "#!/bin/sh\nexec busybox nc -ll -p 6379 -e echo +PONG\n"
-"""What the machine has in its place: no test reaches a mirror from there."""
+TEMPLATE = ROOT / "vagrant/project"
+SERVICES = (TEMPLATE / "services.ini").read_text()
+TIMEOUT = 1200.0
+PING = "sh with-machine.sh --port {0} -- sh -c 'redis-cli -p $PORT_{0} ping'"
 
 
-def test_tests_of_a_project_find_its_daemons(machine, tmp_path):
-    if not shutil.which("ruby"):
-        pytest.skip("needs: ruby")
-    command = ["ruby", "-e", READER, str(PROJECT / "Vagrantfile")]
-    script = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
-    machine.run("mkdir -p /vagrant; id redis || useradd --system redis")
-    machine.write("/vagrant/services.ini", (PROJECT / "services.ini").read_text())
-    machine.write("/usr/local/bin/redis-server", REDIS)
-    machine.run("chmod 755 /usr/local/bin/redis-server")
-    machine.write("/srv/provision", script)
-    config = machine._command[machine._command.index("-F") + 1]
-    try:
-        machine.run("bash /srv/provision")
-        done = subprocess.run(
-            [
-                *(
-                    "sh",
-                    PROJECT / "with-machine.sh",
-                    "--ssh-config",
-                    config,
-                    "--machine",
-                    machine.name,
-                ),
-                *("--port", "6379", "--keep-logs", tmp_path / "logs", "--"),
-                *("sh", "-c", "busybox nc 127.0.0.1 $PORT_6379; exit 3"),
-            ],
+class Project:
+    """A copy of the template."""
+
+    def __init__(self, path: Path):
+        self.path = path
+
+    def run(self, command: str, status: int = 0) -> str:
+        excluded = ("PYTEST_", "VAGRANT_CWD", "VAGRANT_DOTFILE_PATH", "LOWSUPER_")
+        env = {name: text for name, text in os.environ.items() if not name.startswith(excluded)}
+        env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+        env |= {"LOWSUPER": str(ROOT), "LOWSUPER_BOX": os.environ["LOWSUPER_BOX"]}
+        result = subprocess.run(
+            ["sh", "-c", command],
+            cwd=self.path,
+            env=env,
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
             timeout=TIMEOUT,
             check=False,
         )
-        assert done.stdout == "+PONG\n", done.stderr
-        assert done.returncode == 3
-        assert "is ready" in (tmp_path / "logs/redis.why").read_text()
-        assert "redis: started" in (tmp_path / "logs/journal").read_text()
+        assert result.returncode == status, result.stdout
+        return result.stdout
+
+    def configure(self, text: str) -> None:
+        (self.path / "services.ini").write_text(text)
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    project = Project(shutil.copytree(TEMPLATE, tmp_path_factory.mktemp("project") / "shop"))
+    try:
+        project.run("vagrant up")
+        yield project
     finally:
-        machine.run(
-            "systemctl disable --now lowsuper@services\n"
-            "rm -r /vagrant /etc/lowsuper/services.ini /usr/local/bin/redis-server /srv/provision\n"
-            "userdel redis",
-            check=False,
-        )
+        project.run("vagrant destroy --force")
+
+
+def test_suite_passes_in_both_places(project):
+    project.configure(SERVICES)
+    assert "2 passed" in project.run("pytest")
+    assert "2 passed" in project.run("pytest --lowsuper-vagrant")
+    assert "2 passed" in project.run("pytest --lowsuper-vagrant=default -n 2")
+    project.run("vagrant ssh -c 'sudo lowsuper wait redis'")
+
+
+def test_fixed_port_does_not_conflict_with_the_unit(project):
+    project.configure(SERVICES.replace("--bind %(run-address)", "--bind 0.0.0.0"))
+    assert "2 passed" in project.run("pytest --lowsuper-vagrant")
+
+
+def test_broken_file_fails_everywhere(project):
+    project.configure(SERVICES + "restart = sometimes\n")
+    for command in ("pytest", "pytest --lowsuper-vagrant"):
+        assert "services.ini:9" in project.run(command, 1)
+    assert "services.ini:9" in project.run(PING.format(6379), 125)
+    assert "services.ini:9" in project.run("vagrant provision", 1)
+    assert "services.ini:9" in project.run(PING.format(6379), 125)
+    project.configure(SERVICES)
+    assert "PONG" in project.run(PING.format(6379))
+
+
+def test_provision_fails_if_a_daemon_cannot_start(project):
+    project.configure(SERVICES + "[daemon:db]\ncommand = cat /no-data\ntype = oneshot\n")
+    assert "cat: /no-data" in project.run("vagrant provision", 1)
+
+
+def test_provision_brings_in_the_changed_files(project):
+    (project.path / "redis.ini").write_text(SERVICES.replace("6379", "6380"))
+    project.configure("[lowsuper]\nini = %dredis.ini\n")
+    project.run("vagrant provision")
+    assert "PONG" in project.run("vagrant ssh -c 'redis-cli -p 6380 ping'")
+
+
+def test_logs_are_saved_after_a_failure(project):
+    project.configure(SERVICES)
+    project.run("sh with-machine.sh -- sh -c 'exit 3'", 3)
+    assert "Ready to accept connections" in (project.path / "machine-logs/redis.log").read_text()
+    assert "redis: started" in (project.path / "machine-logs/journal").read_text()

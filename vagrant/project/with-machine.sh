@@ -3,9 +3,10 @@
 #
 #   sh with-machine.sh [OPTION]... -- COMMAND [ARGUMENT]...
 #
-# Waits until all daemons are ready, runs COMMAND and exits with its status. If they do not become
-# ready, prints the reason and exits with 125. After any failure, the daemons' logs and the output of
-# "lowsuper why" are copied to the host.
+# Copies and applies the current configuration, starts stopped daemons and waits until all are ready.
+# Then runs COMMAND and exits with its status. If an earlier step fails, prints the reason and exits
+# with 125. After any failure, the daemons' logs and the output of "lowsuper why" are copied to the
+# host.
 #
 #   --port GUEST         Forward a free local port, exported as $PORT_<GUEST>, to this guest port.
 #   --port HOST:GUEST    Forward the local port HOST instead.
@@ -15,7 +16,7 @@
 #   -n, --instance NAME  The master to use, if the machine runs several.
 #   --ssh-config FILE    Connect with "ssh -F FILE" instead of using Vagrant.
 #
-# The host needs only a shell and ssh.
+# The host needs only a shell, tar and ssh.
 
 set -eu
 
@@ -37,12 +38,13 @@ quote() {
   printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")"
 }
 
-# run_remote SCRIPT: run it as root in the guest, with stdin redirected from /dev/null.
+# run_remote SCRIPT: run it as root in the guest, after the definitions in $prelude.
 run_remote() {
-  # shellcheck disable=SC2016  # expanded by the remote shell
-  printf '%s\n' 'PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin' "instance_option=$instance_option timeout=$timeout" \
-    'main() {' "$1" '}' 'main </dev/null' |
-    ssh -F "$config" -S "$work/s" "$host" 'if [ "$(id -u)" = 0 ]; then sh -s; else sudo -n sh -s; fi'
+  script=$(quote "instance=$(quote "$instance") timeout=$(quote "$timeout") $prelude
+    main() { $1
+    }
+    main")
+  ssh -F "$config" -S "$work/s" -T "$host" "\$([ \"\$(id -u)\" = 0 ] || echo sudo -n) sh -c $script"
 }
 
 # forward HOST GUEST: forward a port. If HOST is 0, choose a free one.
@@ -62,22 +64,122 @@ forward() {
 }
 
 # shellcheck disable=SC2016
-wait_ready='
-  lowsuper wait --all $instance_option --timeout "$timeout" && return
-  if lowsuper list $instance_option >/dev/null 2>&1; then
-    lowsuper why $instance_option
-  elif command -v journalctl >/dev/null; then
-    journalctl --boot --no-pager --output cat --lines 20 --unit "lowsuper@*"
+prelude='
+  PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin
+  unit=lowsuper@${instance:-services} unit_file=/etc/lowsuper/${instance:-services}.ini
+  [ -d /run/systemd/system ] && systemctl --quiet is-enabled "$unit" 2>/dev/null || unit=
+  control() {
+    subcommand=$1 && shift
+    lowsuper "$subcommand" ${instance:+"--instance=$instance"} "$@"
+  }
+  find_master() {
+    if [ -n "$unit" ]; then set -- "$(readlink -f "$unit_file")" "$unit_file"; else set -- "$instance"; fi
+    for instance; do
+      ! control list >/dev/null 2>&1 || return 0
+    done
+    return 1
+  }
+  wait_for_master() {
+    for _ in $(seq "$1"); do
+      ! find_master || return 0
+      [ -z "$unit" ] || ! systemctl --quiet is-failed "$unit" || break
+      sleep 1
+    done
+    control list >/dev/null
+  }'
+
+# shellcheck disable=SC2016
+print_file='
+  if [ -n "$unit" ]; then
+    file=$unit_file
+  else
+    wait_for_master 10 || return
+    file=$(control status --json | sed -n "s/.*\"files\":\[\"\([^\"]*\)\".*/\1/p")
   fi
+  echo "file=$(readlink -f "$file")"'
+
+# shellcheck disable=SC2016
+apply_file='
+  if [ -n "$unit" ] && ! find_master; then
+    systemctl reset-failed "$unit" 2>/dev/null
+    systemctl start --no-block "$unit"
+    if ! wait_for_master 60; then
+      journalctl --boot --no-pager --output cat --lines 20 --unit "$unit"
+      return 1
+    fi
+  fi
+  control apply --quiet --timeout "$timeout" &&
+    control start --all --quiet --no-block &&
+    control wait --all --timeout "$timeout" && return
+  control why
   return 1'
+
+# list_files DIRECTORY FILE: append FILE and the relative paths that it includes to $work/files.
+list_files() {
+  case /$2 in //* | */../*) return ;; esac
+  if [ ! -f "$1/$2" ] || grep -qxF "$2" "$work/files"; then return; fi
+  printf '%s\n' "$2" >>"$work/files"
+  keys='ini|config|include|inherit|ya?ml|json|js|xml|xmlconfig|for-glob|for-readline|if-exists|if-file'
+  sed -nE -e "s/^[[:space:]]*($keys)[[:space:]]*=[[:space:]]*([^:]*[^:[:space:]]).*/\2/p" \
+    -e 's/.*@\(([^):]*)\).*/\1/p' "$1/$2" | while read -r pattern; do
+    case $pattern in %d*) pattern=${2%"${2##*/}"}${pattern#%d} ;; /*) continue ;; esac
+    pattern=$(printf %s "/$pattern" | sed -E 's,/(\.?/)+,/,g')
+    IFS=''
+    for path in "$1"$pattern; do
+      list_files "$1" "${path#"$1"/}"
+    done
+  done
+}
+
+# copy_files FILE: update the master's configuration FILE in the guest from the project.
+copy_files() {
+  name=${1##*/} project=.
+  case $1 in
+  /vagrant/*)
+    if [ "$config" = "$work/config" ]; then
+      vagrant rsync "$host" >"$work/output" 2>&1 || die "vagrant rsync failed: $(cat "$work/output")"
+      return
+    fi
+    name=${1#/vagrant/}
+    [ -f "$name" ] || project=$(dirname "$0")
+    [ -f "$project/$name" ] || die "$name not found; run this script in the project's directory"
+    ;;
+  esac
+  if [ ! -f "$project/$name" ]; then
+    inform "warning: no local copy of the configuration $1; using the one in $host"
+    return
+  fi
+  : >"$work/files"
+  list_files "$project" "$name"
+  tar -chf "$work/files.tar" -C "$project" -T "$work/files" || die "cannot read $name"
+  run_remote "destination=$(quote "${1%"$name"}") $unpack_files" <"$work/files.tar" >&2 ||
+    die "cannot copy $name to $host"
+}
+
+# Existing files keep their owner and mode, and their first version is saved as FILE~.
+# shellcheck disable=SC2016
+unpack_files='
+  set -e
+  directory=$(mktemp -d)
+  trap "rm -rf \"\$directory\"" EXIT
+  cd "$directory"
+  tar -xmof -
+  find . -type f | while read -r file; do
+    target=$destination$file
+    ! cmp -s "$file" "$target" || continue
+    mkdir -p "${target%/*}"
+    [ ! -e "$target" ] || [ -e "$target~" ] || cp -p "$target" "$target~"
+    cp "$file" "$target"
+  done'
 
 # shellcheck disable=SC2016
 pack_logs='
+  find_master
   directory=$(mktemp -d) && cd "$directory" || return
-  lowsuper status $instance_option >status 2>&1
-  for name in $(lowsuper list $instance_option 2>/dev/null); do
-    lowsuper why $instance_option -- "$name" >"$name.why" 2>&1
-    lowsuper logs $instance_option -n 10000 -- "$name" >"$name.log" 2>&1
+  control status >status 2>&1
+  for name in $(control list 2>/dev/null); do
+    control why -- "$name" >"$name.why" 2>&1
+    control logs -n 10000 -- "$name" >"$name.log" 2>&1
   done
   if command -v journalctl >/dev/null; then
     journalctl --boot --no-pager --unit "lowsuper@*" >journal 2>&1
@@ -87,14 +189,14 @@ pack_logs='
 
 copy_logs() {
   mkdir -p "$keep"
-  if run_remote "$pack_logs" | tar -xf - -C "$keep"; then
+  if run_remote "$pack_logs" </dev/null | tar -xf - -C "$keep"; then
     inform "saved the daemons' logs and status in $keep"
   else
     inform "cannot copy the daemons' logs"
   fi
 }
 
-ports='' timeout=2m keep=machine-logs machine='' instance_option='' config=''
+ports='' timeout=2m keep=machine-logs machine='' instance='' config=''
 while [ $# -gt 0 ]; do
   case $1 in
   --) shift && break ;;
@@ -116,13 +218,12 @@ while [ $# -gt 0 ]; do
   --timeout) timeout=$2 ;;
   --keep-logs) keep=$2 ;;
   --machine) machine=$2 ;;
-  -n | --instance) instance_option="--instance=$2" ;;
+  -n | --instance) instance=$2 ;;
   --ssh-config) config=$2 ;;
   esac
   shift 2
 done
 [ $# -gt 0 ] || die 'no command given; see --help'
-timeout=$(quote "$timeout") instance_option=$(quote "$instance_option")
 
 work=$(mktemp -d)
 # shellcheck disable=SC2317
@@ -143,10 +244,13 @@ fi
 host=${machine:-$(sed -n 's/^Host  *\([^ ]*\).*/\1/p' "$config" | head -n 1)}
 ssh -F "$config" -S "$work/s" -M -N -f -o ConnectTimeout=60 "$host" || die "cannot log into $host"
 
-if ! run_remote "$wait_ready" >&2; then
+abort() {
   copy_logs
-  die "the daemons of $host are not ready; not running: $*"
-fi
+  die "the daemons of $host are not ready with the current configuration; not running: $*"
+}
+run_remote "$print_file" </dev/null >"$work/file" || abort "$@"
+copy_files "$(sed -n 's/^file=//p' "$work/file")" </dev/null
+run_remote "$apply_file" </dev/null >&2 || abort "$@"
 for pair in $ports; do
   forward "${pair%:*}" "${pair#*:}"
 done

@@ -13,7 +13,7 @@ vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
 
 test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh-client iproute2
   iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross
-  skopeo umoci docker-registry'
+  sudo skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq'
 test_supervisors='uwsgi-core systemd tini dumb-init'

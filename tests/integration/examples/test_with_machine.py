@@ -149,6 +149,29 @@ def test_daemon_that_is_not_ready_is_explained(machine, start):
     assert "the disk is full" in (machine.directory / "found/db.log").read_text()
 
 
+def test_current_files_are_applied_first(machine, masters):
+    local, guest = machine.directory, machine.directory / "the guest"
+    guest.mkdir()
+    text = SERVICES.format(directory=local)
+    (guest / "services.ini").write_text(text)
+    masters.launch(str(guest / "services.ini"), prefix=machine.network.prefix)
+    (local / "page").write_text("hello")
+    (local / "parts").mkdir()
+    (local / "parts/web.ini").write_text(text.replace("8080", "8081"))
+    (local / "services.ini").write_text("[lowsuper]\nini = %dparts/web.ini\n")
+    stop = f"{sys.executable} -m lowsuper stop -q web -n .run/services.sock"
+    fetch = f"busybox wget -qO- http://127.0.0.1:$PORT_8081/page && {stop}"
+    for _ in range(2):  # the second run finds the daemon stopped
+        done = machine.run("--port", "8081", "--", "sh", "-c", fetch)
+        assert (done.returncode, done.stdout) == (0, "hello"), done.stderr
+    assert (guest / "services.ini~").read_text() == text
+
+    (local / "parts/web.ini").write_text(text + "restart = sometimes\n")
+    done = machine.run("echo", "ran")
+    assert (done.returncode, done.stdout) == (125, "")
+    assert "web.ini:7" in done.stderr
+
+
 def test_invalid_arguments_are_reported(machine):
     assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
     assert "--prot" in machine.run("--prot", "80", "true").stderr

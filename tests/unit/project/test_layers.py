@@ -20,7 +20,7 @@ LAYERS = (
     *("legion", "control"),
     *("stats", "image", "jail", "check", "convert"),
     *("master", "run", "init"),  # may use all subsystems
-    *("client", "ctl"),  # speak to a running master
+    *("client", "remote", "ctl"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the only `config` module that reads files

@@ -1,0 +1,285 @@
+"""Test the `services` fixture with daemons in another machine, through a real sshd."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
+from tests.support.networks import Host
+from tests.support.sshd import open_guest
+
+pytestmark = needs_root
+
+WEB = """\
+[daemon:web]
+command = busybox httpd -f -vv -p %(run-address):8080 -h "%d"
+ready = tcp:%(run-address):8080
+"""
+FIXED = WEB.replace("%(run-address)", "127.0.0.1")
+HEADER = """\
+import os, signal, socket, time
+from pathlib import Path
+from urllib.request import urlopen
+import lowsuper, pytest
+
+def fetch(address, port=8080):
+    with urlopen(f"http://{address}:{port}/page") as response:
+        return response.read()
+"""
+FETCH = "def test_page(services): assert fetch(services.address) == b'current'"
+NOTHING = "def test_nothing(services): pass"
+WAIT_UNTIL_CLEAN = (
+    "while ls -d /tmp/lowsuper-* /var/tmp/lowsuper-* 2>/dev/null | grep -q .; do sleep .1; done"
+)
+
+
+class Project:
+    """A test suite on a host with a private network."""
+
+    def __init__(self, directory, guest, network):
+        self.path, self.guest, self.network = directory / "my shöp", guest, network
+        self.path.mkdir()
+        self.ssh_config = directory / "ssh-config"
+        self.ssh_config.write_text(guest.ssh_config())
+        self.write("pytest.ini", "[pytest]\nfilterwarnings = error\nlowsuper_env = COLOR\n")
+        self.write("page", "current")
+        self.write("services.ini", WEB)
+
+    def write(self, name, text):
+        (self.path / name).write_text(textwrap.dedent(text))
+
+    @contextlib.contextmanager
+    def start(self, tests, *options, where=None):
+        self.write("test_it.py", HEADER + textwrap.dedent(tests))
+        where = [f"--lowsuper-ssh-config={self.ssh_config}"] if where is None else where
+        plugins = ("-p", "lowsuper.pytest_plugin", "-p", "no:cacheprovider")
+        command = ("env", "--default-signal", sys.executable, "-m", "pytest")
+        path = f"{self.path}:{os.environ['PATH']}"
+        with subprocess.Popen(
+            [*self.network.prefix, *command, *plugins, *where, *options],
+            cwd=self.path,
+            env={"PATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "COLOR": "green"},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def run(self, tests, *options, status=0, where=None):
+        with self.start(tests, *options, where=where) as process:
+            output = process.communicate(timeout=6 * DEADLINE)[0]
+        assert process.returncode == status, output
+        return output
+
+
+@pytest.fixture
+def project(tmp_path):
+    with open_guest(tmp_path) as guest, contextlib.closing(Host()) as network:
+        yield Project(tmp_path, guest, network)
+        guest.run(WAIT_UNTIL_CLEAN)
+        assert guest.run("ss -Hltn") == network.run("ss", "-Hltn") == ""
+
+
+@pytest.mark.parametrize("user", [None, "vagrant"], ids=["local", "machine"])
+def test_api_is_the_same_in_both_places(project, user):
+    find_program("redis-server")
+    project.write("web.ini", WEB)
+    project.write(
+        "services.ini",
+        """\
+        [lowsuper]
+        ini = web.ini
+        run-env = SETTINGS=$(COLOR) %d
+        [daemon:redis]
+        command = redis-server --port 0 --unixsocket %(run-dir)/redis --save ''
+        ready = unix:%(run-dir)/redis
+        [daemon:late]
+        command = busybox httpd -f -p 8081
+        start = manual
+        """,
+    )
+    tests = """
+        def test_environ(services):
+            assert services.environ["SETTINGS"] == f"green {os.getcwd()}/"
+            assert services.environ["LOWSUPER_SOCKET"] == services.path
+            assert services.pid == services.hello()["pid"]
+
+        def test_unix_socket(services):
+            services.restart("redis")
+            with socket.socket(socket.AF_UNIX) as redis:
+                redis.connect(f"{services.directory}/redis")
+                redis.sendall(b"PING\\r\\n")
+                assert redis.recv(99) == b"+PONG\\r\\n"
+
+        def test_stop_and_kill(services):
+            services.stop("web")
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection((services.address, 8080))
+            services.start("web")
+            events = services.events("web", timeout=60)
+            services.signal("web", "KILL")
+            assert any(each["event"] == "DaemonDied" for each in events)
+            services.wait("web")
+            assert fetch(services.address) == b"current"
+            assert services.why("web").exit.signal and services.logs("web")
+
+        def test_port_opened_later(services):
+            services.start("late")
+            while True:
+                try:
+                    assert fetch("127.0.0.1", 8081) == fetch(services.address, 8081)
+                    break
+                except OSError:
+                    time.sleep(0.05)
+
+        def test_apply(services):
+            file = Path("web.ini")
+            file.write_text(file.read_text().replace("8080", "8082"))
+            assert list(services.diff()["changed"]) == ["web"]
+            services.apply(wait=True)
+            assert fetch(services.address, 8082) == b"current"
+            file.unlink()
+            with pytest.raises(lowsuper.ClientError):
+                services.apply()
+
+        def test_shutdown(services):
+            services.shutdown()
+            with pytest.raises(lowsuper.ClientError):
+                with services.open_another() as other:
+                    other.status()
+        """
+    # As a separate argument, the file must not keep pytest from finding pytest.ini.
+    project.run(tests, where=["--lowsuper-ssh-config", project.ssh_config] if user else [])
+
+
+def test_example_project(project):
+    find_program("psql")
+    project.ssh_config.write_text(project.guest.ssh_config("root"))
+    shutil.copytree(ROOT / "tests/example", project.path, dirs_exist_ok=True)
+    project.run("", "test_app.py")
+
+
+def test_function_scope_without_sudo(project):
+    project.ssh_config.write_text(project.guest.ssh_config("guest"))
+    tests = """
+        @pytest.mark.parametrize("_", range(2))
+        def test_fresh(services, _):
+            assert services.status()["web"].uid == 4002
+            assert fetch(services.address) == b"current"
+            services.stop("web")
+        """
+    project.run(tests, "-olowsuper_scope=function")
+
+
+def test_workers_share_one_vagrant_command(project):
+    project.write("vagrant", f'#!/bin/sh\necho "$*" >>../calls; cat {project.ssh_config}')
+    (project.path / "vagrant").chmod(0o755)
+    where = ["--lowsuper-vagrant", "test_it.py"]
+    assert "2 passed" in project.run(FETCH, "-pxdist", "-n2", "--dist=each", where=where)
+    assert (project.path / "../calls").read_text() == "ssh-config\n"
+    project.write("vagrant", '#!/bin/sh\necho "$2 is halted" >&2; exit 1')
+    assert "db is halted" in project.run(FETCH, status=4, where=["--lowsuper-vagrant=db"])
+
+
+def test_provisioned_daemons_never_serve_the_tests(project):
+    project.guest.run(
+        f"cd /etc/lowsuper; echo stale >page; echo '{FIXED}' >services.ini\n"
+        "lowsuper services.ini >/dev/null 2>&1 & lowsuper wait web"
+    )
+    try:
+        project.write("services.ini", FIXED)
+        project.run("def test_page(services): assert fetch('127.0.0.1') == b'current'")
+        project.write("services.ini", FIXED + "restart = sometimes\n")
+        output = project.run(NOTHING, status=1)
+        assert f" {project.path}/services.ini:4" in output.replace("\n", " ")
+        project.guest.run("lowsuper wait web")
+    finally:
+        project.guest.run("lowsuper shutdown")
+
+
+def test_daemon_that_cannot_start(project):
+    project.write("services.ini", "[daemon:db]\ncommand = cat /no-data\ntype = oneshot\n")
+    assert "cat: /no-data" in project.run(NOTHING, status=1)
+
+
+def test_failure_report_and_guest_pid(project):
+    tests = """
+        def test_kill(services):
+            fetch(services.address)
+            os.kill(services.status()["web"].pid, 0)
+        """
+    output = project.run(tests, status=1)
+    for text in ("RuntimeError", "services.signal", "url:/page", "why web"):
+        assert text in output
+
+
+def test_busy_local_port(project):
+    project.write("services.ini", FIXED)
+    output = project.run(f"busy = socket.create_server(('127.0.0.1', 8080))\n{NOTHING}", status=1)
+    assert "127.0.0.1:8080" in output
+    assert "1 error" in output
+
+
+def test_lost_connection_is_not_mistaken_for_an_outage(project):
+    tests = """
+        @pytest.mark.lowsuper_on_crash("ignore")
+        def test_outage(services):
+            ssh = lowsuper.Client(services.path)
+            ssh.close()
+            os.kill(ssh.pid, signal.SIGKILL)
+            with pytest.raises(OSError):
+                fetch(services.address)
+        """
+    assert "1 failed" in project.run(tests, status=1)
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_interrupt_stops_the_daemons(project, is_ready):
+    project.write("services.ini", WEB if is_ready else WEB.replace(":8080\n", ":1\n"))
+    tests = "def test_slow(services): print('sleeping', flush=True); time.sleep(600)"
+    with project.start(tests, "-s", "-olowsuper_timeout=600") as process:
+        project.guest.run("until ss -Hltn | grep 8080; do sleep .1; done")
+        assert not is_ready or any("sleeping" in line for line in process.stdout)
+        os.killpg(process.pid, signal.SIGINT)
+        output = process.communicate(timeout=3 * DEADLINE)[0]
+    assert process.returncode == pytest.ExitCode.INTERRUPTED, output
+    assert project.guest.run("ss -Hltn") == ""
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [("DenyUsers=vagrant", "Permission denied"), ("DisableForwarding=yes", "AllowTcpForwarding")],
+)
+def test_unusable_sshd(project, option, expected):
+    project.ssh_config.write_text(project.guest.ssh_config(options=f"-o {option}"))
+    assert expected in project.run(NOTHING, status=1)
+
+
+def test_machine_must_be_unambiguous(project):
+    project.ssh_config.write_text("Host a\nHost b\nHost *\n  ProxyCommand false\n")
+    assert "a, b" in project.run(NOTHING, status=4)
+
+
+def test_machine_that_shares_the_network_and_files(project):
+    project.guest.run("mkdir /tmp/project")
+    process = project.guest.prefix[1].partition("=")[2].removesuffix("/ns/mnt")
+    directory = Path(process, "root/tmp/project")
+    config = project.guest.ssh_config().replace(" ".join(project.guest.prefix), "")
+    (directory / "ssh").write_text(f"IdentityFile /run/guest/key\n{config}")
+    (directory / "test_it.py").write_text(HEADER + FETCH)
+    project.write("pytest.ini", "[pytest]\n")
+    shutil.copytree(project.path, directory, dirs_exist_ok=True)
+    project.guest.run("cd /tmp/project; python -m pytest --lowsuper-ssh-config ssh >&2")
