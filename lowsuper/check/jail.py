@@ -21,7 +21,7 @@ from lowsuper.process.user import read_own_identity, resolve, resolve_identity, 
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
@@ -65,20 +65,33 @@ def validate_jail_root(spec: MasterSpec) -> None:
         passwd.use_files(None)
 
 
-def validate_replacement(before: MasterSpec, after: MasterSpec) -> None:
-    """Verify a new jail's mount sources and ports before a reload stops the running jail.
+def validate_replacement(
+    before: MasterSpec, after: MasterSpec, temporary: Collection[tuple[int, int]]
+) -> None:
+    """Verify a new jail's mounts and network before a reload stops the running jail.
 
     The check is skipped if a hook runs before the jail is entered, because it may provide them.
+
+    Args:
+        temporary: Device and inode of the mount points that the running jail has created.
 
     Raises:
         LowsuperError: The new jail could not be created.
     """
+    from lowsuper.check.mount_points import find_mount_problems
+    from lowsuper.network.namespace import has_link
+
     old, new = before.jail, after.jail
     if old is None or new is None or any(hook.phase in OUTER_PHASES for hook in after.hooks):
         return
     for bind_mount in new.keeps:
         if not bind_mount.optional and not os.path.exists(bind_mount.source):
             raise KernelError("namespace-keep-mount", ENOENT, bind_mount.source, "create it first")
+    problems = find_mount_problems(after, temporary, with_chdir=not after.hooks)
+    if new.needs_network_setup or new.netns is not None:
+        problems += find_network_problems(after, os.path.exists, has_link, lambda _: True)
+    if errors := [each for each in problems if each.is_error]:
+        raise ConfigError(errors)
     if new.published:
         from lowsuper.network.pasta_command import check_replacement
 
@@ -308,6 +321,8 @@ def find_jail_problems(
         exists: Returns whether a path exists.
         mounts: The host's mount points.
     """
+    from lowsuper.check.mount_points import find_mount_problems
+
     jail = spec.jail
     assert jail is not None
     outer, _ = split_jailed(spec)
@@ -328,6 +343,7 @@ def find_jail_problems(
             )
             reason = f"{bind_mount.source} does not exist"
             found.append(ConfigProblem(origin, reason, "", advice, is_error=missing_is_error))
+    found += (each.replace(is_error=missing_is_error) for each in find_mount_problems(spec))
     if jail.way == NAMESPACE and not (jail.overlay or jail.hides_mounts or jail.image):
         found += _warn_visible_mounts(jail, origins[jail.way], mounts)
     for daemon in spec.daemons:

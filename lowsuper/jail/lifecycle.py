@@ -74,6 +74,13 @@ class JailReloadRequested(Record):
     """A process inside the jail requested a reload."""
 
 
+class JailExiting(Record):
+    """The jailed master has shut down and is about to exit. `JailExited` follows."""
+
+    code: int
+    shared: bool = False  # as in `JailExited`
+
+
 class JailExited(Record):
     """All processes in the jail have exited."""
 
@@ -118,6 +125,10 @@ class SignalJail(Record):
 
 class KillJail(Record):
     """Send SIGKILL to every process in the jail."""
+
+
+class StopWatching(Record):
+    """Remove all file watches, so that the kernel frees them while it destroys the jail."""
 
 
 class SetJailTimer(Record):
@@ -170,9 +181,19 @@ class JailState(Record):
 if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction, MasterEvent
 
-    JailEvent = JailEntered | JailReady | JailReloadRequested | JailExited | JailTimerExpired
+    JailEvent = (
+        JailEntered | JailReady | JailReloadRequested | JailExiting | JailExited | JailTimerExpired
+    )
     Event = MasterEvent | JailEvent | NetworkCreated | NetworkRemoved
-    JailAction = CreateJail | StartJailedMaster | SignalJail | KillJail | SetJailTimer | LogLine
+    JailAction = (
+        CreateJail
+        | StartJailedMaster
+        | SignalJail
+        | KillJail
+        | StopWatching
+        | SetJailTimer
+        | LogLine
+    )
     Action = MasterAction | JailAction | CreateNetwork | AbortNetworkSetup | RemoveNetwork
     Result = tuple[JailState, tuple[Action, ...]]
 
@@ -249,6 +270,10 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _advance(spec, state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
+        case JailExiting(code=code, shared=shared) if state.goal == STOP or (
+            state.goal == RUN and _is_final(spec, state, JailExited(0, code, shared=shared))
+        ):
+            return state.replace(goal=STOP), (StopWatching(),)
         case JailExited():
             return _jail_exited(spec, state, event, now)
         case JailTimerExpired() if state.phase == WAITING and state.hook is None:

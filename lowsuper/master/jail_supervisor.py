@@ -153,7 +153,6 @@ class JailSupervisor:
         return code
 
     def _close(self, code: int) -> None:
-        self._runtime.attempt(self._runtime.watcher.prepare_close)
         self._interfaces.remove_files()
         if self._overlays is not None:
             self._runtime.attempt(self._overlays.close)
@@ -257,6 +256,7 @@ class JailSupervisor:
                 jail_process.failure, jail_process.code = text, int(code)
             case ["finished", code]:
                 jail_process.code = int(code)
+                self._queue.append(lifecycle.JailExiting(int(code), jail_process.is_shared))
                 if jail_process.resolver is not None:
                     jail_process.resolver.prepare_close()
             case ["front", *rest] if self.relay is not None:
@@ -356,6 +356,8 @@ class JailSupervisor:
                 self._send_log_fd()
             case SelectFifo(slot=slot):
                 self._interfaces.select_fifo(slot)
+            case lifecycle.StopWatching():
+                self._runtime.watcher.prepare_close()
             case ExitMaster(code=code):
                 self._exit_code = code
             case _:
@@ -476,7 +478,8 @@ class JailSupervisor:
         """Check a new configuration against the host, then update the jail's cgroup."""
         from lowsuper.check.jail import validate_replacement
 
-        validate_replacement(self._spec, spec)
+        created = self._jail_process.mount_points if self._jail_process is not None else ()
+        validate_replacement(self._spec, spec, {(each.device, each.inode) for each in created})
         update_master_cgroup(self._cgroup, spec)
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:

@@ -289,9 +289,13 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.write(f"namespace-keep-mount = /run/missing\n{LAYOUTS['jail']}")
     assert "/run/missing" in host.output("lowsuper reload", 1)
     host.output("lowsuper is-ready app")
-    host.write(f"namespace-keep-mount = /run/out:/version\n{LAYOUTS['jail']}")  # not a directory
+    on_a_file = f"namespace-keep-mount = /run/out:/version\n{LAYOUTS['jail']}"
+    host.write(on_a_file)
+    assert "/version" in host.output("lowsuper reload", 1)
+    host.output("lowsuper is-ready app")
+    host.write(f"exec-pre-jail = true\n{on_a_file}")  # a hook might correct the mistake
     host.output("lowsuper reload")
-    host.wait("test $(grep -c /version log) -ge 2")
+    host.wait("test $(grep -c /version log) -ge 3")
     host.write(LAYOUTS["jail"])
     host.output("lowsuper reload")
     host.wait("cat /run/out/runs", "1 1")

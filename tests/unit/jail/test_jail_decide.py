@@ -29,6 +29,7 @@ from lowsuper.jail.lifecycle import (
     CreateJail,
     JailEntered,
     JailExited,
+    JailExiting,
     JailReady,
     JailReloadRequested,
     JailState,
@@ -38,6 +39,7 @@ from lowsuper.jail.lifecycle import (
     SetJailTimer,
     SignalJail,
     StartJailedMaster,
+    StopWatching,
     build_inner_spec,
     step,
 )
@@ -80,6 +82,20 @@ def test_start_creates_releases_and_announces_the_jail_once():
     assert play.do(JailEntered()) == [StartJailedMaster()]
     assert play.do(JailReady()) == [AnnounceReady()]
     assert play.do(JailReady()) == []
+
+
+def test_jail_is_not_recreated_after_the_watches_are_removed():
+    play = Play().start()
+    assert play.do(SignalReceived(SIGHUP), JailExiting(3)) == [LoadConfig(), StopWatching()]
+    assert play.do(ConfigReloaded(), JailExited(3 << 8, 3)) == [SetJailTimer(None), ExitMaster(3)]
+
+
+def test_watches_are_kept_if_the_jail_will_be_recreated():
+    play = Play().start()
+    assert play.do(JailExiting(0, shared=True)) == []
+    play.do(SignalReceived(SIGHUP), ConfigReloaded())
+    assert play.do(JailExiting(0)) == []
+    assert play.do(JailExited(0, 0))[-1] == CreateJail()
 
 
 def test_hooks_run_outside_before_and_after_the_jail_is_made():
