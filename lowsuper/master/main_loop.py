@@ -100,6 +100,7 @@ class MainLoop:
     def _close(self, code: int) -> None:
         attempt = self._master.runtime.attempt
         self._master.subsystems.close(self._run_iteration)
+        attempt(self._master.runtime.watcher.prepare_close)
         if self._master.reexec is not None:
             attempt(self._master.reexec.close)
         attempt(self._master.runs.close)
