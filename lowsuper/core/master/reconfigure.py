@@ -36,12 +36,15 @@ def only_awaits_readiness(state: MasterState, daemons: Daemons) -> bool:
 
     That wait may last forever, and the fix may be a new configuration. All other waits are bounded.
     """
-    active = [each for each in daemons.values() if not dependencies.is_inactive(each)]
-    return (
-        state.tasks == (STARTED,)
-        and not any(map(_delays_reload, active))
-        and any(map(_is_unready, active))
-    )
+    if state.tasks != (STARTED,):
+        return False
+    # This runs after every event while a job is due. Daemons start in file order and stop in
+    # reverse order, so one that is still in transition is usually found near either end.
+    assert isinstance(daemons, dict)
+    for first, last in zip(daemons.values(), reversed(daemons.values()), strict=True):
+        if _delays_reload(first) or _delays_reload(last):
+            return False
+    return any(map(_is_unready, daemons.values()))
 
 
 def _delays_reload(daemon: State) -> bool:

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from lowsuper.core import events, master
-from lowsuper.core.daemon import Down, Up
+from lowsuper.core.daemon import Down, Starting, Up
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
 
@@ -16,7 +16,7 @@ TEMPLATE = DaemonSpec(
 )
 
 
-def count_lines(event, others: int) -> int:
+def count_lines(event, others: int, *, booting: bool = False) -> int:
     """Return the number of Python lines that the master executes for an event."""
     running = [TEMPLATE.replace(name=f"d{number}") for number in range(others)]
     job = TEMPLATE.replace(name="job", every=10**9, requires=("d0",))
@@ -25,6 +25,9 @@ def count_lines(event, others: int) -> int:
     )
     states = {each.name: Up(1, 0, 1, 100) for each in running} | {"job": Down(), "web": Down()}
     state = master.MasterState(phase=master.RUNNING, active_count=others)
+    if booting:
+        states[running[-1].name] = Starting(1, 0, 1, True)
+        state = master.MasterState(tasks=("started",), pending_starts=1, due=("job",))
     master.step(spec, state, event, states, 1)  # builds the index
     lines = 0
 
@@ -59,3 +62,8 @@ def count_lines(event, others: int) -> int:
 )
 def test_event_does_not_visit_other_daemons(event):
     assert count_lines(event, 1000) < count_lines(event, 10) + 500
+
+
+def test_due_job_does_not_make_startup_quadratic():
+    event = events.DaemonStateChanged()
+    assert count_lines(event, 1000, booting=True) < count_lines(event, 10, booting=True) + 500
