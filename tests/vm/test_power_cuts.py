@@ -2,11 +2,14 @@
 
 LOWSUPER_CUTS sets the number of cuts (default: 100) and LOWSUPER_SEED the seed. A cut is a SIGKILL
 for QEMU. It discards the guest's page cache, but does not tear sectors or reorder completed writes.
+
+Each cut costs one boot: the boot that recovers from a cut is also the next to be cut. Moments are
+measured in guest instructions or bytes written, so the host's load has little effect.
 """
 
 from __future__ import annotations
 
-import contextlib
+import collections
 import os
 import random
 import shutil
@@ -14,10 +17,12 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
+from collections.abc import Callable
 from pathlib import Path
 
 from appliance import EXAMPLE
 from emulator import START_TIMEOUT_S, Machine, create_data_disk, ssh_command
+from image import unpack_kernel
 from machine import on_demand
 from qemu import PROCESSOR, QUICK
 from target import HERE
@@ -31,10 +36,32 @@ mount = tmp:/etc/dropbear:tmpfs:mode=700
 command = update-root confirm ssh
 type = oneshot
 env = UPDATE_SETTLE=0
+[daemon:booted]
+command = sh -c 'echo boot complete >/dev/console'
+type = oneshot
+wants = update ssh web
 [daemon:writer]
-command = sh -c 'while sleep 0.1; do while [ -e /run/write ]; do seq 30000; sync; done; done'
+command = sh -c 'mkfifo /run/write; cat /run/write; while seq -w 99 | sed s/$/$PAD/; do sync; done'
+env = PAD=PADDING
+""".replace("PADDING", "x" * 1000)
+VERIFY = """
+set -e
+grep -q ' /data ext4 rw' /proc/mounts
+test ! -e /run/lowsuper/fallback.log
+cat /proc/1/cmdline
+"""
+START_WRITER = "until [ -p /run/write ]; do sleep 0.1; done; : >/run/write"
+# The low writeback threshold spreads the disk writes over the installation.
+INSTALL = """
+set -e
+echo 1000000 >/proc/sys/vm/dirty_background_bytes
+mount -rt ext4 /dev/vde /var/tmp
+update-root install /var/tmp/{}
 """
 PHASES = ("boot", "logging", "update")
+DATA, RECORD, ROOTS = 0, 1, {"a": 2, "b": 3}  # indexes of QEMU's disks
+LOG_BYTES = 3_000_000  # the most that is written before a cut; the log rotates at 1 MB
+OVERRUN = 1.25  # a fifth of the updates complete just before the cut
 
 
 def build_versions(directory: Path, generator: random.Random) -> Path:
@@ -47,9 +74,18 @@ def build_versions(directory: Path, generator: random.Random) -> Path:
         subprocess.run((sys.executable, HERE / "appliance.py", "build", *options), check=True)
         for suffix in ("", ".sha256"):
             shutil.copy(directory / f"root{suffix}", versions / f"{version}{suffix}")
+    (directory / "kernel").write_bytes(unpack_kernel(directory / "kernel"))  # boots faster
     disk = directory / "versions.img"
     subprocess.run(("/sbin/mke2fs", "-qt", "ext4", "-d", versions, disk, "200M"), check=True)
     return disk
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    """Poll a condition; QEMU has no events for its counters."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, "the guest makes no progress"
+        time.sleep(0.05)
 
 
 class Device:
@@ -58,35 +94,59 @@ class Device:
     def __init__(self, directory: Path, versions: Path) -> None:
         self._directory = directory
         self._images = [(directory / "versions" / name).read_bytes() for name in "01"]
-        qemu = ("-cpu", PROCESSOR, "-drive", f"file={versions},if=virtio,format=raw,readonly=on")
+        # With -no-reboot, an unexpected reset fails the test.
+        drive = f"file={versions},if=virtio,format=raw,readonly=on"
+        qemu = ("-cpu", PROCESSOR, "-no-reboot", "-drive", drive)
         self._options = Namespace(
             accel="tcg", memory=256, port=(), data=None, append=QUICK, qemu=qemu
         )
+        self._client: subprocess.Popen | None = None
         create_data_disk(directory / "data")
-        self.root = "a"
-        self.power_on()
+        self.root, self._last_version = "a", 1
+        self.boot_length = 0  # in instructions; the longest boots confirm an update
 
     def power_on(self) -> None:
+        """Boot until the guest first reads the root disks. An earlier cut would change nothing."""
         self._machine = Machine(self._directory, self._options, is_quiet=True)
         (self._directory / "ssh_config").write_text(f"Port {self._machine.port}\n")
+        wait_until(lambda: self.count_bytes(RECORD, "rd"))
 
     def cut_power(self) -> None:
         self._machine.kill()
+        if self._client:
+            self._client.kill()
+            self._client.communicate()
+            self._client = None
 
-    def run(self, script: str, *, cut_after: float | None = None) -> str:
-        """Run a script that must succeed, unless the power is cut before it has finished."""
-        command = ssh_command(self._directory, [script])
-        with subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
-        ) as client:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                client.wait(cut_after or START_TIMEOUT_S)
-            status = client.returncode
-            if cut_after:
-                self.cut_power()
-            client.kill()
-            assert status == 0 or (cut_after and status is None), script
-            return client.stdout.read()
+    def count_instructions(self) -> int:
+        return self._machine.command("query-replay")["icount"]
+
+    def count_bytes(self, disk: int, direction: str) -> int:
+        return self._machine.command("query-blockstats")[disk]["stats"][f"{direction}_bytes"]
+
+    def start(self, script: str) -> None:
+        self._client = subprocess.Popen(
+            ssh_command(self._directory, [script]),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def finish(self) -> str:
+        """Wait for the script, which must succeed, and return its output."""
+        output, _ = self._client.communicate(timeout=START_TIMEOUT_S)
+        client, self._client = self._client, None
+        assert client.returncode == 0, f"{client.args[-1]}\n{output}"
+        return output
+
+    def boot_partly(self, fraction: float) -> None:
+        end = self.count_instructions() + fraction * self.boot_length
+        wait_until(lambda: self.count_instructions() >= end or self.has_booted())
+
+    def has_booted(self) -> bool:
+        assert self._machine.process.poll() is None, "the guest rebooted or powered off"
+        return b"boot complete" in self._machine.console.read_bytes()
 
     def read_version(self, root: str) -> int | None:
         """Return the version that a root disk matches byte for byte, if any."""
@@ -95,57 +155,86 @@ class Device:
         return next((n for n, image in enumerate(self._images) if data.startswith(image)), None)
 
     def read_record(self) -> str:
-        return (self._directory / "root.record").read_text().partition("\n")[0].strip("\0 ")
+        with (self._directory / "root.record").open() as file:
+            return file.read(512).strip("\0 \n")
 
-    def verify(self) -> None:
-        """Log in, and check the active root and the data disk."""
+    def verify(self, script: str = "") -> None:
+        """Log in, check the active root and the data disk, and run a script."""
+        start = self.count_instructions()
+        wait_until(self.has_booted)
+        self.boot_length = max(self.boot_length, self.count_instructions() - start)
         self._machine.wait_ssh()
-        arguments = self.run("grep -q ' /data ext4 rw' /proc/mounts && cat /proc/1/cmdline")
-        self.root = arguments.partition("--root=")[2][0]
+        self.start(VERIFY + script)
+        self.root = self.finish().partition("--root=")[2][0]
         assert self.read_version(self.root) is not None
 
-    def update(self, cut_after: float | None = None) -> None:
-        """Install the version that the inactive root does not hold."""
-        version = int(self.read_version("b" if self.root == "a" else "a") == 0)
-        if self.read_record().endswith("tried"):
-            self.run("lowsuper wait update --ready -q --timeout 300")
-        script = f"mount -rt ext4 /dev/vde /var/tmp && update-root install /var/tmp/{version}"
-        self.run(script, cut_after=cut_after)
+    def update(self, fraction: float) -> None:
+        """Install a fraction of the version that the inactive root does not hold."""
+        target = "b" if self.root == "a" else "a"
+        version = int(self.read_version(target) == 0)
+        if self.read_version(target) is None:  # rewriting the same bytes would change nothing
+            version = 1 - self._last_version
+        self._last_version = version
+        self.start(INSTALL.format(version))
+        size, client = fraction * len(self._images[version]), self._client
+        wait_until(
+            lambda: self.count_bytes(ROOTS[target], "wr") > size or client.poll() is not None
+        )
+        if client.returncode is not None:
+            self.finish()
 
+    def write_log(self, size: float) -> None:
+        """Wait until the guest has written `size` more bytes to the data disk."""
+        end = self.count_bytes(DATA, "wr") + size
+        wait_until(lambda: self.count_bytes(DATA, "wr") > end)
 
-def measure(action) -> float:
-    start = time.monotonic()
-    action()
-    return time.monotonic() - start
+    def check_disks(self) -> str:
+        """Assert that the roots that the boot record selects are complete; describe the disks."""
+        record = self.read_record()
+        partial = [root for root in "ab" if self.read_version(root) is None]
+        assert not {*partial} & {*record.split()}, record
+        state = record.split()[2] if " " in record else "none"
+        return "partly written" if partial and record else state
 
 
 def test_device_survives_power_cuts(images, tmp_path):
-    generator = random.Random(int(os.environ.get("LOWSUPER_SEED", "0")))
+    seed = int(os.environ.get("LOWSUPER_SEED", "0"))
+    count = int(os.environ.get("LOWSUPER_CUTS", "100"))
+    generator = random.Random(seed)
     device = Device(tmp_path, build_versions(tmp_path, generator))
+    # The first boot is complete, which measures its length.
+    phases = ["logging", *(phase for _ in range(count) for phase in generator.sample(PHASES, 3))]
+    totals = collections.Counter()
     try:
-        boot_time = measure(device.verify)
-        update_ratio = measure(device.update) / boot_time
-        phase = "boot"  # the first cut interrupts the trial of that update
-        for number in range(1, int(os.environ.get("LOWSUPER_CUTS", "100")) + 1):
-            # Scale by the latest boot to follow the host's load. Some cuts come just after the end.
-            delay = generator.uniform(0.01, 1.2) * boot_time
-            if phase == "update":
-                device.update(cut_after=delay * update_ratio)
-            elif phase == "logging":
-                device.run("touch /run/write")
-                time.sleep(delay / 3)
-            else:
-                if number > 1 and generator.random() < 0.25:
-                    device.update()
-                device.cut_power()
-                device.power_on()
-                time.sleep(delay)
-            device.cut_power()
-            record = device.read_record()
-            is_partial = None in map(device.read_version, "ab")
+        for number, phase in enumerate(phases[:count], 1):
+            started, fraction = time.monotonic(), generator.random()
             device.power_on()
-            boot_time = measure(device.verify)
-            sys.stdout.write(f"cut {number}: {phase}, {record=}, {is_partial=}, {device.root=}\n")
-            phase = generator.choice(PHASES)
+            if phase == "boot":
+                device.boot_partly(fraction)
+            elif phase == "logging":
+                device.verify(START_WRITER)
+                device.write_log(fraction * LOG_BYTES)
+            else:
+                device.verify()
+                device.update(OVERRUN * fraction)
+            device.cut_power()
+            outcome = f"during {phase}, update: {device.check_disks()}"
+            totals[outcome] += 1
+            details = f"at {fraction:.0%}, record {device.read_record()!r}"
+            report(
+                f"cut {number}/{count} {outcome} ({details}, {time.monotonic() - started:.0f} s)"
+            )
+        device.power_on()
+        device.verify()
+    except BaseException:
+        report((tmp_path / "console").read_text(errors="replace"))
+        raise
     finally:
         device.cut_power()
+    for outcome, total in sorted(totals.items()):
+        report(f"seed {seed}: {total} cuts {outcome}")
+
+
+def report(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
