@@ -270,7 +270,7 @@ def test_daemon_that_may_be_restarted_is_waited_for(run, tmp_path):
     assert "run: web is not ready: failed" in result.stderr
 
 
-@pytest.mark.parametrize("act", ["sleep 1000", "sleep 0.5; exit 1"])
+@pytest.mark.parametrize("act", ["sleep 1000", "sleep 2.5; exit 1"])
 def test_address_of_another_program_keeps_the_command_from_running(run, act):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

@@ -3,11 +3,12 @@
 import os
 import shutil
 import struct
+from pathlib import Path
 
 import pytest
 
 from tests.integration.examples.test_real_memcached import connect
-from tests.support.masters import DAEMONS, free_port
+from tests.support.masters import DAEMONS, ROOT, free_port, needs_root
 from tests.support.real_programs import (
     check_smart_lifecycle,
     read_pid,
@@ -118,3 +119,32 @@ def test_server_shuts_down_cleanly_when_notified(masters, mongod):
     ping(port)
     master.kill()
     start_adopting(masters, text, "db", newest)
+
+
+@needs_root
+def test_example_runs_two_unprivileged_servers(open_masters, mongod):
+    open_masters.allow_survivors()
+    directory = open_masters.directory
+    if not FOUND:  # the checkout may be inaccessible to other users
+        mongod = f"/usr/bin/python3 {shutil.copy(mongod, directory)}"
+    ports = free_port(), free_port()
+    text = Path(ROOT, "lowsuper/examples/mongodb.ini").read_text()
+    for old, new in {
+        "-o mongodb -g mongodb": "-o nobody",
+        "uid=mongodb": "uid=nobody",
+        "cmd=mongod": f"cmd={mongod}",
+        "/run/mongodb": f"{directory}/run",
+        "/var/lib/mongodb": str(directory),
+        "for = 1 2": "for = {} {}".format(*ports),
+        "5000%(_)": "%(_)",
+    }.items():
+        text = text.replace(old, new)
+    for port in ports:
+        (directory / f"foo{port}").mkdir()
+        shutil.chown(directory / f"foo{port}", "nobody")
+    master = open_masters.start(f"{text}log = null\n")
+    for port in ports:
+        ping(port)
+    assert master.stop() == 0
+    for port in ports:
+        ping(port)

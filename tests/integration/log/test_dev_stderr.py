@@ -131,3 +131,14 @@ def test_nginx_under_launch(open_masters):
     daemon = {"command": nginx, "uid": "nobody", "pre_start": f"{nginx} -t"}
     with lowsuper.launch({"web": daemon}, timeout=DEADLINE) as master:
         wait_text(Path(master.directory, ".logs/web.log"), "start worker process")
+
+
+@pytest.mark.parametrize("domain", ["auto", "shim"])
+def test_log_receives_a_burst_completely(masters, domain):
+    log = masters.directory / "log"
+    text = f"kill-domain = {domain}\n[daemon:job]\ntype = oneshot\ncommand = seq 200000\n"
+    master = masters.start(f"{text}{USER}log = {log}\n")
+    with Client(socket_of(masters)) as client:
+        client.done("wait", "job", **{"for": "stopped"})
+    assert master.stop() == 0
+    assert log.read_text().split() == [str(number) for number in range(1, 200001)]
