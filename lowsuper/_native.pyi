@@ -109,6 +109,7 @@ class _Lib(Protocol):
     LOWSUPER_STEP_EXECVE: int
     LOWSUPER_ROLE_CHILD: int
     LOWSUPER_ROLE_NSINIT: int
+    LOWSUPER_ROLE_HTTP: int
     LOWSUPER_ROLE_RELAY: int
     LOWSUPER_ROLE_SHIM: int
     LOWSUPER_ROLE_GUARD: int
@@ -162,6 +163,14 @@ class _Lib(Protocol):
     LOWSUPER_FENCE: int
     LOWSUPER_ROLE_LOGGER: int
     LOWSUPER_NAME_SIZE: int
+    LOWSUPER_HTTP_COMPLETE: int
+    LOWSUPER_HTTP_ERROR: int
+    LOWSUPER_HTTP_INCOMPLETE: int
+    LOWSUPER_HTTP_INVALID: int
+    LOWSUPER_HTTP_LINE_MAX: int
+    LOWSUPER_HTTP_NO_RESPONSE: int
+    LOWSUPER_HTTP_PENDING: int
+    LOWSUPER_HTTP_TIMED_OUT: int
     LOWSUPER_RELAY_DONE: int
     LOWSUPER_RELAY_FAILED: int
     LOWSUPER_RELAY_LOST: int
@@ -283,7 +292,7 @@ class _Lib(Protocol):
     ) -> int: ...
     def lowsuper_log_open(self, path: bytes, uid: int, access: int, reason: Number) -> int: ...
     def lowsuper_receive(self, fd: int, message: Pointer, size: int, passed_fd: Number) -> int: ...
-    def lowsuper_send(self, fd: int, message: Pointer, size: int, pass_fd: int) -> int: ...
+    def lowsuper_send(self, fd: int, message: Pointer | bytes, size: int, pass_fd: int) -> int: ...
 
 ffi: _FFI
 lib: _Lib

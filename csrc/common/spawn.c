@@ -36,6 +36,7 @@ static const char *const role_names[] = {
 	[LOWSUPER_ROLE_TEE] = "lowsuper-tee",
 	[LOWSUPER_ROLE_SPARE] = "lowsuper-spare",
 	[LOWSUPER_ROLE_RELAY] = "lowsuper-relay",
+	[LOWSUPER_ROLE_HTTP] = "lowsuper-http",
 };
 _Static_assert(sizeof role_names / sizeof *role_names == LOWSUPER_ROLE_COUNT, "missing role name");
 

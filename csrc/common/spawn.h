@@ -17,6 +17,7 @@ enum lowsuper_role {
 	LOWSUPER_ROLE_TEE,
 	LOWSUPER_ROLE_SPARE,		/* waits for the master, then acts as CHILD */
 	LOWSUPER_ROLE_RELAY,
+	LOWSUPER_ROLE_HTTP,
 	LOWSUPER_ROLE_COUNT
 };
 

@@ -16,6 +16,7 @@
 #include "protocol/keeper_messages.h"
 #include "protocol/logger_messages.h"
 #include "protocol/plan.h"
+#include "protocol/http_messages.h"
 #include "protocol/relay_messages.h"
 #include "protocol/ring.h"
 #include "protocol/tee_messages.h"

@@ -23,6 +23,7 @@ static const struct {
 	{ "lowsuper-tee", tee_run },
 	{ "lowsuper-spare", spare_run },
 	{ "lowsuper-relay", relay_run },
+	{ "lowsuper-http", http_run },
 };
 
 int main(int argc, char **argv)

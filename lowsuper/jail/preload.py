@@ -84,7 +84,7 @@ MODULES = {
         "lowsuper.notify.readiness",
         "lowsuper.notify.sockets",
     ),
-    "http": ("socket", "lowsuper.notify.http"),
+    "http": ("lowsuper.notify.http",),
     "output": ("re", "lowsuper.notify.output", "lowsuper.notify.relay"),
     "relays": ("lowsuper.log.reopen", "lowsuper.master.relays"),
     "hooks": ("lowsuper.hooks.file_actions", "lowsuper.hooks.runner"),
@@ -93,7 +93,13 @@ MODULES = {
     "drop": ("traceback",),
     "users": ("difflib",),
     "json": ("lowsuper.core.base.jsonline",),
-    "times": ("cronsim", "zoneinfo", "lowsuper.timers.scheduler"),
+    "times": (
+        "cronsim",
+        "datetime",
+        "random",
+        "lowsuper.timers.scheduler",
+        "lowsuper.timers.zones",
+    ),
 }
 """Lazily imported modules, by the feature that needs them; see `list_modules`."""
 

@@ -1,46 +1,48 @@
 """HTTP readiness and health probes.
 
 The master connects from the daemon's network namespace (`notify.sockets`) and passes the connection
-to a worker process that all HTTP probes share.
+to an unprivileged worker process that all HTTP probes share (`csrc/helper/http/`).
 """
 
 from __future__ import annotations
 
-import _socket
-from time import monotonic
+import os
+from struct import Struct
 
-from lowsuper.core.base.units import SECOND
+from lowsuper.linux.native import lib
 from lowsuper.notify.receive import sanitize_status
-from lowsuper.notify.response import check_response
-from lowsuper.notify.worker import ProbeWorker, drop_to_nobody
+from lowsuper.notify.sockets import DAEMON_ERRNOS
+from lowsuper.notify.worker import ProbeWorker
+from lowsuper.process.plan import EXEC, SpawnPlan
+from lowsuper.process.spawn import pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from socket import socket
 
     from lowsuper.core.base.units import Ns
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.spawn import Spawner
 
-    ResultCallback = Callable[[str | None], None]
-    """Receives "" on success, a reason on failure, or None if the worker has exited."""
+    ResultCallback = Callable[[str, bool], None]
+    """Receives "" or the reason for a failure, and whether that is evidence about the daemon."""
 
-NAME = "lowsuper-http"
-MAX_REQUEST = 4096  # bytes per message to the worker
-THREAD_BYTES = 256 * 1024
-BODY_TIMEOUT = 0.25  # seconds; some servers wait for the client to close first
-READ_BYTES = 64 * 1024
-REQUEST = (
-    "GET {path} HTTP/1.1\r\nHost: {host}\r\nAccept-Encoding: identity\r\n"
-    "User-Agent: lowsuper\r\nConnection: close\r\n\r\n"
-)
+REQUEST = Struct("=Qq")  # struct lowsuper_http_request
+RESULT = Struct(f"=Qii{lib.LOWSUPER_HTTP_LINE_MAX}s")  # struct lowsuper_http_result
+HEADERS = "Accept-Encoding: identity\r\nUser-Agent: lowsuper\r\nConnection: close\r\n"
+PASSING = range(200, 400)
+FAILURES = {
+    lib.LOWSUPER_HTTP_NO_RESPONSE: "connection closed without a response",
+    lib.LOWSUPER_HTTP_INCOMPLETE: "incomplete response headers",
+    lib.LOWSUPER_HTTP_TIMED_OUT: "request timed out",
+}
 
 
 class HttpWorker:
     """Submits HTTP probe requests to a shared worker process, started on first use."""
 
-    def __init__(self, loop: EventLoop) -> None:
-        self._loop = loop
+    def __init__(self, loop: EventLoop, spawner: Spawner) -> None:
+        self._loop, self._spawner = loop, spawner
         self._worker: ProbeWorker | None = None
         self._pending: dict[int, ResultCallback] = {}
         self._count = 0
@@ -61,34 +63,39 @@ class HttpWorker:
             OSError: The worker cannot be started or cannot accept the request.
         """
         if self._worker is None:
-            self._worker = ProbeWorker(self._loop, NAME, serve, self._on_message)
+            self._worker = self._start()
         self._count += 1
-        text = f"{self._count} {timeout} {address} {path}"
-        self._worker.send(text.encode("ascii"), fd)
+        text = f"GET {path} HTTP/1.1\r\nHost: {address.removesuffix(':80')}\r\n{HEADERS}\r\n"
+        self._worker.send(REQUEST.pack(self._count, timeout) + text.encode("ascii"), fd)
         self._pending[self._count] = on_result
         return self._count
+
+    def _start(self) -> ProbeWorker:
+        plan = SpawnPlan(name="http", role=EXEC, programs=(), argv=(), envp=(), fds=())
+        child = self._spawner.start_role(lib.LOWSUPER_ROLE_HTTP, pack(plan), plan.name)
+        os.close(child.error_fd)  # end of file on the channel reports any failure
+        return ProbeWorker(self._loop, child.pidfd, child.channel_fd, self._on_message)
 
     def cancel(self, request_id: int) -> None:
         """Discard the result of a pending request."""
         self._pending.pop(request_id, None)
 
     def reset(self) -> None:
-        """Kill an unresponsive worker and report None for all pending requests."""
+        """Kill an unresponsive worker. The results of all pending requests are unknown."""
         if self._worker is not None:
             self._worker.close()
             self._on_message(b"")
 
     def _on_message(self, data: bytes) -> None:
-        if data:
-            request_id, _, finding = data.partition(b" ")
-            on_result = self._pending.pop(int(request_id), None)
-            if on_result is not None:
-                on_result(sanitize_status(finding))
-            return
-        self._worker = None
-        pending, self._pending = self._pending, {}
-        for on_result in pending.values():
-            on_result(None)
+        for request_id, outcome, code, line in RESULT.iter_unpack(data):
+            if on_result := self._pending.pop(request_id, None):
+                is_evidence = outcome != lib.LOWSUPER_HTTP_ERROR or code in DAEMON_ERRNOS
+                on_result(describe_result(outcome, code, line), is_evidence)
+        if not data:
+            self._worker = None
+            pending, self._pending = self._pending, {}
+            for on_result in pending.values():
+                on_result("the HTTP worker exited", False)
 
     def close(self) -> None:
         """Kill the worker and discard all pending requests."""
@@ -98,84 +105,17 @@ class HttpWorker:
             self._worker = None
 
 
-# The worker process.
-
-
-def serve(channel: _socket.socket) -> None:
-    """Run each HTTP request in its own thread until the master closes the channel."""
-    from _thread import stack_size
-    from socket import socket
-
-    drop_to_nobody()  # after the imports: only root may be able to read the library
-    stack_size(THREAD_BYTES)
-    HttpProbeClient(channel, socket).run()
-
-
-class HttpProbeClient:
-    """Performs HTTP probe requests inside the worker process."""
-
-    def __init__(self, channel: _socket.socket, socket_type: type[socket]) -> None:
-        """Take the channel to the master and the socket class, imported while still privileged."""
-        self._channel, self._socket_type = channel, socket_type
-        self._open: dict[int, tuple[float, socket]] = {}  # deadline and socket by request ID
-
-    def run(self) -> None:
-        """Accept requests and enforce their timeouts until the master closes the channel."""
-        from _thread import start_new_thread
-
-        while True:
-            self._abort_expired()
-            deadlines = [deadline for deadline, _ in tuple(self._open.values())]
-            self._channel.settimeout(
-                max(0.001, min(deadlines) - monotonic()) if deadlines else None
-            )
-            try:
-                data, ancillary, _, _ = self._channel.recvmsg(MAX_REQUEST, _socket.CMSG_SPACE(4))
-            except TimeoutError:
-                continue
-            if not data:
-                return
-            request_id, timeout, address, path = data.decode("ascii").split(" ", 3)
-            sock = self._socket_type(fileno=memoryview(ancillary[0][2]).cast("i")[0])
-            sock.settimeout(int(timeout) / SECOND)
-            self._open[int(request_id)] = monotonic() + int(timeout) / SECOND, sock
-            request = REQUEST.format(path=path, host=address.removesuffix(":80"))
-            start_new_thread(self._request, (sock, request.encode(), int(request_id)))
-
-    def _abort_expired(self) -> None:
-        now = monotonic()
-        for request_id, (deadline, sock) in tuple(self._open.items()):
-            if deadline <= now:
-                self._open.pop(request_id, None)
-                try:  # noqa: SIM105  # contextlib is slow to import
-                    sock.shutdown(_socket.SHUT_RDWR)  # the request's thread sees end of file
-                except OSError:
-                    pass  # the request has just finished
-
-    def _request(self, sock: socket, request: bytes, request_id: int) -> None:
-        """Send one request and report the result to the master."""
-        try:
-            sock.sendall(request)
-            with sock.makefile("rb") as response:
-                finding = check_response(response.readline)
-                timed_out = bool(finding) and request_id not in self._open
-                self._send_result(request_id, "request timed out" if timed_out else finding)
-                # Read the body, or the server would log a broken pipe.
-                sock.settimeout(BODY_TIMEOUT)
-                while response.read1(READ_BYTES):
-                    pass
-        except OSError as error:
-            timed_out = request_id not in self._open or isinstance(error, TimeoutError)
-            self._send_result(
-                request_id, "request timed out" if timed_out else str(error) or repr(error)
-            )
-        finally:
-            self._open.pop(request_id, None)
-            sock.close()
-
-    def _send_result(self, request_id: int, finding: str) -> None:
-        """Send a result to the master, which uses only the first result of each request."""
-        try:
-            self._channel.sendmsg([f"{request_id} {finding}".encode("utf-8", "replace")])
-        except ConnectionError:
-            return  # the master is exiting or re-executing
+def describe_result(outcome: int, code: int, line: bytes) -> str:
+    """Return why a request failed, or "" if the probe passes."""
+    if outcome == lib.LOWSUPER_HTTP_COMPLETE and code in PASSING:
+        return ""
+    line = line.rstrip(b"\0").strip()
+    match outcome:
+        case lib.LOWSUPER_HTTP_COMPLETE:
+            return sanitize_status(b" ".join((b"%d" % code, *line.split(None, 2)[2:])))
+        case lib.LOWSUPER_HTTP_INVALID:
+            return sanitize_status(b"invalid status line: " + line)
+        case lib.LOWSUPER_HTTP_ERROR:
+            return os.strerror(code)
+        case _:
+            return FAILURES[outcome]

@@ -51,7 +51,7 @@ class LogMatcher:
             OSError: the worker could not be started.
         """
         if self._worker is None:
-            self._worker = ProbeWorker(self._loop, NAME, self._serve, self._on_reply)
+            self._worker = ProbeWorker.fork(self._loop, NAME, self._serve, self._on_reply)
         self._count += 1
         self._probes[self._count] = probe
         return self._count

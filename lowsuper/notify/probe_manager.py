@@ -218,7 +218,8 @@ class ProbeManager:
                 # An address conflict is irrelevant here: the daemon is unhealthy either way.
                 self._start_probe(prober, spec, health, (None, None), find_target)
             else:
-                prober.wait(spec.health_every or TIMEOUT, start)
+                later = self._loop.now() + (spec.health_every or TIMEOUT)
+                self.check(spec, run, later, find_target, observer)
 
         prober = ProbeRunner(
             self._loop,
@@ -245,11 +246,13 @@ class ProbeManager:
 
         def start() -> None:
             pid, launch = find_target()
-            prober.probe = self._create_probe(
+            probe = self._create_probe(
                 prober, NamespaceView(spec, pid), spec, probe_spec, baseline, launch
             )
             if prober.is_closed:  # the first attempt gave the result
-                prober.probe.close()
+                probe.close()
+            else:
+                prober.probe = probe
 
         prober.attempt(
             start, lambda: self._start_probe(prober, spec, probe_spec, baseline, find_target)
@@ -327,7 +330,7 @@ class ProbeManager:
         if self._http_worker is None:
             from lowsuper.notify.http import HttpWorker
 
-            self._http_worker = HttpWorker(self._loop)
+            self._http_worker = HttpWorker(self._loop, self._context.spawner)
         return self._http_worker
 
     def _post_result(self, name: str, event: DaemonEvent) -> None:

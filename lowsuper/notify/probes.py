@@ -158,8 +158,9 @@ class ProbeRunner:
             return
         self.is_closed = True
         self.cancel()
-        if self.probe is not None:
-            self.probe.close()
+        probe, self.probe = self.probe, None  # the probe refers back to this runner
+        if probe is not None:
+            probe.close()
 
 
 # Probe types.

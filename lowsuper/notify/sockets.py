@@ -12,6 +12,7 @@ from errno import (
     EADDRNOTAVAIL,
     EAFNOSUPPORT,
     EAGAIN,
+    EALREADY,
     ECONNREFUSED,
     ECONNRESET,
     EHOSTUNREACH,
@@ -183,7 +184,10 @@ class TcpProbe:
         family = _socket.AF_INET6 if ":" in host else _socket.AF_INET
         sock = self._socket = self._view.open_socket(family, _socket.SOCK_STREAM)
         errno = sock.connect_ex(address)
-        if errno != EINPROGRESS:
+        if errno == EINPROGRESS:
+            # A local handshake is usually complete by now, which saves an event loop iteration.
+            errno = sock.connect_ex(address)
+        if errno != EALREADY:
             self._handle_connect_result(errno)
             return
         self._loop.watch(sock.fileno(), WRITE, self._on_outcome)
@@ -224,10 +228,10 @@ class TcpProbe:
         self._close_socket()
         self._prober.wait(timeout + WORKER_GRACE, http_worker.reset)
 
-    def _on_response(self, finding: str | None) -> None:
+    def _on_response(self, finding: str, is_evidence: bool) -> None:
         self._request = 0
-        if finding is None:
-            self._prober.unknown("the HTTP worker exited", self._start)
+        if not is_evidence:
+            self._prober.unknown(finding, self._start)
         elif finding:
             self._fail(finding)
         else:

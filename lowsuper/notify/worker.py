@@ -1,7 +1,7 @@
 """Worker processes for probe operations that are slow or may hang.
 
-A worker is a plain fork of the master, so it needs no executable, even in a jail. It keeps only its
-channel descriptor and dies with the master.
+A worker is a fork of the master or a role of the helper program, so it also works in a jail. It
+keeps only its channel descriptor and dies with the master.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SIGKILL
-from lowsuper.linux import native, pidfd, unix
+from lowsuper.linux import native, pidfd
 from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker, set_name
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
@@ -29,18 +29,32 @@ EXIT_TIMEOUT_MS = 1000
 
 
 class ProbeWorker:
-    """A forked probe worker and the message channel to it."""
+    """A probe worker and the message channel to it."""
 
     __slots__ = ("_channel", "_loop", "_on_message", "_pidfd")
 
     def __init__(
         self,
         loop: EventLoop,
+        worker_pidfd: int,
+        channel_fd: int,
+        on_message: Callable[[bytes], None],
+    ) -> None:
+        """Take ownership of the descriptors of a running worker. For `on_message`, see `fork`."""
+        self._loop, self._pidfd, self._on_message = loop, worker_pidfd, on_message
+        self._channel = _socket.socket(fileno=channel_fd)
+        self._channel.setblocking(False)
+        loop.watch(channel_fd, READ, self._on_readable)
+
+    @classmethod
+    def fork(
+        cls,
+        loop: EventLoop,
         name: str,
         work: Callable[[_socket.socket], None],
         on_message: Callable[[bytes], None],
-    ) -> None:
-        """Fork the worker.
+    ) -> ProbeWorker:
+        """Fork a worker.
 
         Args:
             loop: The event loop.
@@ -51,17 +65,14 @@ class ProbeWorker:
         Raises:
             OSError: The process cannot be created.
         """
-        self._loop, self._on_message = loop, on_message
         kind = _socket.SOCK_SEQPACKET | _socket.SOCK_CLOEXEC
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, kind)
         try:
-            _, self._pidfd = fork_worker(lambda: _worker_main(name, work), theirs.detach())
+            _, worker_pidfd = fork_worker(lambda: _worker_main(name, work), theirs.detach())
         except KernelError:
             ours.close()
             raise
-        self._channel = _socket.socket(fileno=move_high(ours.detach()))
-        self._channel.setblocking(False)
-        loop.watch(self._channel.fileno(), READ, self._on_readable)
+        return cls(loop, worker_pidfd, move_high(ours.detach()), on_message)
 
     def send(self, data: bytes, fd: int = -1) -> None:
         """Send a message to the worker, optionally with a copy of `fd`.
@@ -69,7 +80,8 @@ class ProbeWorker:
         Raises:
             OSError: The channel is closed or full.
         """
-        self._channel.sendmsg([data], unix.pack_fds([fd]) if fd >= 0 else ())
+        if error := -native.lib.lowsuper_send(self._channel.fileno(), data, len(data), fd):
+            raise OSError(error, os.strerror(error))
 
     def _on_readable(self) -> None:
         try:

@@ -6,7 +6,6 @@ The master state machine receives the report and decides whether the daemon may 
 from __future__ import annotations
 
 import os
-import random
 from time import localtime, strftime
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
@@ -16,7 +15,6 @@ from lowsuper.core.spec.model import is_scheduled
 from lowsuper.timers import decide
 from lowsuper.timers.clock import AlarmClock
 from lowsuper.timers.decide import MINUTE, NextRun, due_time
-from lowsuper.timers.zones import find_zone
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -172,6 +170,8 @@ class DaemonScheduler:
 
     def _load_zone(self, name: str | None) -> ZoneInfo:
         """Return the zone of a `timezone` key, or for None the zone that TZ selects."""
+        from lowsuper.timers.zones import find_zone  # interval schedules save its memory
+
         if name is not None:
             return find_zone(name, self._zone_directory)
         try:
@@ -208,4 +208,6 @@ def _random_delay(daemon: DaemonSpec, interval: Ns | None) -> Ns:
     """Return a random delay that ends before the following run, which is `interval` later."""
     if not daemon.jitter:
         return 0
+    import random
+
     return random.randrange(min(daemon.jitter, interval or daemon.jitter))  # noqa: S311

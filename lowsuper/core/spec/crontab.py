@@ -1,11 +1,9 @@
 """Parsing and evaluation of five-field crontab(5) schedules.
 
-The caller supplies the time and the time zone. cronsim is imported on first use.
+The caller supplies the time and the time zone. cronsim and datetime are imported on first use.
 """
 
 from __future__ import annotations
-
-from datetime import UTC
 
 from lowsuper.core.base.units import SECOND, Ns
 
@@ -39,6 +37,8 @@ def parse_schedule(text: str) -> str:
         ValueError: The schedule is invalid or never matches.
         CronsimMissingError: cronsim is not installed.
     """
+    from datetime import UTC
+
     fields = _ALIASES.get(text.strip().lower(), text)
     if len(fields) > MAX_LENGTH:
         raise ValueError(f"schedule must not exceed {MAX_LENGTH} characters")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import struct
@@ -197,17 +198,6 @@ def test_file_of_an_earlier_life_is_named(masters):
     )
 
 
-class Resets(socket.socket):
-    """A client whose server resets the connection after it has been established."""
-
-    server: socket.socket
-
-    def getsockopt(self, *arguments):
-        found = super().getsockopt(*arguments)
-        reset_one(self.server)
-        return found
-
-
 def reset_one(server):
     connection, _ = server.accept()
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -220,18 +210,23 @@ def test_server_that_resets_each_connection_counts_as_listening(is_late):
     loop = EventLoop()
     events = []
     with serve("127.0.0.1") as server:
-        Resets.server = server
+
+        class Resets(socket.socket):
+            def connect_ex(self, address):
+                result = super().connect_ex(address)
+                if result == (0 if is_late else errno.EINPROGRESS):
+                    reset_one(server)
+                return result
 
         def open_socket(family, kind):
-            return (Resets if is_late else socket.socket)(family, kind | socket.SOCK_NONBLOCK)
+            return Resets(family, kind | socket.SOCK_NONBLOCK)
 
         prober = ProbeRunner(loop, "web", 1, lambda _, event: events.append(event))
         target = f"127.0.0.1:{server.getsockname()[1]}"
         vantage = SimpleNamespace(open_socket=open_socket)
         prober.probe = TcpProbe(prober, loop, vantage, target, conflicts=None)
-        if not is_late:
-            reset_one(server)
-        loop.run_once(lambda: None)
+        while not events:
+            loop.run_once(lambda: None)
     loop.close()
     assert events == [Ready(1)]
 
