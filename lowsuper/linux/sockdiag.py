@@ -8,7 +8,7 @@ from errno import EADDRNOTAVAIL
 from struct import Struct
 
 from lowsuper.core.base.record import Record
-from lowsuper.linux.netlink import DUMP, read_attributes
+from lowsuper.linux.netlink import ACK, DUMP, read_attributes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ _UNIX_REQUEST = Struct(
     "=BBHIIIII"
 )  # struct unix_diag_req: family, ..., states, inode, show, cookie
 _UNIX_RESPONSE = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state, inode
+_ANY_COOKIE = (0xFFFFFFFF, 0xFFFFFFFF)  # INET_DIAG_NOCOOKIE
 _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS
 _SHOW_ICONS = 8  # UDIAG_SHOW_ICONS: the connections that have not been accepted
 _NAME, _VFS, _ICONS = 0, 1, 3  # UNIX_DIAG_*
@@ -180,8 +181,14 @@ def list_backlog(netlink: NetlinkClient, listener: _socket.socket) -> Iterator[i
     """
     if listener.family == _socket.AF_UNIX:
         own_inode = os.fstat(listener.fileno()).st_ino
-        request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _LISTEN, 0, _SHOW_ICONS, 0, 0)
-        for response in netlink.query(_BY_FAMILY, DUMP, request):
+        request = _UNIX_REQUEST.pack(
+            _socket.AF_UNIX, 0, 0, _LISTEN, own_inode, _SHOW_ICONS, *_ANY_COOKIE
+        )
+        try:
+            responses = list(netlink.query(_BY_FAMILY, ACK, request))
+        except OSError:  # the response to an exact query is limited to one page
+            responses = list(netlink.query(_BY_FAMILY, DUMP, request))
+        for response in responses:
             if _UNIX_RESPONSE.unpack_from(response)[3] == own_inode:
                 peers = read_attributes(response[_UNIX_RESPONSE.size :]).get(_ICONS, b"")
                 yield from (inode for (inode,) in _NUMBER.iter_unpack(peers))
