@@ -34,6 +34,8 @@ SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
 MAX_LOOP_FAILURES = 100  # event loop failures tolerated during an orderly shutdown
 REAP_BUDGET: Ns = 5_000_000  # maximum time spent reaping per iteration
+MANY_CHILDREN = 200
+SEARCH_INTERVAL: Ns = 50_000_000  # minimum time between searches of that many children
 REAP_TIMER = "reap\0"  # NUL cannot occur in a daemon name
 CONTINUE_TIMER = "continue\0"
 CONTINUE_INTERVAL: Ns = 100_000_000  # rate limit for a process that is stopped again and again
@@ -49,6 +51,7 @@ generation, and the rare full collection catches unforeseen cycles.
 class ProcessRuntime:
     """The event loop, spawner, file watcher and child table of a supervising process."""
 
+    _next_search: Ns = 0
     _runner: HookRunner | None = None  # created on first use
     failures = 0  # failures of the event loop itself
     recover: Callable[[], None] | None = None  # tries a re-exec after the first such failure
@@ -96,11 +99,35 @@ class ProcessRuntime:
 
     def _on_signal(self, signal: int) -> None:
         if signal == SIGCHLD:
-            self._reap_some()
+            self._on_sigchld()
         else:
             self._post_signal(signal)
 
+    def _on_sigchld(self) -> None:
+        """Reap children. While many daemons exit, postpone the search for orphans."""
+        if len(self.children) < MANY_CHILDREN or monotonic_ns() >= self._next_search:
+            self._reap_some()
+            return
+        self._reap_reported()
+        if not self.loop.timer_deadline(REAP_TIMER):
+            self.loop.set_timer(REAP_TIMER, self._next_search, self._reap_some)
+
+    def _reap_reported(self) -> None:
+        while self.exited:
+            self._reap_child(self.exited.pop())
+
+    def _reap_child(self, pid: int) -> None:
+        callback = self.children.pop(pid, None)
+        if callback is not None:
+            self.loop.call_guarded(callback)
+        self.exited.discard(pid)
+        try:
+            os.waitpid(pid, os.WNOHANG)
+        except ChildProcessError:
+            return  # the callback has reaped the child
+
     def _reap_some(self) -> None:
+        self._next_search = monotonic_ns() + SEARCH_INTERVAL
         if not self.reap(monotonic_ns() + REAP_BUDGET):
             self.loop.set_timer(REAP_TIMER, self.loop.now(), self._reap_some)
 
@@ -119,29 +146,19 @@ class ProcessRuntime:
         A child's callback may already have seen the exit through its pidfd in this iteration.
         Auxiliary processes that were stopped by a signal are continued.
         """
+        self._reap_reported()
         has_stopped = False
         while True:
             # Each search visits every child, so one search covers both exits and stops.
-            if self.exited:
-                pid = next(iter(self.exited))
-            elif has_stopped:
-                pid = pidfd.peek_child()
-            else:
+            if not has_stopped:
                 pid, has_stopped = pidfd.peek_changed_child()
-                if has_stopped:
-                    continue
+            if has_stopped:
+                pid = pidfd.peek_child()
             if not pid:
                 break
             if deadline is not None and monotonic_ns() >= deadline:
                 return False
-            callback = self.children.pop(pid, None)
-            if callback is not None:
-                self.loop.call_guarded(callback)
-            self.exited.discard(pid)
-            try:
-                os.waitpid(pid, os.WNOHANG)
-            except ChildProcessError:
-                continue  # the callback has reaped the child
+            self._reap_child(pid)
         if has_stopped and not self.loop.timer_deadline(CONTINUE_TIMER):
             self.loop.call_guarded(self._continue_stopped)
         return True
