@@ -6,6 +6,7 @@ The master state machine receives the report and decides whether the daemon may 
 from __future__ import annotations
 
 import os
+from _heapq import heappop, heappush
 from time import localtime, strftime
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
@@ -45,6 +46,8 @@ class DaemonScheduler:
         self._latest_time = Ns(0)  # see `decide.latest_time_reached`
         self._specs: dict[str, DaemonSpec] = {}
         self._next_runs: dict[str, NextRun] = {}
+        # Heaps of (due time, name) for calendar and interval runs, which use different clocks.
+        self._queues: tuple[list[tuple[Ns, str]], ...] = ([], [])
         self._zone: str | None = None  # for daemons without a `timezone` key
         self._zone_directory: str | None = None
         self._warned_about_zone = False
@@ -62,6 +65,7 @@ class DaemonScheduler:
         self._next_runs = {
             name: NextRun(*run) for name, run in saved["turns"].items() if name in self._specs
         }
+        self._rebuild_queues()
         self._arm()
 
     def configure(self, spec: MasterSpec) -> None:
@@ -82,6 +86,7 @@ class DaemonScheduler:
                 self._schedule_first(daemon, is_new=previous is None)
             elif name in runs:
                 self._next_runs[name] = runs[name]
+        self._rebuild_queues()
         self._arm()
 
     def next_run(self, name: str) -> Ns | None:
@@ -96,12 +101,10 @@ class DaemonScheduler:
     def _on_alarm(self) -> None:
         """Report the daemons that are due and schedule their next runs."""
         self._update_clock()
-        due = []
-        for name, run in tuple(self._next_runs.items()):
+        due = self._pop_due()
+        for name in due:
+            run = self._next_runs[name]
             overdue = self._now.wall - due_time(run, self._now)
-            if overdue < 0:
-                continue
-            due.append(name)
             if overdue >= MINUTE:
                 self._owner.log_line(
                     f"{name}: scheduled run is {format_duration(overdue)} "
@@ -114,9 +117,27 @@ class DaemonScheduler:
                 )
             else:
                 self._schedule_calendar(daemon, self._now.wall)
+            self._enqueue(name)
         if due:
             self._owner.post_master(StartTriggered(tuple(due)))
         self._arm()
+
+    def _pop_due(self) -> list[str]:
+        due = []
+        for queue, now in zip(self._queues, (self._now.wall, self._now.boot), strict=True):
+            while queue and queue[0][0] <= now:
+                due.append(heappop(queue)[1])
+        return due
+
+    def _enqueue(self, name: str) -> None:
+        run = self._next_runs.get(name)
+        if run is not None:
+            heappush(self._queues[bool(run.every)], (run.planned + run.delay, name))
+
+    def _rebuild_queues(self) -> None:
+        self._queues = ([], [])
+        for name in self._next_runs:
+            self._enqueue(name)
 
     def _update_clock(self) -> None:
         """Read the clocks, and reschedule calendar runs if the wall clock was stepped."""
@@ -136,6 +157,7 @@ class DaemonScheduler:
         for name, run in tuple(self._next_runs.items()):
             if not run.every:
                 self._schedule_calendar(self._specs[name], self._now.wall)
+        self._rebuild_queues()
 
     def _schedule_first(self, daemon: DaemonSpec, *, is_new: bool) -> None:
         """Schedule the first run of a new daemon or of a changed schedule."""
@@ -191,7 +213,8 @@ class DaemonScheduler:
 
     def _arm(self) -> None:
         self._time_cache.clear()
-        first = min((due_time(run, self._now) for run in self._next_runs.values()), default=Ns(0))
+        earliest = (self._next_runs[queue[0][1]] for queue in self._queues if queue)
+        first = min((due_time(run, self._now) for run in earliest), default=Ns(0))
         self._clock.set_alarm(first)
 
 
