@@ -38,6 +38,16 @@ UNAVAILABLE = 69  # disk.sh: there is no mirror
 MAX_UPTIME = 3600.0
 """Maximum VM uptime in seconds."""
 
+# The deadline is based on the uptime, because tests set the clock.
+RETRY = """IFS=. read -r started _ </proc/uptime
+until out=$({script}); do
+  IFS=. read -r now _ </proc/uptime
+  [ $((now - started)) -lt {timeout:.0f} ] || {{ echo "timed out: $out"; exit 1; }}
+  sleep 0.25
+done
+echo "$out"
+"""
+
 
 class Disk:
     """The disk image, SSH key and kernel of the Debian VMs."""
@@ -163,8 +173,7 @@ class Host:
 
     def wait(self, script: str, timeout: float = TIMEOUT) -> str:
         """Retry a script until it succeeds and return its output."""
-        tries = f"n=0; until out=$({script}); do n=$((n + 1)); [ $n -lt {timeout * 4:.0f} ] || "
-        return self.run(f'{tries}{{ echo "never: $out"; exit 1; }}; sleep 0.25; done; echo "$out"')
+        return self.run(RETRY.format(script=script, timeout=timeout), timeout=timeout + TIMEOUT)
 
     def pause(self) -> None:
         """Pause the VM if possible, since even an idle VM uses host CPU time."""

@@ -117,11 +117,14 @@ def test_login_from_another_machine_into_a_jail(nodes):
     inside, outside, _ = nodes
     said = outside.run("dropbearkey -t ed25519 -f /root/.ssh/id_dropbear")
     key = re.search(r"^ssh-ed25519 \S+", said, re.MULTILINE)[0]
-    inside.machine.write("/srv/examples.sh", (ROOT / "vagrant/machines/examples.sh").read_text())
+    for path in ("vagrant/machines/examples.sh", "lowsuper/examples/dropbear-jail.ini"):
+        inside.run(f"mkdir -p $(dirname /srv/{path})")
+        inside.machine.write(f"/srv/{path}", (ROOT / path).read_text())
     inside.run(
         f"echo '{key}' >>/root/.ssh/authorized_keys\n"
-        "sh /srv/examples.sh dropbear-jail; systemctl start lowsuper@dropbear-jail"
+        "sh /srv/vagrant/machines/examples.sh dropbear-jail; systemctl start lowsuper@dropbear-jail"
     )
+    inside.wait("ss -Hltn sport = 1022 | grep .")
     login = "dbclient -y -y -p 1022 root@10.9.0.1"
     seen = outside.run(f"{login} 'hostname; ls /; cat /proc/1/comm' 2>/dev/null")
     assert seen.split()[0] == "testns", seen

@@ -23,6 +23,11 @@ def reach(port):
     return f"python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", {port}))'"
 
 
+def fetch(url):
+    """Return a command that prints the body of an HTTP response."""
+    return f"busybox wget -q -O - {url}"
+
+
 ASK_CELERY = "cd /srv/app; runuser -u www-data -- python3 -c 'import tasks; tasks.note.delay(7)'"
 EXAMPLES = {
     "quickstart": (":", reach(6380)),
@@ -32,8 +37,11 @@ EXAMPLES = {
     "delayed_job": (":", "kill -0 $(cat /var/apps/foobar/tmp/pids/delayed_job.pid)"),
     "nginx": (":", reach(80)),
     "dropbear-jail": (":", reach(1022)),
+    "gunicorn": (":", f"{fetch('http://localhost/')} | grep gunicorn"),
+    "node": (":", f"{fetch('http://127.0.0.1:3000/')} | grep Node"),
+    "test-services": (":", "psql -h /tmp/test-services -U postgres -c 'table notes'"),
 }
-"""What `provision.sh examples` prepares: what is asked of it, and what succeeds when that works."""
+"""For each example, a request to send and a command that succeeds once the example works."""
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
