@@ -3,7 +3,8 @@
 #
 #   sh vagrant/machines.sh test [PYTEST-ARGUMENT...]   Test in QEMU with Linux 6.12 and 6.1.
 #   sh vagrant/machines.sh vagrant [MACHINE...]        Test the machines of the Vagrantfile.
-#                                                      Default: all, a few at a time.
+#                                                      Default: all, a few at a time, and "project".
+#   sh vagrant/machines.sh vagrant project             Test the template in vagrant/project.
 #   sh vagrant/machines.sh box                         Only build the Vagrant box for libvirt.
 #
 # Logs are saved in vagrant/logs. Emulation is slow, so "provision.sh test" runs a subset of these
@@ -44,16 +45,13 @@ list_provisioned_packages() (
   for name in $default_examples appliance; do list_example_packages "$name" 2>/dev/null; done
 )
 
-box_is_current() {
-  [ -e "$box" ] &&
-    [ -z "$(find "$root/vagrant/machines" "$root/vagrant/provision/packages.sh" -newer "$box")" ]
-}
-
+# build_box [WHEELS]
 build_box() {
   work=$(mktemp -d "$venv/box.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   # shellcheck disable=SC2046,SC2086
-  sh "$root/vagrant/machines/disk.sh" "$work" $box_packages $(list_provisioned_packages)
+  LOWSUPER_WHEELS=${1:-} \
+    sh "$root/vagrant/machines/disk.sh" "$work" $box_packages $(list_provisioned_packages)
   PYTHONPATH=$root/vagrant/appliance \
     "$venv/bin/python" "$root/vagrant/machines/box.py" "$work" "$box"
   rm -rf "$work"
@@ -112,18 +110,26 @@ test_machines() {
   vagrant destroy --force "$@" || failed=1
 }
 
+# These tests start and destroy their own machine.
+test_project() {
+  run_tests vagrant-project "$root/tests/vm/test_project.py"
+}
+
 test_with_vagrant() {
   start_libvirtd
   export VAGRANT_HOME="$LOWSUPER_STATE/home" VAGRANT_CWD="$root/vagrant" LOWSUPER_BOX=lowsuper
   export VAGRANT_DOTFILE_PATH="$LOWSUPER_STATE/machines" VAGRANT_DEFAULT_PROVIDER=libvirt
   export VAGRANT_CHECKPOINT_DISABLE=1 VAGRANT_NO_COLOR=1
   vagrant --no-tty box add --name lowsuper "$box"
-  if [ $# -gt 0 ]; then
+  if [ "$*" = project ]; then
+    test_project
+  elif [ $# -gt 0 ]; then
     test_machines "$@"
   else
     test_machines lowsuper
     test_machines node1 node2 node3
     test_machines appliance
+    test_project
   fi
 }
 
@@ -162,8 +168,10 @@ box)
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
   ;;
 vagrant)
-  box_is_current || build_box
+  # The box gets the wheels that the Vagrantfile installs. Building it takes less time than
+  # installing them in each emulated machine.
   sh "$root/vagrant/provision.sh" wheels "$root/vagrant/wheels"
+  build_box "$root/vagrant/wheels"
   enter_namespaces "$@"
   ;;
 esac

@@ -9,6 +9,7 @@
 # Environment:
 #   LOWSUPER_VM_KERNEL   The unpacked kernel package. Default: .venv/vm.
 #   LOWSUPER_CACHE       The cache of bootstrapped base systems. Default: /var/cache/lowsuper.
+#   LOWSUPER_WHEELS      The output of "provision.sh wheels". Default: build the wheels.
 
 set -eu
 
@@ -72,12 +73,13 @@ find_system() {
 
 # install_system ROOT: add lowsuper, the kernel modules and the SSH key.
 install_system() {
-  mkdir -p "$1/usr/lib/modules" "$work/wheels"
+  mkdir -p "$1/usr/lib/modules"
   for modules in "$kernel"/lib/modules/* "$kernel"/usr/lib/modules/*; do
     [ ! -d "$modules" ] || cp -a "$modules" "$1/usr/lib/modules/"
   done
   chroot "$1" depmod "$(ls "$1/usr/lib/modules")"
-  sh "$root/vagrant/provision.sh" wheels "$work/wheels"
+  wheels=${LOWSUPER_WHEELS:-$work/wheels}
+  [ -n "${LOWSUPER_WHEELS:-}" ] || sh "$root/vagrant/provision.sh" wheels "$wheels"
   mkdir "$1/mnt/checkout" "$1/mnt/wheels"
   # shellcheck disable=SC2016
   unshare --mount sh -euc '
@@ -86,7 +88,7 @@ mount --bind "$3" "$1/mnt/wheels"
 mount -t proc proc "$1/proc"
 mount --bind /dev "$1/dev"
 exec chroot "$1" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LOWSUPER_WHEELS=/mnt/wheels \
-  sh /mnt/checkout/vagrant/provision.sh install' sh "$1" "$root" "$work/wheels"
+  sh /mnt/checkout/vagrant/provision.sh install' sh "$1" "$root" "$wheels"
   rmdir "$1/mnt/checkout" "$1/mnt/wheels"
   # The examples run these servers under lowsuper.
   for service in memcached redis-server postgresql nginx; do

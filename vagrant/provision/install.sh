@@ -40,13 +40,18 @@ digest_release() {
   {
     identify_python "$python"
     if [ -n "$wheels" ]; then
-      find "$wheels" -name '*.whl' -type f
+      # The same wheels in another directory are the same release.
+      (cd "$wheels" && find . -name '*.whl' -type f | digest_files)
     else
       # Exclude build products.
       find "$root/pyproject.toml" "$root/csrc" "$root/docs" "$root/lowsuper" -type f \
-        ! -name '*.pyc' ! -name '*.so' ! -path "$root/lowsuper/lowsuper-*"
-    fi | LC_ALL=C sort | tr '\n' '\0' | xargs -0 sha256sum
+        ! -name '*.pyc' ! -name '*.so' ! -path "$root/lowsuper/lowsuper-*" | digest_files
+    fi
   } | sha256sum
+}
+
+digest_files() {
+  LC_ALL=C sort | tr '\n' '\0' | xargs -0 sha256sum
 }
 
 populate_tree() {
