@@ -100,6 +100,10 @@ def read_and_check(
         if spec.caps or any(daemon.caps for daemon in spec.daemons):
             found += _check_capabilities(spec)
         found += timing_warnings(spec)
+        if any(daemon.devices for daemon in spec.daemons):
+            from lowsuper.check.devices import check_devices
+
+            found = check_devices(spec, found)
         if spec.legions:
             found += _check_legion_support(spec)
         # In a container, even root may be unable to raise a hard limit.

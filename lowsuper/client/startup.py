@@ -258,6 +258,7 @@ def _find_pending(
             pending.append(daemon.name)
             waiting += [daemon] if daemon.state == "waiting" else []
     _check_dependencies(master, waiting)
+    _check_devices(master, waiting)
     return pending
 
 
@@ -279,6 +280,24 @@ def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
             description = f"{dependents[each.name].name} is waiting for {each.name}"
             error = f"{description}; {_describe_failure(master, each)}"
             raise ClientError("failed", error, vars(dependents[each.name]))
+
+
+def _check_devices(master: MasterClient, waiting: list[Daemon]) -> None:
+    """Raise ClientError if a required mount or link is unavailable and is not being set up."""
+    if not waiting:
+        return
+    devices = master.request("status", names=[waiting[0].name]).get("devices", ())
+    missing = [each for each in devices if not each["available"] and each["state"] != "pending"]
+    seen: set[str] = set()
+    while missing and waiting:
+        for daemon in waiting:
+            if device := next((x for x in missing if daemon.name in x["required_by"]), None):
+                reason = device["detail"] or device["state"]
+                error = f"{daemon.name} is waiting for {device['name']}: {reason}"
+                raise ClientError("failed", error, vars(daemon))
+        seen.update(each.name for each in waiting)
+        required = {name for each in waiting for name in each.requires} - seen
+        waiting = [x for x in _query_daemons(master, sorted(required)) if x.state == "waiting"]
 
 
 def _query_daemons(master: MasterClient, names: list[str]) -> list[Daemon]:

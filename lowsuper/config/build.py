@@ -88,6 +88,7 @@ class SpecBuilder:
             spec = apply_default(
                 spec, self._draft.default_log, self._config.used, self._draft.problems
             )
+        spec = _mark_devices(spec)
         SpecValidator(
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems
         ).validate()
@@ -298,6 +299,14 @@ class SpecBuilder:
 def _hook_rank(hook: tuple[str, Hook]) -> int:
     """Return the sort key that orders the hooks of a phase by kind, as in uWSGI."""
     return options.HOOK_KINDS.index(hook[0])
+
+
+def _mark_devices(spec: MasterSpec) -> MasterSpec:
+    if not any(":" in name for x in spec.daemons for name in x.requires + x.wants + x.after):
+        return spec
+    from lowsuper.config.daemon.devices import mark_devices
+
+    return spec.replace(daemons=mark_devices(spec.daemons))
 
 
 def build_spec(config: RawConfig, directories: Mapping[str, tuple[EnvChange, ...]]) -> MasterSpec:

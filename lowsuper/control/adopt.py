@@ -16,6 +16,7 @@ from lowsuper.control.server import LATER
 from lowsuper.core.base.errors import AdoptionError
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Up
 from lowsuper.core.master import RUNNING, is_ready
+from lowsuper.core.master.dependencies import find_unmet_devices
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,8 +97,10 @@ def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -
         reason = f"{name}: another master manages its pidfile; send the request to that master"
     elif not isinstance(state, Down | Finished | Backoff):
         reason = f"{name}: {describe.describe(state)}; run lowsuper stop {name} first"
+    elif devices := find_unmet_devices(spec, master):
+        reason = f"{name} is waiting for {', '.join(devices)}"
     else:
-        missing = [each for each in spec.requires if not is_ready(states.get(each, Down()))]
+        missing = [each for each in spec.requires if each in states and not is_ready(states[each])]
         if missing:
             reason = (
                 f"{name} requires {', '.join(missing)}; run lowsuper start "

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import Up
     from lowsuper.core.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
@@ -69,6 +70,10 @@ if TYPE_CHECKING:
         @property
         def legions(self) -> Mapping[str, LegionStatus]:
             """The latest election state of each legion, by name."""
+
+        @property
+        def devices(self) -> Mapping[str, DeviceStatus]:
+            """The state of each mount and link, by name."""
 
         @property
         def has_pending_daemons(self) -> bool:

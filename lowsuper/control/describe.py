@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.history import DaemonHistory, LastExit
     from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion.messages import LegionStatus
 
@@ -203,7 +204,7 @@ def describe_daemon(
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
         "type": spec.kind,
-        "requires": list(spec.requires),
+        "requires": [name for name in spec.requires if name not in spec.devices],
         "command": spec.command.text,
         "words": description,
         "leaf": info.leaf,
@@ -216,11 +217,12 @@ def describe_start(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str,
     started_at, ready_at = (
         (0, 0) if history is None else (history.first_started_at, history.first_ready_at)
     )
+    dependencies = dict.fromkeys((*spec.requires, *spec.wants, *spec.after))
     reports_readiness = spec.ready is not None or spec.kind == "oneshot"
     failure = None if history is None or ready_at else failure_text(history.failure)
     return {
         "name": spec.name,
-        "first": list(dict.fromkeys((*spec.requires, *spec.wants, *spec.after))),
+        "first": [name for name in dependencies if name not in spec.devices],
         "began": seconds(started_at) if started_at else None,
         "ready": seconds(ready_at or started_at)
         if ready_at or (started_at and not reports_readiness)
@@ -336,6 +338,19 @@ def describe_legion(view: LegionStatus, now: Ns) -> dict[str, object]:
             }
             for index, node in enumerate(view.nodes)
         ],
+    }
+
+
+def describe_device(
+    name: str, status: DeviceStatus, daemons: Sequence[DaemonSpec]
+) -> dict[str, object]:
+    """Return the state of a mount or link as a JSON object."""
+    return {
+        "name": name,
+        "state": status.state,
+        "available": status.is_available,
+        "detail": status.detail or None,
+        "required_by": [each.name for each in daemons if name in each.requires],
     }
 
 

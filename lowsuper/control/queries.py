@@ -27,6 +27,7 @@ from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import find_unmet_dependencies, find_waiting
+from lowsuper.core.master.dependencies import find_unmet_devices
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
@@ -87,6 +88,7 @@ class QueryHandler:
         head["instance"] = self._describe_instance()
         if self._supervisor.spec.legions:
             head["legions"] = self._describe_legions()
+        head |= self._describe_devices()
         yield f'{encode(head)[:-1]},"daemons":['.encode()
         yield from self._render_daemons(names)
         yield b"]}\n"
@@ -127,6 +129,7 @@ class QueryHandler:
         failure = None if history is None else describe.failure_text(history.failure)
         yield success_response(
             **self._describe(name, spec, waiting),
+            **self._describe_devices(),
             failure=failure,
             lines=lines,
             no_lines=no_lines,
@@ -143,10 +146,7 @@ class QueryHandler:
                 state,
                 now,
                 waiting=waiting is not None,
-                missing=[
-                    (other, describe.describe(self._supervisor.states.get(other, Down())))
-                    for other in waiting or ()
-                ],
+                missing=[(other, self._describe_dependency(other)) for other in waiting or ()],
                 held=name in master.manually_stopped,
                 standby_reason=self._explain_standby(spec),
                 next_run=format_time(self._master.next_run(name)),
@@ -302,12 +302,28 @@ class QueryHandler:
             if name in views
         ]
 
+    def _describe_devices(self) -> dict[str, object]:
+        """Return the `devices` field, or no field if there are no mounts or links to report."""
+        daemons = self._supervisor.spec.daemons
+        devices = [
+            describe.describe_device(*each, daemons) for each in self._master.devices.items()
+        ]
+        return {"devices": devices} if devices else {}
+
+    def _describe_dependency(self, name: str) -> str:
+        if (device := self._master.devices.get(name)) is not None:
+            return device.text
+        return describe.describe(self._supervisor.states.get(name, Down()))
+
     def _find_waiting(self) -> dict[str, Names]:
-        """Map each daemon with a pending start to the daemons that it is waiting for."""
+        """Map each daemon with a pending start to the dependencies that it is waiting for."""
         specs, states = self._supervisor.specs, self._supervisor.states
         waiting = find_waiting(self._supervisor.spec, self._supervisor.master)
         blockers = {
-            name: find_unmet_dependencies(specs[name], states) for name in waiting if name in specs
+            name: find_unmet_dependencies(specs[name], states)
+            + find_unmet_devices(specs[name], self._supervisor.master)
+            for name in waiting
+            if name in specs
         }
         for predecessors, successors in self._supervisor.master.successions:
             blockers |= {

@@ -505,6 +505,14 @@ class LordChanged(Record):
     reason: str = ""  # why leadership was lost
 
 
+class DeviceChanged(Record):
+    """The availability of a mount or network link has changed."""
+
+    device: str
+    is_available: bool
+    is_pending: bool = False  # it is being checked or mounted
+
+
 MasterEvent = (
     Boot
     | SignalReceived
@@ -520,6 +528,7 @@ MasterEvent = (
     | DaemonStateChanged
     | DaemonNotification
     | LordChanged
+    | DeviceChanged
     | StartTriggered
     | ControlCommand
 )

@@ -216,6 +216,7 @@ if TYPE_CHECKING:
         is_up: bool
         watchdog: Ns
         reaped: list[tuple[int, int]]  # pid, wait status
+        log_settings: NotRequired[dict[str, str | int | None]]  # see `init.log_file`
 
     SavedOutputs = list[tuple[int, Fd]]  # by output of the master
 

@@ -40,6 +40,10 @@ def render_status(
     rows = table.build_rows(daemons, response["monotonic"], sizes)
     color = screen.wants_color(call.options.get("color", "auto"))
     text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
+    if response.get("devices") and not call.names:
+        from lowsuper.ctl.devices import format_devices
+
+        text += "\n" + format_devices(response["devices"])
     if response.get("legions") and not call.names:
         from lowsuper.ctl.table import format_legion_state
 

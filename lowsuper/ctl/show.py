@@ -56,13 +56,24 @@ def _test_states(
 
 
 def why(call: Invocation) -> int:
-    """Print a report for each named daemon, or by default for each unhealthy daemon."""
+    """Report faulty devices, and each named daemon or by default each unhealthy daemon."""
     from time import CLOCK_MONOTONIC, clock_gettime
 
+    from lowsuper.client import Daemon
+    from lowsuper.ctl.devices import format_devices, is_faulty
+
+    may_name_device = any(":" in name for name in call.names)
     with call.connect() as master:
-        daemons = master.status(call.names)
-        names = [each.name for each in daemons.values() if call.names or not _is_healthy(each)]
+        status = master.request("status", names=None if may_name_device else call.names or None)
+        devices = [x for x in status.get("devices", ()) if x["name"] in call.names or is_faulty(x)]
+        daemons = list(map(Daemon, status["daemons"]))
+        if may_name_device:
+            patterns = [name for name in call.names if all(name != x["name"] for x in devices)]
+            daemons = list(master.status(patterns).values()) if patterns else []
+        names = [each.name for each in daemons if call.names or not _is_healthy(each)]
         if call.has("json"):
+            if devices and not names:
+                print_json({"devices": devices})
             for name in names:
                 line = master.request_line("why", name=name)
                 master.parse(line)
@@ -71,10 +82,10 @@ def why(call: Invocation) -> int:
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
-    screen.write(
-        "\n".join(format_why(each, now, color=color, width=screen.width()) for each in reports)
-    )
-    if not reports:
+    sections = [format_devices(devices)] if devices else []
+    sections += (format_why(each, now, color=color, width=screen.width()) for each in reports)
+    screen.write("\n".join(sections))
+    if not sections:
         count = len(daemons)
         screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
     return 0

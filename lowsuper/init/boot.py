@@ -1,6 +1,7 @@
 """Executes the boot steps planned by `lowsuper.init.steps`.
 
-This code runs before the event loop exists and may block. Failed steps are logged.
+This code runs before the event loop exists and may block. Failed steps are logged. Steps that
+access a disk run as jobs, and `init.hotplug` takes over those that do not finish in time.
 """
 
 from __future__ import annotations
@@ -9,15 +10,16 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 from select import POLLIN, poll
-from stat import S_ISBLK
 from time import monotonic_ns
 
-from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
-from lowsuper.core.base.units import Ns, format_duration
+from lowsuper.core.base.errors import LowsuperError, assert_never
+from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.spec.hook import Mount, WriteFile
-from lowsuper.core.spec.machine import RUNTIME_DIR
-from lowsuper.core.spec.values import Command
+from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
+from lowsuper.init import jobs, mount_points
+from lowsuper.init.disk_plan import DAMAGED, NEEDS_REBOOT, RUNNING, JobState, check_key, mount_key
+from lowsuper.init.disks import DiskManager, read_fstab
 from lowsuper.init.steps import (
     AGAIN,
     BOOT_RECORD,
@@ -25,25 +27,23 @@ from lowsuper.init.steps import (
     DONE,
     FAILED,
     FILE_SYSTEMS,
-    READ_ONLY,
-    REMOUNT,
     BringUpLoopback,
     ConfigureDns,
     ConfigureInterface,
     EnableControllers,
     FailStep,
+    FstabMount,
     LoadModules,
     LoadSeed,
-    MountedFileSystem,
     RunCommand,
     SetClock,
     SetHostname,
     SystemState,
     list_devices,
     parse_progress,
-    parse_root_options,
 )
-from lowsuper.linux import native, proc
+from lowsuper.linux import proc
+from lowsuper.linux.devices import device_number
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.network.namespace import bring_up_loopback
 from lowsuper.process.plan import DEFAULT_PATH
@@ -52,17 +52,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.values import Command
     from lowsuper.init.channel import InitChannel
     from lowsuper.init.steps import BootAction, BootProgress, BootStep
 
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
-FSTAB = "/etc/fstab"
-ALL_DEVICES = "*"
-SHELL_ERRORS = (126, 127)  # the shell could not execute the program
 KILL_TIMEOUT_MS = 5000  # time for a boot command to exit after each signal
-FSCK_CORRECTED, FSCK_REBOOT, FSCK_UNCORRECTED = 1, 2, 4  # bits of the exit status of fsck(8)
+MODULES_TIMEOUT = 60 * SECOND  # a driver may read a disk's partition table while it is loaded
 
 
 class RebootRequiredError(LowsuperError):
@@ -73,10 +70,6 @@ class BootInterruptedError(LowsuperError):
     """A shutdown was requested during boot."""
 
 
-class DamagedFileSystemError(LowsuperError):
-    """fsck left errors uncorrected."""
-
-
 class BootRunner:
     """Executes boot steps and logs their results."""
 
@@ -85,8 +78,20 @@ class BootRunner:
         self._log_line, self._channel = log_line, channel
         self.is_debug = False
         self.failures: list[str] = []  # logged error messages
-        self._damaged: set[str] = set()  # devices with errors; see `_checked_devices`
+        self._machine = MachineSpec()
+        self._disks: DiskManager | None = None  # None while the base system is set up
         self._debug_lines: list[str] = []  # success messages, logged only if debugging is enabled
+
+    def configure(self, machine: MachineSpec, system: SystemState) -> None:
+        """Prepare for the steps of a [machine] section."""
+        self._machine, self._disks = machine, DiskManager(machine, system.fstab)
+
+    def allow_writes(self) -> None:
+        """Stop protecting unused mount points for this boot, in case the master needs them."""
+        if self._disks is not None and self._disks.mounts:
+            create_marker(mount_points.UNPROTECTED)
+            for mount in self._disks.mounts:
+                mount_points.unprotect(mount.target)
 
     def run_steps(self, steps: Iterable[BootStep]) -> None:
         """Execute steps in order and record their outcomes.
@@ -127,7 +132,7 @@ class BootRunner:
     def _execute(self, action: BootAction) -> str:  # noqa: PLR0911  # dispatch table
         """Execute a boot action and return a detail for the debug log, which may be empty."""
         match action:
-            case Mount():
+            case Mount() | FstabMount():
                 return self._mount(action)
             case WriteFile():
                 return perform_action(action)
@@ -141,50 +146,78 @@ class BootRunner:
             case FailStep(reason=reason):
                 raise LowsuperError(reason)
             case LoadModules(names=names):
-                return self._load_modules(names)
-            case RunCommand(command=command, is_fsck=is_fsck):
-                return self._run_command(command, is_fsck=is_fsck)
+                jobs.start(key := f"modules {' '.join(names)}", lambda: _load_modules(names))
+                return _result_of(self._wait(key, MODULES_TIMEOUT))
+            case RunCommand(command=command, is_fsck=True):
+                return self._check(command)
+            case RunCommand(command=command):
+                jobs.start(command.text, lambda: jobs.run_command(command.argv))
+                return _result_of(self._wait(command.text, self._machine.disk_timeout))
             case _:
                 return _execute_lazy(action)
 
-    def _run_command(self, command: Command, *, is_fsck: bool) -> str:
-        """Run a command, keeping track of the devices that fsck could not repair."""
-        try:
-            detail = execute(command, self._channel, is_fsck=is_fsck)
-        except DamagedFileSystemError:
-            self._damaged |= _checked_devices(command)
-            raise
-        if is_fsck:
-            self._damaged -= _checked_devices(command)
-        return detail
+    def _check(self, command: Command) -> str:
+        """Run fsck. There is no timeout for the root file system, which every daemon needs."""
+        assert self._disks is not None, "the base system has no fsck step"
+        state = self._disks.read_state()
+        self._disks.start_check(command, state)
+        root = state.mounted.get("/")
+        is_root = root is not None and root.device in state.checked_devices(command)
+        job = self._wait(check_key(command), None if is_root else self._machine.disk_timeout)
+        if job.outcome == NEEDS_REBOOT:
+            raise RebootRequiredError(job.detail)
+        return _result_of(job)
 
-    def _mount(self, mount: Mount) -> str:
-        """Mount a file system; make it read-only if it has uncorrected errors."""
-        make_directory(mount.target)
-        if self._damaged and not mount.flags & READ_ONLY:
-            device = _device_number(mount.source)
-            if mount.flags & REMOUNT:  # the source may be a placeholder such as /dev/root
-                number = os.stat(mount.target).st_dev
-                device = f"{os.major(number)}:{os.minor(number)}" if os.major(number) else device
-            if device and self._damaged & {device, ALL_DEVICES}:
-                self.report_failure(f"{mount.source} has uncorrected errors; mounting it read-only")
-                mount = mount.replace(flags=mount.flags | READ_ONLY)
-        return perform_action(mount)
+    def _mount(self, mount: Mount | FstabMount) -> str:
+        """Mount a file system, or else protect its mount point."""
+        if self._disks is None:
+            assert isinstance(mount, Mount), "the base system does not use fstab"
+            mount_points.create(mount.target)
+            return perform_action(mount)
+        self._disks.start_mount(mount, self._disks.read_state())
+        job = self._wait(mount_key(mount), self._machine.disk_timeout)
+        if job.outcome == DAMAGED:
+            self.report_failure(job.detail)
+            return ""
+        if job.outcome != DONE:
+            mount_points.protect(mount.target)
+        return _result_of(job)
 
-    def _load_modules(self, names: tuple[str, ...]) -> str:
-        """Load kernel modules, with modprobe(8) if available; return a detail for the log."""
-        if find_program("modprobe"):
-            command = Command("modprobe", ("modprobe", "-a", *names))
-            return execute(command, self._channel) + "loaded by modprobe"
-        from lowsuper.init.kmod import load
+    def _wait(self, key: str, timeout: Ns | None) -> JobState:
+        """Return the state of a job once it has finished or the timeout has expired.
 
-        return load(names)
+        Raises:
+            BootInterruptedError: A shutdown request terminated the job.
+        """
+        if (pidfd := jobs.open_pidfd(key)) >= 0:
+            try:
+                is_stopped = not wait_for_exit(pidfd, self._channel, timeout)
+            finally:
+                os.close(pidfd)
+            if is_stopped:
+                raise BootInterruptedError(
+                    f"{key}: interrupted by shutdown: {jobs.read(key).detail}"
+                )
+        return jobs.read(key)
 
 
-def _checked_devices(fsck: Command) -> set[str]:
-    """Return MAJOR:MINOR of the devices that a command names, or ALL_DEVICES if it names none."""
-    words = (word.strip("'\";") for word in fsck.text.split())
-    return {*filter(None, map(_device_number, words))} or {ALL_DEVICES}
+def _result_of(job: JobState) -> str:
+    """Return the detail of a successful job, or raise LowsuperError."""
+    if job.outcome == RUNNING:
+        raise LowsuperError("timed out; continuing in the background")
+    if job.outcome != DONE:
+        raise LowsuperError(job.detail)
+    return job.detail
+
+
+def _load_modules(names: tuple[str, ...]) -> JobState:
+    """Load kernel modules, with modprobe(8) if available."""
+    if find_program("modprobe"):
+        job = jobs.run_command(("modprobe", "-a", *names))
+        return job.replace(detail=job.detail or "loaded by modprobe")
+    from lowsuper.init.kmod import load
+
+    return JobState(DONE, load(names))
 
 
 def _execute_lazy(  # noqa: RET503  # ends in assert_never
@@ -201,10 +234,9 @@ def _execute_lazy(  # noqa: RET503  # ends in assert_never
 
             return load_seed(path)
         case ConfigureInterface(link=link):
-            from lowsuper.network.netlink import configure
+            from lowsuper.init.hotplug import configure_link
 
-            configure(link)
-            return ", ".join((*link.addresses, *link.gateways)) or "up"
+            return _result_of(configure_link(link, waits=True))
         case ConfigureDns(servers=servers):
             from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
 
@@ -221,51 +253,17 @@ def find_program(name: str) -> str:
     return ""
 
 
-def execute(command: Command, channel: InitChannel, *, is_fsck: bool = False) -> str:
-    """Run a command on the console, wait for it to exit and return a detail for the log.
+def wait_for_exit(pidfd: int, channel: InitChannel, timeout: Ns | None) -> bool:
+    """Wait for an exit or the timeout; on a shutdown request, end the process and return False."""
+    started = monotonic_ns()
 
-    Raises:
-        BootInterruptedError: A shutdown request terminated the command.
-        RebootRequiredError: fsck requested a reboot.
-        DamagedFileSystemError: fsck left errors uncorrected.
-        LowsuperError: The command failed.
-    """
-    from lowsuper.core.report.messages import format_status
+    def remaining_ms() -> float | None:
+        return None if timeout is None else max(0, started + timeout - monotonic_ns()) / 1e6
 
-    signals = (_signal.SIGPIPE, _signal.SIGXFSZ)  # Python ignores them
-    program = command.argv[0]
-    try:
-        pid = os.posix_spawnp(program, command.argv, os.environ, setsigdef=signals)
-    except OSError as error:
-        raise KernelError("execute", error.errno or 0, program) from None
-    pidfd = native.pidfd_open(pid)
-    try:
-        is_stopped = not wait_for_exit(pidfd, channel)
-    finally:
-        os.close(pidfd)
-    status = os.waitpid(pid, 0)[1]
-    if is_stopped:
-        raise BootInterruptedError(
-            f"{command.text}: interrupted by shutdown: {format_status(status)}"
-        )
-    code = os.waitstatus_to_exitcode(status)
-    if not code:
-        return ""
-    if is_fsck and code > 0 and not code & ~(FSCK_CORRECTED | FSCK_REBOOT):
-        if code & FSCK_REBOOT:
-            raise RebootRequiredError("fsck repaired a mounted file system")
-        return "errors were corrected"
-    if is_fsck and code > 0 and code & FSCK_UNCORRECTED and code not in SHELL_ERRORS:
-        raise DamagedFileSystemError(format_status(status))
-    raise LowsuperError(format_status(status))
-
-
-def wait_for_exit(pidfd: int, channel: InitChannel) -> bool:
-    """Wait for a child to exit; on a shutdown request, terminate it and return False."""
     poller = poll()
     poller.register(pidfd, POLLIN)
     poller.register(channel.fd, POLLIN)
-    while pidfd not in (ready := dict(poller.poll())):
+    while (ready := dict(poller.poll(remaining_ms()))) and pidfd not in ready:
         if channel.fd in ready:
             channel.receive()
         if channel.is_stopping:
@@ -283,58 +281,24 @@ def wait_for_exit(pidfd: int, channel: InitChannel) -> bool:
 def read_system_state(machine: MachineSpec | None = None) -> SystemState:
     """Collect the system state needed to plan the boot, mounting /proc if necessary.
 
-    With `machine`, also look up the devices and fstab options that its settings refer to.
+    With `machine`, also look up the devices and fstab entries that its settings refer to.
 
     Raises:
         LowsuperError: /proc cannot be mounted.
     """
     if not os.path.exists(proc.MOUNTINFO):
         procfs = next(mount for mount, _ in FILE_SYSTEMS if mount.target == "/proc")
-        make_directory(procfs.target)
+        mount_points.create(procfs.target)
         perform_action(procfs)
-    mounts = tuple(map(describe_mount, proc.mounts()))
+    mounts = tuple(map(mount_points.describe_mount, proc.mounts()))
     system = SystemState(mounts, progress=read_progress())
     if machine is None:
         return system
     devices = list_devices(machine)
     return system.replace(
-        devices=tuple((path, number) for path in devices if (number := _device_number(path))),
-        root_options=parse_root_options(read_file(FSTAB)) if machine.fstab else "",
+        devices=tuple((path, number) for path in devices if (number := device_number(path))),
+        fstab=read_fstab(machine),
     )
-
-
-def describe_mount(mount: proc.MountInfo) -> MountedFileSystem:
-    """Return the facts about a mount that the boot plan depends on."""
-    is_writable = "rw" in mount.super_options.split(",")
-    return MountedFileSystem(
-        mount.mount_point, mount.fstype, mount.source, mount.device, is_writable
-    )
-
-
-def _device_number(path: str) -> str:
-    """Return MAJOR:MINOR of a block device, or "" if the path is not a block device."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return ""
-    if not S_ISBLK(status.st_mode):
-        return ""
-    return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
-
-
-def make_directory(path: str) -> None:
-    """Create a mount point and its parents if they are missing.
-
-    Raises:
-        KernelError: Creation failed, usually because the file system is read-only.
-    """
-    if os.path.exists(path):
-        return  # may be a file, as the target of a bind mount
-    try:
-        os.makedirs(path)
-    except OSError as error:
-        advice = "add this directory to the root file system image"
-        raise KernelError("mkdir", error.errno or 0, path, advice) from None
 
 
 def read_command_line() -> str:

@@ -27,8 +27,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedInit
+    from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.init.hotplug import HotplugManager
     from lowsuper.master.early import EarlyBootDaemons
     from lowsuper.master.process import MasterProcess
 
@@ -45,6 +47,7 @@ KEEPALIVES_PER_TIMEOUT = 4  # keep-alives per watchdog timeout, so that missing 
 INIT_NAME = "lowsuper-init"
 TIMER = "(shutdown)"  # no daemon can have this name
 UP_TIMER = "(up)"
+REAP_TIMER = "(boot jobs)"
 STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
 KILL_MARGIN: Ns = 2 * SECOND
 """How long before lowsuper-init's shutdown deadline the master kills remaining daemons."""
@@ -95,6 +98,8 @@ class InitChannel:
         self._master: MasterProcess | None = None
         self._machine: MachineSpec | None = None
         self._supervisor: Supervisor
+        self._hotplug: HotplugManager | None = None
+        self._log_settings: dict[str, str | int | None] = {}  # as configured; see `init.log_file`
         self._is_up = False
         self._is_configured = False  # lowsuper-init already has the settings and devices
         self._watchdog: Ns = 0  # watchdog timeout, or 0
@@ -122,6 +127,7 @@ class InitChannel:
             "fd": InheritedFd(self.fd),
             "machine": to_plain(self._machine),
             "is_up": self._is_up,
+            "log_settings": self._log_settings,
             "watchdog": self._watchdog,
             "reaped": [*self._reaped.items()],
         }
@@ -138,6 +144,7 @@ class InitChannel:
         restored._machine = from_plain(saved["machine"], find_classes(MODULES))
         restored._is_up, restored._is_configured = bool(saved["is_up"]), True
         restored._reaped, restored._watchdog = dict(saved["reaped"]), saved["watchdog"]
+        restored._log_settings = saved.get("log_settings", {})
         return restored
 
     @property
@@ -185,9 +192,11 @@ class InitChannel:
             self._machine = machine
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
+        self._log_settings = {}
         if spec.logto or spec.logto2:
-            from lowsuper.init.log_file import MEMORY_LOG, replace_unwritable_logs
+            from lowsuper.init.log_file import MEMORY_LOG, log_settings, replace_unwritable_logs
 
+            self._log_settings = log_settings(spec)
             if self._master is None:
                 spec = replace_unwritable_logs(spec, self._report_failure)
             elif self._supervisor.spec.logto == MEMORY_LOG:
@@ -228,9 +237,19 @@ class InitChannel:
             master.loop.set_timer(
                 UP_TIMER, Ns(master.loop.now() + STABLE_UPTIME), self._report_started
             )
+        machine = self._machine or MachineSpec()
+        if machine.mounts or machine.fstab or machine.links:
+            from lowsuper.init.hotplug import HotplugManager
+
+            self._hotplug = master.subsystems.device_setup = HotplugManager(
+                machine, master, lambda: self.is_stopping, self._on_mounts
+            )
         if self._is_configured:
             return
-        machine = self._machine or MachineSpec()
+        # Jobs that exited during the boot steps caused no SIGCHLD that the loop could see.
+        master.loop.set_timer(
+            REAP_TIMER, master.loop.now(), lambda: master.runtime.attempt(master.runtime.reap)
+        )
         if machine.on_crash is not None or machine.shutdown_timeout is not None:
             crash = -1 if machine.on_crash is None else ON_CRASH.index(machine.on_crash)
             self.send(CONFIGURE, crash, (machine.shutdown_timeout or 0) // MILLISECOND)
@@ -238,6 +257,13 @@ class InitChannel:
             self._send_devices(machine)
         except OSError as error:
             master.log_line(str(error))
+
+    def _on_mounts(self, changed: dict[str, DeviceStatus]) -> None:
+        if (master := self._master) is not None and self._log_settings:
+            from lowsuper.init.log_file import follow_mounts
+
+            wanted = master.spec.replace(**self._log_settings)
+            master.runtime.attempt(lambda: follow_mounts(master, wanted, changed))
 
     def _send_devices(self, machine: MachineSpec) -> None:
         """Pass the power button and watchdog descriptors to lowsuper-init."""
@@ -366,6 +392,8 @@ class InitChannel:
         """Save the random seed and notify lowsuper-init, if the master stopped for a shutdown."""
         if self._machine is not None and self._machine.random_seed and self._shutdown_kind:
             self._save_seed(self._machine.random_seed)
+        if self._hotplug is not None and self._shutdown_kind:
+            self._hotplug.unprotect()
         self._master = None
         self.receive()  # a shutdown request may still be unread
         if self._shutdown_kind:

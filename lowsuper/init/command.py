@@ -144,6 +144,7 @@ def boot_system(
     code = serve(arguments, channel)
     channel.finish()
     if code and not (channel.is_up or channel.is_stopping):
+        boot.allow_writes()
         record_failed_start(arguments, code, channel)
     return code
 
@@ -178,6 +179,7 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
 
     machine = read_machine(arguments)
     system = read_system_state(machine)
+    boot.configure(machine, system)
     boot.run_steps(plan_machine(machine, system))
     if not system.progress.is_complete:
         write_progress(OVER)

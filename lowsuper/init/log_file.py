@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from stat import S_ISFIFO
 
+from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.log.master import open_log
 
@@ -12,10 +13,42 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.process import MasterProcess
 
 MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
 MEMORY_LOG_BYTES = 512 << 10  # for the file, and again for its one backup
+_MEMORY_SETTINGS = {
+    "logto": MEMORY_LOG,
+    "logto2": None,
+    "log_maxsize": MEMORY_LOG_BYTES,
+    "log_backups": 1,
+    "log_backupname": None,
+}
+
+
+def follow_mounts(
+    master: MasterProcess, wanted: MasterSpec, changed: dict[str, DeviceStatus]
+) -> None:
+    """Move the log to memory when its disk goes away, and back to the `wanted` file later."""
+    path = wanted.logto2 or wanted.logto or ""
+    states = [each for key, each in changed.items() if key != "/" and is_within(path, key)]
+    is_available = all(each.is_available for each in states)
+    if not states or is_available != (master.spec.logto == MEMORY_LOG):
+        return
+    if is_available:
+        spec = replace_unwritable_logs(wanted, master.log_line)
+    else:  # an open file would also keep the kernel from reusing the device name
+        spec = wanted.replace(**_MEMORY_SETTINGS)
+    master.log.configure(spec.logto2 or spec.logto, spec.log_date, spec.log_format)
+    master.supervisor.spec = spec
+    master.config.configure_logs(spec)
+
+
+def log_settings(spec: MasterSpec) -> dict[str, str | int | None]:
+    """Return the settings that logging to memory overrides."""
+    return {name: getattr(spec, name) for name in _MEMORY_SETTINGS}
 
 
 def replace_unwritable_logs(spec: MasterSpec, report: Callable[[str], None]) -> MasterSpec:
@@ -25,13 +58,7 @@ def replace_unwritable_logs(spec: MasterSpec, report: Callable[[str], None]) -> 
             _probe(path)
         except OSError as error:
             report(f"boot: cannot open {path}: {error.strerror}; logging to {MEMORY_LOG}")
-            return spec.replace(
-                logto=MEMORY_LOG,
-                logto2=None,
-                log_maxsize=MEMORY_LOG_BYTES,
-                log_backups=1,
-                log_backupname=None,
-            )
+            return spec.replace(**_MEMORY_SETTINGS)
     return spec
 
 

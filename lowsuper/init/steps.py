@@ -73,6 +73,17 @@ class RunCommand(Record):
     is_fsck: bool = False  # interpret the exit status as fsck(8) defines it
 
 
+class FstabMount(Record):
+    """Mount an fstab(5) entry with mount(8), which handles labels, helpers and all options."""
+
+    wire_name = "FstabMount"
+
+    source: str
+    target: str
+    fstype: str = "auto"
+    data: str = "defaults"  # the options
+
+
 class LoadSeed(Record):
     """Seed the random number generator from a file, and save a new seed."""
 
@@ -116,6 +127,7 @@ BootAction = (
     | BringUpLoopback
     | FailStep
     | RunCommand
+    | FstabMount
     | LoadSeed
     | SetClock
     | ConfigureInterface
@@ -160,7 +172,7 @@ class SystemState(Record):
     mounts: tuple[MountedFileSystem, ...] = ()  # in mount order
     devices: tuple[tuple[str, str], ...] = ()  # path and MAJOR:MINOR of each fsck device
     progress: BootProgress = BootProgress()
-    root_options: str = ""  # mount options for / in fstab(5)
+    fstab: tuple[FstabMount, ...] = ()
 
 
 class KernelOptions(Record):
@@ -186,8 +198,7 @@ FILE_SYSTEMS = (
 )
 """The standard file systems, each with a flag for whether it is essential to the boot."""
 
-FSTAB = (("mount", "-a"), ("swapon", "-a"))
-"""Commands that apply fstab(5); mount(8) handles labels, mount helpers and all options."""
+SWAPON = Command("swapon -a", ("swapon", "-a"))
 
 
 def parse_command_line(text: str) -> KernelOptions:
@@ -232,13 +243,30 @@ def parse_progress(text: str) -> BootProgress:
     )
 
 
-def parse_root_options(text: str) -> str:
-    """Return the mount options for / in an fstab(5) file, or "" if it has no such entry."""
+def parse_fstab(text: str) -> tuple[FstabMount, ...]:
+    """Return the entries of an fstab(5) file that are mounted at boot, with / first."""
+    entries = []
     for line in text.split("\n"):
-        fields = line.split()
-        if len(fields) > 3 and fields[1] == "/" and not fields[0].startswith("#"):
-            return fields[3]
-    return ""
+        fields = [unescape(field) for field in line.split()[:4]]
+        if len(fields) < 2 or fields[0].startswith("#") or not fields[1].startswith("/"):
+            continue
+        entry = FstabMount(fields[0].replace('"', ""), fields[1].rstrip("/") or "/", *fields[2:])
+        is_manual = "noauto" in entry.data.split(",") and entry.target != "/"
+        if entry.fstype not in ("swap", "ignore") and not is_manual:
+            entries.append(entry)
+    return tuple(sorted(entries, key=lambda entry: entry.target != "/"))
+
+
+def unescape(field: str) -> str:
+    """Decode the escape sequences of getmntent(3)."""
+    for char in " \t\n\\":
+        field = field.replace(f"\\{ord(char):03o}", char)
+    return field
+
+
+def is_standard_mount(entry: MountedFileSystem) -> bool:
+    """Return whether a mount is one of `FILE_SYSTEMS`, which a configured mount may cover."""
+    return any((entry.target, entry.fstype) == (x.target, x.fstype) for x, _ in FILE_SYSTEMS)
 
 
 def plan_base_system(system: SystemState) -> tuple[BootStep, ...]:
@@ -274,10 +302,7 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
     )
     steps += (_plan_fsck(command, system) for command in machine.fsck)
     if machine.fstab:
-        # BusyBox's mount does not read these options from fstab.
-        root = ("mount", "-o", f"remount,{system.root_options}", "/")
-        for argv in ((root,) if system.root_options else ()) + FSTAB:
-            steps.append(_recorded_step(" ".join(argv), RunCommand(Command(" ".join(argv), argv))))
+        steps += _plan_fstab(system)
     steps += _plan_mounts(machine, system)
     steps.append(_recorded_step("clock", SetClock(machine.rtc, machine.random_seed)))
     if machine.random_seed is not None:
@@ -309,7 +334,9 @@ def _record_key(value: object) -> str:
 def _was_attempted(step: BootStep, system: SystemState) -> bool:
     """Return whether a step was already attempted; a mount that was undone does not count."""
     action, progress = step.action, system.progress
-    if isinstance(action, Mount) and all(entry.target != action.target for entry in system.mounts):
+    if isinstance(action, Mount | FstabMount) and all(
+        entry.target != action.target for entry in system.mounts
+    ):
         return step.key in progress.failed
     return step.key in progress.failed or step.key in progress.done
 
@@ -317,11 +344,27 @@ def _was_attempted(step: BootStep, system: SystemState) -> bool:
 def list_devices(machine: MachineSpec) -> Iterable[str]:
     """Yield the device paths named in the fsck commands."""
     for command in machine.fsck:
-        yield from _device_arguments(command)
+        yield from device_arguments(command)
 
 
-def _device_arguments(command: Command) -> list[str]:
-    return [word for word in command.argv if word.startswith("/dev/")]
+def device_arguments(command: Command) -> list[str]:
+    """Return the device paths in a command, including those in a shell script argument."""
+    words = (word.strip("'\";()&|") for argument in command.argv for word in argument.split())
+    return [word for word in words if word.startswith("/dev/") and _is_literal_disk(word)]
+
+
+def _is_literal_disk(path: str) -> bool:
+    return path not in ("/dev/null", "/dev/console") and {*path}.isdisjoint("*?[$`")
+
+
+def _plan_fstab(system: SystemState) -> Iterable[BootStep]:
+    """Yield a step for each entry that is not mounted yet, so that no disk delays another."""
+    mounted = {each.target: each for each in system.mounts if each.target != "/"}
+    for entry in system.fstab:
+        found = mounted.get(entry.target)
+        if found is None or (is_standard_mount(found) and found.source != entry.source):
+            yield _recorded_step(f"mount {entry.target}", entry)
+    yield _recorded_step(SWAPON.text, RunCommand(SWAPON))
 
 
 def _plan_fsck(command: Command, system: SystemState) -> BootStep:
@@ -340,7 +383,7 @@ def _find_busy(command: Command, system: SystemState) -> str:
     boot has begun it may run only if no other device is mounted.
     """
     mounts = [entry for entry in system.mounts if entry.target != "/" or entry.is_writable]
-    if named := _device_arguments(command):
+    if named := device_arguments(command):
         numbers = dict(system.devices)
         in_use = {entry.device for entry in mounts}
         return next((path for path in named if numbers.get(path) in in_use), "")
@@ -366,11 +409,10 @@ def _plan_mounts(machine: MachineSpec, system: SystemState) -> Iterable[BootStep
 
 def _find_earlier(target: str, system: SystemState) -> MountedFileSystem | None:
     """Return the mount that an earlier master or an emergency shell left at `target`, if any."""
-    common = {(entry.target, entry.fstype) for entry, _ in FILE_SYSTEMS}
     mounted = next((entry for entry in reversed(system.mounts) if entry.target == target), None)
     if mounted is None or not system.progress.is_started or target == "/":
         return None
-    return None if (target, mounted.fstype) in common else mounted
+    return None if is_standard_mount(mounted) else mounted
 
 
 def sysctl_name(path: str) -> str:

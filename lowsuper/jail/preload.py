@@ -73,6 +73,7 @@ MODULES = {
         "lowsuper.master.commands",
         "lowsuper.master.command_spawn",
     ),
+    "devices": ("lowsuper.core.master.devices", "lowsuper.master.devices"),
     "templates": ("lowsuper.core.spec.template", "lowsuper.process.variables"),
     "mounts": ("lowsuper.core.spec.protection", "lowsuper.process.private_mounts"),
     "limits": ("lowsuper.cgroup.limits", "lowsuper.jail.cgroups"),
@@ -195,6 +196,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "master": True,
         "pidfile": any(each.pidfile for each in daemons),
         "commands": has_lifecycle_commands(spec),
+        "devices": any(each.devices for each in daemons),
         "templates": any(
             each.env_default
             or each.env_expand

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent, MasterEvent
     from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.jail.channel import InnerChannel
@@ -293,6 +294,12 @@ class MasterProcess:
         """This node's view of each legion, by name."""
         legions = self.subsystems.legions
         return {} if legions is None else legions.views
+
+    @property
+    def devices(self) -> Mapping[str, DeviceStatus]:
+        """The state of each mount and link, by name."""
+        devices = self.subsystems.devices
+        return {} if devices is None else devices.states
 
     # Hooks.
 

@@ -157,6 +157,8 @@ class MasterRestorer:
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
                 master.runs.reactivate(daemon, state)
+        with self._step("the mounts and links"):
+            master.subsystems.configure_devices(spec, is_resumed=True)
         with self._step("the legion deadlines"):
             if master.subsystems.legions is not None:
                 master.subsystems.legions.restore_fences()

@@ -1,4 +1,4 @@
-"""The master's optional features: statistics, legions, schedules and socket activation.
+"""The master's optional features: statistics, legions, schedules, devices and socket activation.
 
 A subsystem is imported and created when a configuration first needs it. It then stays, and receives
 every later configuration.
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.master import LegionManager
     from lowsuper.master import legions
+    from lowsuper.master.devices import DeviceMonitor, DeviceSetup
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process import activation
     from lowsuper.process.activation import SocketActivation
@@ -41,6 +42,8 @@ class OptionalSubsystems:
     """Creates the optional subsystems on demand, and forwards changes to them."""
 
     legions: LegionManager | None = None
+    devices: DeviceMonitor | None = None
+    device_setup: DeviceSetup | None = None  # set under lowsuper-init
     _stats: StatsServer | None = None
     _schedule: DaemonScheduler | None = None
     _activation: SocketActivation | None = None
@@ -95,7 +98,8 @@ class OptionalSubsystems:
         self._supervisor = supervisor
 
     def start(self, spec: MasterSpec) -> None:
-        """Start the legions and the schedule of the first configuration."""
+        """Start the devices, legions and schedule of the first configuration."""
+        self._runtime.attempt(lambda: self.configure_devices(spec))
         self._configure_legions(spec, None)
         self._configure_schedule(spec)
 
@@ -106,8 +110,22 @@ class OptionalSubsystems:
         except (LowsuperError, OSError) as error:
             self._master.log_line(str(error))
         self._runtime.attempt(
-            lambda: self._configure_legions(spec, None), lambda: self._configure_schedule(spec)
+            lambda: self.configure_devices(spec),
+            lambda: self._configure_legions(spec, None),
+            lambda: self._configure_schedule(spec),
         )
+
+    def configure_devices(self, spec: MasterSpec, *, is_resumed: bool = False) -> None:
+        """Watch the mounts and links of a configuration. `is_resumed` is true after a re-exec."""
+        if self.devices is None:
+            if self.device_setup is None and not any(each.devices for each in spec.daemons):
+                return
+            from lowsuper.master.devices import DeviceMonitor
+
+            self.devices = DeviceMonitor(
+                self._runtime.loop, self._supervisor, self._master.log_event, self.device_setup
+            )
+        self.devices.configure(spec, is_resumed=is_resumed)
 
     def _configure_legions(self, spec: MasterSpec, saved: SavedLegions | None) -> None:
         if self.legions is None:
@@ -219,6 +237,8 @@ class OptionalSubsystems:
             attempt(self._schedule.close)
         if self._activation is not None:
             attempt(self._activation.close)
+        if self.devices is not None:
+            attempt(self.devices.close)
 
     def close_stats(self) -> None:
         """Close the stats and metrics sockets."""

@@ -64,13 +64,13 @@ def find_index(name: str, timeout: float = TIMEOUT) -> int:
         monitor.close()
 
 
-def configure(link: NetworkLink) -> None:
+def configure(link: NetworkLink, timeout: float = TIMEOUT) -> None:
     """Bring up an interface and add its addresses and default routes, keeping existing addresses.
 
     Raises:
         KernelError: The interface does not exist or the kernel rejected a change.
     """
-    index = find_index(link.name)
+    index = find_index(link.name, timeout)
     netlink = NetlinkClient()
     step = f"bring up {link.name}"
     try:

@@ -332,6 +332,7 @@ class SimulatedMaster:
         if missing:  # dependency changes take effect immediately
             now = next((d.requires for d in self.spec_now.daemons if d.name == name), missing)
             missing = [other for other in missing if other in now]
+        missing = [x for x in missing if x not in self.supervisor.master.available_devices]
         self.rule(not missing, f"{name}.{run} was started without {missing}")
         times = self.spawned.setdefault(name, [])
         if times and self.requested.get(name, -1) < times[-1]:

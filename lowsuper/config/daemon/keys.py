@@ -381,6 +381,13 @@ def parse_names(text: str) -> tuple[str, ...]:
     return readiness.parse_names(text)
 
 
+def parse_dependencies(text: str) -> tuple[str, ...]:
+    """Parse a list of daemons, mounts and links."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_dependencies(text)
+
+
 def parse_output(text: str) -> object:
     """Parse a daemon's log destination."""
     from lowsuper.config.daemon import logs
@@ -474,9 +481,9 @@ KEYS = (
     KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
     KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
     KeyDefinition(("notify_access",), parse_access, "notify_access", "main|all"),
-    KeyDefinition(("requires",), parse_names, "requires", values.NAMES, adds=True),
-    KeyDefinition(("wants",), parse_names, "wants", values.NAMES, adds=True),
-    KeyDefinition(("after",), parse_names, "after", values.NAMES, adds=True),
+    KeyDefinition(("requires",), parse_dependencies, "requires", values.NAMES, adds=True),
+    KeyDefinition(("wants",), parse_dependencies, "wants", values.NAMES, adds=True),
+    KeyDefinition(("after",), parse_dependencies, "after", values.NAMES, adds=True),
     KeyDefinition(("at",), schedule_parser("at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True),
     KeyDefinition(("every",), schedule_parser("every"), "every", values.TIME),
     KeyDefinition(("timezone",), _parse_text, "timezone", "ZONE"),

@@ -56,6 +56,19 @@ def parse_names(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(words))
 
 
+def parse_dependencies(text: str) -> tuple[str, ...]:
+    """Parse a list like `parse_names`, but also accept `mount:PATH`."""
+    if "/" not in text:
+        return parse_names(text)
+    from lowsuper.config.daemon.devices import parse_mount
+
+    words = text.replace(",", " ").replace(";", " ").split()
+    names = (
+        parse_mount(x) if x.startswith("mount:") and "/" in x else parse_names(x)[0] for x in words
+    )
+    return tuple(dict.fromkeys(names))
+
+
 def parse_ready(text: str) -> ProbeSpec:
     """Parse a readiness probe of the form `KIND[:TARGET]`."""
     kind, colon, target = text.strip().partition(":")
@@ -281,6 +294,10 @@ def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Itera
                         "remove the dependency",
                         True,
                     )
+                elif other in daemon.devices:
+                    from lowsuper.config.daemon.devices import check_device
+
+                    yield from ((daemon.name, key, *each, True) for each in check_device(other))
                 elif other not in names:
                     if other not in suggestions and len(suggestions) < _MAX_SUGGESTIONS:
                         suggestions[other] = nearest_name(other, names)

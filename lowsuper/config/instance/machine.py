@@ -128,6 +128,11 @@ def parse_on_crash(text: str) -> str:
     return _choose(text, ON_CRASH)
 
 
+def parse_on_fsck_error(text: str) -> str:
+    """Parse how to mount a file system that has uncorrected errors."""
+    return _choose(text, ("read-only", "read-write"))
+
+
 def _choose(text: str, choices: Sequence[str]) -> str:
     if text not in choices:
         raise ValueError(f"must be one of {', '.join(choices)}")
@@ -142,8 +147,8 @@ def parse_watchdog(text: str) -> units.Ns:
     return time
 
 
-def parse_shutdown_timeout(text: str) -> units.Ns:
-    """Parse the system shutdown timeout."""
+def parse_timeout(text: str) -> units.Ns:
+    """Parse the disk timeout or the system shutdown timeout."""
     time = units.parse_duration(text)
     if not units.SECOND <= time <= 86_400 * units.SECOND:
         raise ValueError("must be between 1 second and 1 day")
@@ -160,6 +165,8 @@ MACHINE_KEYS = (
     KeyDefinition(("modules",), parse_modules, "modules", values.NAMES, adds=True),
     KeyDefinition(("sysctl",), parse_sysctl, "sysctl", "NAME=VALUE", adds=True),
     KeyDefinition(("fsck",), parse_fsck, "fsck", values.COMMAND, adds=True),
+    KeyDefinition(("on_fsck_error",), parse_on_fsck_error, "on_fsck_error", "read-only|read-write"),
+    KeyDefinition(("disk_timeout",), parse_timeout, "disk_timeout", values.TIME),
     KeyDefinition(("fstab",), units.parse_bool, "fstab", values.BOOLEAN),
     KeyDefinition(("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True),
     KeyDefinition(("rtc",), units.parse_bool, "rtc", values.BOOLEAN),
@@ -171,7 +178,7 @@ MACHINE_KEYS = (
         ("power_button",), parse_button, "power_button", "poweroff|reboot|halt|kexec|none"
     ),
     KeyDefinition(("on_crash",), parse_on_crash, "on_crash", "shell|reboot|hold"),
-    KeyDefinition(("shutdown_timeout",), parse_shutdown_timeout, "shutdown_timeout", values.TIME),
+    KeyDefinition(("shutdown_timeout",), parse_timeout, "shutdown_timeout", values.TIME),
 )
 """Every key of [machine]."""
 
@@ -231,6 +238,7 @@ def create_dhcp_client(link: NetworkLink, origin: ConfigOrigin) -> DaemonSpec:
         ready=ProbeSpec("file", f"{LEASE_SCRIPT}.{link.name}"),
         pidfile=f"{LEASE_SCRIPT}.{link.name}.pid",
         daemonize=True,
+        requires=(f"link:{link.name}",),
     )
 
 

@@ -53,13 +53,27 @@ def without(names: Names, name: str) -> Names:
 
 
 def is_ordered(daemon: DaemonSpec) -> bool:
-    """Return whether a daemon's start depends on others."""
+    """Return whether a daemon's start depends on other daemons."""
+    if daemon.devices:
+        return len({*daemon.requires, *daemon.wants, *daemon.after}) > len(daemon.devices)
     return bool(daemon.requires or daemon.wants or daemon.after)
 
 
 def has_order(spec: MasterSpec) -> bool:
-    """Return whether any daemon's start depends on others."""
+    """Return whether any daemon's start depends on other daemons."""
     return any(map(is_ordered, spec.daemons))
+
+
+def find_unmet_devices(daemon: DaemonSpec, state: MasterState) -> Names:
+    """Return the mounts and links that currently prevent a daemon from starting."""
+    if not daemon.devices:
+        return ()
+    return tuple(
+        name
+        for name in daemon.devices
+        if name in state.pending_devices
+        or (name in daemon.requires and name not in state.available_devices)
+    )
 
 
 def find_waiting(spec: MasterSpec, state: MasterState) -> frozenset[str]:
@@ -132,9 +146,13 @@ def exclude_covered(spec: MasterSpec, names: Collection[str], daemons: Daemons) 
 def start(state: MasterState, daemons: Sequence[DaemonSpec]) -> Result:
     """Start inactive daemons in file order; queue those that must wait for other daemons."""
     successors = find_successors(state)
-    queued = tuple(each.name for each in daemons if is_ordered(each) or each.name in successors)
+    queued = tuple(
+        each.name for each in daemons if is_ordered(each) or each.devices or each.name in successors
+    )
     immediate = tuple(
-        each.name for each in daemons if not (is_ordered(each) or each.name in successors)
+        each.name
+        for each in daemons
+        if not (is_ordered(each) or each.devices or each.name in successors)
     )
     state = state.replace(
         active_count=state.active_count + len(immediate), waiting=(*state.waiting, *queued)
@@ -150,6 +168,7 @@ def start_waiting(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
         return state, ()
     specs = index_of(spec).by_name
     required = index_of(spec).required
+    state, logs = _block_on_devices(specs, state) if index_of(spec).has_devices else (state, ())
     state, actions = _block_unsatisfiable(specs, required, state, daemons)
     successors = find_successors(state)
     pending = _find_pending(state)
@@ -162,10 +181,11 @@ def start_waiting(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
         and _can_start(
             specs[name], _find_required(specs[name], state, pending, daemons), unready, pending
         )
+        and not find_unmet_devices(specs[name], state)
     )
     # The outcome of the previous run must not be mistaken for that of the pending start.
     stale = [n for n in state.waiting if type(daemons.get(n)) is Finished and n not in eligible]
-    actions = (*actions, *(Dispatch(name, ResetFailures()) for name in stale))
+    actions = (*logs, *actions, *(Dispatch(name, ResetFailures()) for name in stale))
     if not eligible:
         return state, actions
     state = state.replace(
@@ -247,6 +267,16 @@ def _can_start(daemon: DaemonSpec, required: Names, unready: set[str], pending: 
 def _find_pending(state: MasterState) -> set[str]:
     """Return the daemons whose first start attempt is in progress or still expected."""
     return set(state.waiting).difference(state.blocked).union(state.starting, state.restarting)
+
+
+def _block_on_devices(specs: dict[str, DaemonSpec], state: MasterState) -> Result:
+    """Mark queued daemons as blocked if they wait for a device, which may never appear."""
+    users = [name for name in state.waiting if specs[name].devices and name not in state.blocked]
+    unmet = {name: found[0] for name in users if (found := find_unmet_devices(specs[name], state))}
+    if not unmet:
+        return state, ()
+    logs = tuple(Log(DependencyUnavailable(*pair, started=False)) for pair in unmet.items())
+    return _block(state, tuple(unmet)), logs
 
 
 def _block_unsatisfiable(
@@ -414,6 +444,7 @@ def resume_restarts(spec: MasterSpec, state: MasterState, daemons: Daemons) -> R
         daemon.name
         for daemon in index_of(spec).select(waiting)
         if daemon.name not in to_stop
+        and not find_unmet_devices(daemon, state)
         and all(name in serving for name in find_unmet_dependencies(daemon, daemons))
     )
     state = state.replace(restart_waiting=tuple(name for name in waiting if name not in eligible))
@@ -425,7 +456,7 @@ def _awaits_dependencies(state: State | None) -> bool:
 
 
 def find_unmet_dependencies(daemon: DaemonSpec, daemons: Daemons) -> Names:
-    """Return the dependencies that currently prevent a daemon from restarting.
+    """Return the daemons that currently prevent a daemon from restarting.
 
     A `requires` dependency must be ready. A `wants` dependency is awaited only while it is
     starting, or is about to restart after a stable run.
@@ -434,7 +465,7 @@ def find_unmet_dependencies(daemon: DaemonSpec, daemons: Daemons) -> Names:
         name
         for names, is_unmet in ((daemon.requires, _is_unready), (daemon.wants, _is_starting))
         for name in names
-        if is_unmet(daemons.get(name, Down()))
+        if is_unmet(daemons.get(name, Down())) and name not in daemon.devices
     )
     if not daemon.replica_sets:
         return unmet
@@ -468,7 +499,7 @@ def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
     todo = [name for name in names if name in specs]
     while todo:
         name = todo.pop()
-        if name not in found:
+        if name not in found and name in specs:
             found.add(name)
             todo += [*specs[name].requires, *specs[name].wants]
     return index_of(spec).in_file_order(found)
@@ -498,6 +529,8 @@ def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
     ):
         return False
     if any(is_scheduled(each) or each.start == ON_DEMAND for each in spec.daemons):
+        return False
+    if any(find_unmet_devices(each, state) and each.name in state.blocked for each in spec.daemons):
         return False
     # A daemon that is still Down was never started, because a required dependency failed.
     pending = {*state.waiting, *state.manually_stopped, *state.restarting}.difference(state.blocked)

@@ -21,6 +21,8 @@ class DaemonIndex:
         self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
         self.dependents = [each for each in daemons if each.requires]
         self.required: set[str] = set().union(*{each.requires for each in self.dependents})
+        self.required.intersection_update(self.by_name)  # omit mounts and links
+        self.has_devices = any(each.devices for each in daemons)
 
     def in_file_order(self, names: Iterable[str]) -> tuple[str, ...]:
         """Sort names, omitting duplicates and those that are not configured."""

@@ -26,6 +26,7 @@ from lowsuper.core.events import (
     DaemonFileTouched,
     DaemonFinished,
     DaemonStateChanged,
+    DeviceChanged,
     Dispatch,
     DropPrivileges,
     ExitMaster,
@@ -210,6 +211,12 @@ def _handle_event(  # noqa: C901, PLR0912
                 return state, ()
             state, actions = legion.on_lord_changed(spec, state, event, daemons)
             # A cancelled start may have been the last one that the current task was waiting for.
+            state, more = _advance(spec, state, daemons, now)
+            return state, (*actions, *more)
+        case DeviceChanged():
+            from lowsuper.core.master import devices
+
+            state, actions = devices.on_changed(spec, state, event, daemons)
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
         case StartTriggered(names=names):

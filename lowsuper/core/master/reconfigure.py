@@ -325,4 +325,7 @@ def reload_all(
     state = state.replace(pending_starts=pending + len(autostart), tasks=(STARTED,))
     state, disallowed_stops = legion.stop_disallowed(state, spec.daemons, daemons)
     state, starts = dependencies.start(state, inactive)
+    if state.waiting:  # for a mount or link
+        state, more = dependencies.start_waiting(spec, state, daemons)
+        starts = (*starts, *more)
     return state, (*actions, *disallowed_stops, *starts)

@@ -124,6 +124,8 @@ class MasterState(Record):
     stop_queue: tuple[tuple[str, str], ...] = ()  # (daemon, stop mode); dependents must stop first
     stopping: tuple[str, ...] = ()  # sent a stop event, and not down yet
     blocked: tuple[str, ...] = ()  # waiting daemons with an unavailable required dependency
+    available_devices: tuple[str, ...] = ()  # mounts and links that satisfy `requires`
+    pending_devices: tuple[str, ...] = ()  # mounts that `wants` and `after` still wait for
 
 
 if TYPE_CHECKING:

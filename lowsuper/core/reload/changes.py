@@ -169,6 +169,6 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     return tuple(
         field
         for field in before.__match_args__
-        if field not in ("origin", "stem", "replica_sets", *unknown)
+        if field not in ("origin", "stem", "replica_sets", "devices", *unknown)
         and getattr(before, field) != getattr(after, field)
     )

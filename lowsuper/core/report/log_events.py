@@ -494,6 +494,16 @@ class ActionThrottled(Record):
     delay: Ns
 
 
+class DeviceStateChanged(Record):
+    """A mount or network link has changed state."""
+
+    wire_name = "DeviceState"
+
+    device: str
+    state: str
+    detail: str
+
+
 class RequestIgnored(Record):
     """A request was ignored because it is unsupported or currently impossible."""
 
@@ -561,6 +571,7 @@ MasterLogEvent = (
     | ReloadCompleted
     | LeadershipLost
     | LegionLogLine
+    | DeviceStateChanged
     | RequestIgnored
     | ActionThrottled
     | ShutdownCompleted

@@ -174,7 +174,8 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one cas
             return f"{key}: {detail}"
         case log_events.DependencyUnavailable(dependency=other, started=started):
             verb = "stopping" if started else "not starting"
-            return f"{verb} until required daemon {other} is ready"
+            subject = other if other.startswith(("mount:", "link:")) else f"required daemon {other}"
+            return f"{verb} until {subject} is ready"
         case log_events.StartRefusedNotLord(legion=legion):
             return f"not started: this node is not the lord of legion {legion}"
         case log_events.ScheduledRunSkipped():
@@ -311,6 +312,8 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
             return f"legion {legion}: {why}: stopping {_format_daemon_count(count)}"
         case log_events.ActionThrottled(action=action, delay=delay):
             return f"{action}: triggered too often; delayed by {format_duration(delay)}"
+        case log_events.DeviceStateChanged(device=device, state=state, detail=detail):
+            return f"{device}: {state} ({detail})" if detail else f"{device}: {state}"
         case log_events.RequestIgnored(request=summary, reason=reason):
             return f"{summary}: ignored, {reason}"
         case log_events.ShutdownCompleted(code=code):

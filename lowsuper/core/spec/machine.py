@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.hook import Mount, WriteFile
 from lowsuper.core.spec.values import Command
 
@@ -53,6 +54,8 @@ class MachineSpec(Record):
     power_button: str = "poweroff"  # one of SHUTDOWN_MODES, or "none"
     on_crash: str | None = None  # one of ON_CRASH; None: keep the setting of lowsuper-init
     shutdown_timeout: Ns | None = None  # None: keep the setting of lowsuper-init
+    on_fsck_error: str = "read-only"  # or "read-write": how to mount despite uncorrected errors
+    disk_timeout: Ns = 30 * SECOND  # how long the boot waits for each check or mount
 
 
 def dhcp_daemon_name(link: NetworkLink) -> str:

@@ -151,6 +151,7 @@ class DaemonSpec(Record):
     protect_system: str = ""  # "true", "full" or "strict"
     protect_home: str = ""  # "true", "read-only" or "tmpfs"
     standard_mounts: bool = False  # provide /dev, /proc and so on in a disposable `root`
+    devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
 
 
 class ControlRule(Record):

@@ -12,7 +12,8 @@ import pytest
 
 from lowsuper.core.spec.machine import HALT, LEASE_SCRIPT, POWEROFF, REBOOT
 from lowsuper.init import channel, steps
-from lowsuper.init.boot import describe_mount, parse_hostname
+from lowsuper.init.boot import parse_hostname
+from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
 from tests.support.machines import Machine
 from tests.support.masters import needs_root, wait_text

@@ -39,6 +39,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopping,
     DaemonStuck,
     DependencyUnavailable,
+    DeviceStateChanged,
     HealthCheckFailed,
     HookFailed,
     HookOutput,
@@ -404,6 +405,7 @@ LINES = [
         RequestIgnored("reload (SIGHUP)", "it is stopping"),
         "reload (SIGHUP): ignored, it is stopping",
     ),
+    (DeviceStateChanged("link:eth0", "down", ""), "link:eth0: down"),
     (ActionThrottled("reload", SECOND), "reload: triggered too often; delayed by 1 s"),
     (ShutdownCompleted(3), "shutdown complete; exit status 3"),
 ]

@@ -26,8 +26,8 @@ from lowsuper.init.steps import (
     SetClock,
     SystemState,
     parse_command_line,
+    parse_fstab,
     parse_progress,
-    parse_root_options,
     plan_base_system,
     plan_machine,
     sysctl_name,
@@ -136,20 +136,17 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     assert go_on(over_tmp, again) == [*over_tmp.mounts]
 
 
-def test_root_is_remounted_according_to_fstab():
-    text = "#/dev/sda1 / ext4 ro\n\nUUID=1 /data ext4 ro\nUUID=2\t/ ext4 rw,noatime 0 1\nproc\n"
-    assert parse_root_options("/dev/vda2 /data ext4 rw 0 2\n") == ""
-
-    def plan(options):
-        deeds = [
-            each.action
-            for each in plan_machine(MachineSpec(fstab=True), SystemState(root_options=options))
-        ]
-        return [action.command.text for action in deeds if isinstance(action, RunCommand)]
-
-    rest = ["mount -a", "swapon -a"]
-    assert plan(parse_root_options(text)) == ["mount -o remount,rw,noatime /", *rest]
-    assert plan("") == rest
+def test_fstab_entries_are_mounted_separately_with_the_root_first():
+    text = (
+        '#/dev/sda1 / ext4 ro\n\nUUID="1" /a\\040b/ ext4 ro\nUUID=2\t/ ext4 rw,noatime 0 1\nproc\n'
+        "/dev/sr0 /cd auto noauto\n/swap none swap sw\nproc /proc proc\nLABEL=x /data ext4 rw\n"
+    )
+    system = SystemState((*COMMON, ROOT, DATA), fstab=parse_fstab(text))
+    assert [step.action for step in plan_machine(MachineSpec(fstab=True), system)[1:-1]] == [
+        boot.FstabMount("UUID=2", "/", "ext4", "rw,noatime"),
+        boot.FstabMount("UUID=1", "/a b", "ext4", "ro"),
+        RunCommand(boot.SWAPON),
+    ]
 
 
 def test_check_skips_mounted_file_systems_except_a_read_only_root():

@@ -1,0 +1,219 @@
+"""Decides when a file system can be checked and mounted, without doing any I/O.
+
+The same rules apply during the boot and to disks that appear later. `init.disks` collects the facts
+and starts the jobs.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.devices import PENDING, DeviceStatus, is_within
+from lowsuper.init.steps import (
+    DONE,
+    FAILED,
+    READ_ONLY,
+    FstabMount,
+    device_arguments,
+    is_standard_mount,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from lowsuper.core.spec.hook import Mount
+    from lowsuper.core.spec.values import Command
+    from lowsuper.init.steps import MountedFileSystem
+
+    AnyMount = Mount | FstabMount
+
+# Outcomes of a job, in addition to DONE and FAILED.
+DEFERRED, RUNNING, DAMAGED, NEEDS_REBOOT = "deferred", "running", "damaged", "reboot"
+ALL_DEVICES = "*"
+_TAGS = ("UUID=", "LABEL=", "PARTUUID=", "PARTLABEL=")
+
+
+class JobState(Record):
+    """The state of the latest attempt to check, mount or configure a device."""
+
+    outcome: str = ""  # empty if the step is not part of this boot
+    detail: str = ""  # for messages; while RUNNING, the pid and start time
+    media: str = ""  # identifies the hardware; the step is repeated only if this changes
+
+
+def check_key(command: Command) -> str:
+    """Return the job key of an fsck command."""
+    return f"fsck {command.text}"
+
+
+def mount_key(mount: AnyMount) -> str:
+    """Return the job key of a mount."""
+    return f"mount {mount.source} {mount.target}"
+
+
+def is_tagged(mount: AnyMount) -> bool:
+    """Return whether a mount's device is given by label or UUID, and so is unknown in advance."""
+    return mount.source.startswith(_TAGS)
+
+
+def is_read_only(mount: AnyMount) -> bool:
+    """Return whether a mount is configured as read-only."""
+    if isinstance(mount, FstabMount):
+        return "ro" in mount.data.split(",")
+    return bool(mount.flags & READ_ONLY)
+
+
+class DiskState(Record):
+    """The configured checks and mounts, and a snapshot of their devices and jobs."""
+
+    checks: tuple[Command, ...]
+    mounts: tuple[AnyMount, ...]
+    jobs: Mapping[str, JobState]
+    mounted: Mapping[str, MountedFileSystem]  # the top mount at each configured target
+    numbers: Mapping[str, str]  # MAJOR:MINOR by path; "" if missing; no entry if not a disk
+    media: Mapping[str, str]  # see `linux.devices.list_media`
+    busy: frozenset[str]  # MAJOR:MINOR of all mounted devices
+
+    def job_of(self, mount: AnyMount) -> JobState:
+        """Return the state of a mount's job."""
+        return self.jobs.get(mount_key(mount), JobState())
+
+    def find_mounted(self, mount: AnyMount) -> MountedFileSystem | None:
+        """Return the file system at a mount's target, unless the mount has yet to replace it."""
+        found = self.mounted.get(mount.target)
+        if found is not None and self.job_of(mount).outcome in (DEFERRED, FAILED):
+            is_initial = not found.is_writable if mount.target == "/" else is_standard_mount(found)
+            return None if is_initial else found
+        return found
+
+    def device_of(self, mount: AnyMount) -> str:
+        """Return MAJOR:MINOR of a mount's block device, or "" if it has none or it is unknown."""
+        found = self.mounted.get(mount.target)
+        if found is not None and found.device in self.media:
+            return found.device  # the source may be a placeholder such as /dev/root
+        return self.numbers.get(mount.source, "")
+
+    def checked_devices(self, check: Command) -> list[str]:
+        """Return MAJOR:MINOR of the present devices of a check; ALL_DEVICES if it names none."""
+        named = [self.numbers[path] for path in device_arguments(check) if path in self.numbers]
+        return list(filter(None, named)) if named else [ALL_DEVICES]
+
+    def media_of_check(self, check: Command) -> str:
+        """Identify the media that a check would examine."""
+        if any(tag in check.text for tag in _TAGS):
+            return " ".join(self.media.values())
+        return " ".join(self.media.get(number, "") for number in self.checked_devices(check))
+
+    def media_of(self, mount: AnyMount) -> str:
+        """Identify the media that a mount might use."""
+        if is_tagged(mount):
+            return " ".join(self.media.values())
+        return self.media.get(self.device_of(mount), "")
+
+    def find_checks(self, mount: AnyMount) -> list[Command]:
+        """Return the checks that may concern a mount."""
+        if device := self.device_of(mount):
+            wanted = {device, ALL_DEVICES}
+            return [each for each in self.checks if wanted.intersection(self.checked_devices(each))]
+        return list(filter(self.checked_devices, self.checks)) if is_tagged(mount) else []
+
+    def find_damaged(self) -> set[str]:
+        """Return the devices whose last check left errors; see `checked_devices`."""
+        damaged: set[str] = set()
+        for check in self.checks:
+            outcome = self.jobs[check_key(check)].outcome
+            if outcome in (DAMAGED, NEEDS_REBOOT):
+                damaged.update(self.checked_devices(check))
+            elif outcome == DONE:
+                damaged.difference_update(self.checked_devices(check))
+        return damaged
+
+    def find_parents(self, mount: AnyMount) -> list[AnyMount]:
+        """Return the earlier mounts that hold a mount's target, source or overlay directories."""
+        options = mount.data.replace("=", ",").replace(":", ",").split(",")
+        parents = []
+        for other in self.mounts:
+            if other.target == mount.target:
+                break
+            paths = (mount.target, mount.source, *options)
+            if other.target != "/" and any(is_within(path, other.target) for path in paths):
+                parents.append(other)
+        return parents
+
+    def check_obstacle(self, check: Command) -> str:
+        """Return why a check cannot start yet, or ""."""
+        devices = set(self.checked_devices(check))
+        if not devices:
+            return "the device is not present"
+        for other in self.checks:
+            if other != check and self.jobs[check_key(other)].outcome == RUNNING:
+                others = set(self.checked_devices(other))
+                if devices & others or ALL_DEVICES in devices | others:
+                    return f"waiting for {other.text}"
+        return ""
+
+    def mount_obstacle(self, mount: AnyMount) -> DeviceStatus | None:
+        """Return why a file system cannot be mounted yet, or None."""
+        if self.numbers.get(mount.source) == "" and mount.target != "/":
+            return None if self.device_of(mount) else _absent(mount)
+        for parent in self.find_parents(mount):
+            if parent.target not in self.mounted:
+                is_pending = self.describe(parent).state == PENDING
+                state = PENDING if is_pending else "missing"
+                return DeviceStatus(state, f"{parent.target} is not mounted")
+        for check in self.find_checks(mount):
+            job = self.jobs[check_key(check)]
+            if job.outcome == RUNNING or (job.outcome == DEFERRED and self._is_due(check, mount)):
+                return DeviceStatus(PENDING, f"waiting for {check.text}")
+        return None
+
+    def is_removed(self, mount: AnyMount) -> bool:
+        """Return whether a file system is still mounted although its medium is gone."""
+        found, job = self.mounted.get(mount.target), self.job_of(mount)
+        if found is None or mount.target == "/" or job.outcome not in (DONE, DAMAGED):
+            return False
+        number = job.media.partition("@")[0]
+        # Btrfs and FUSE report an anonymous device, and Btrfs can survive the loss of a disk.
+        return found.device == number and number not in self.media
+
+    def needs_mounting(self, mount: AnyMount) -> bool:
+        """Return whether a mount was deferred, or its medium has changed since the last attempt."""
+        job = self.job_of(mount)
+        if job.outcome in ("", RUNNING) or self.find_mounted(mount) is not None:
+            return False
+        if job.outcome in (DONE, DAMAGED):  # an operator has unmounted it
+            return bool(job.media) and job.media not in self.media_of(mount).split()
+        return job.outcome == DEFERRED or job.media != self.media_of(mount)
+
+    def next_check(self, mount: AnyMount) -> Command | None:
+        """Return the first check that has to run before a late mount, if any."""
+        return next((each for each in self.find_checks(mount) if self._is_due(each, mount)), None)
+
+    def _is_due(self, check: Command, mount: AnyMount) -> bool:
+        job, devices = self.jobs[check_key(check)], self.checked_devices(check)
+        if job.outcome in ("", RUNNING) or not self.busy.isdisjoint(devices):
+            return False
+        if ALL_DEVICES in devices and mount.source not in check.text:
+            return False  # it might write to any mounted device
+        return job.outcome == DEFERRED or job.media != self.media_of_check(check)
+
+    def describe(self, mount: AnyMount) -> DeviceStatus:
+        """Return the state of a mount."""
+        job, found = self.job_of(mount), self.find_mounted(mount)
+        if self.is_removed(mount):
+            return _absent(mount)
+        if job.outcome == RUNNING:
+            return self.mount_obstacle(mount) or DeviceStatus(PENDING, f"mounting {mount.source}")
+        if found is None:
+            failure = DeviceStatus(FAILED, job.detail) if job.outcome == FAILED else None
+            return self.mount_obstacle(mount) or failure or DeviceStatus("missing", "not mounted")
+        if job.outcome == DAMAGED:
+            is_available = found.is_writable or is_read_only(mount)
+            mode = "read-write" if found.is_writable else "read-only"
+            detail = f"{mount.source} has uncorrected errors and is mounted {mode}"
+            return DeviceStatus(DAMAGED, detail, is_available, found.device)
+        return DeviceStatus("mounted", found.source, is_available=True, identity=found.device)
+
+
+def _absent(mount: AnyMount) -> DeviceStatus:
+    return DeviceStatus("missing", f"{mount.source} is not present")

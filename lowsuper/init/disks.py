@@ -1,0 +1,189 @@
+"""Checks, mounts and detaches the file systems of the [machine] section; see `init.disk_plan`."""
+
+from __future__ import annotations
+
+import os
+from errno import EINVAL, ENOENT
+
+from lowsuper.core.report.messages import format_status
+from lowsuper.core.spec.hook import Mount, Unmount
+from lowsuper.hooks.file_actions import MNT_DETACH, perform_action
+from lowsuper.init import jobs, mount_points
+from lowsuper.init.disk_plan import (
+    ALL_DEVICES,
+    DAMAGED,
+    DEFERRED,
+    NEEDS_REBOOT,
+    DiskState,
+    JobState,
+    check_key,
+    is_read_only,
+    is_tagged,
+    mount_key,
+)
+from lowsuper.init.steps import (
+    DONE,
+    FAILED,
+    READ_ONLY,
+    REMOUNT,
+    FstabMount,
+    list_devices,
+    parse_fstab,
+)
+from lowsuper.linux import devices, native, proc
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.values import Command
+    from lowsuper.init.disk_plan import AnyMount
+
+FSTAB = "/etc/fstab"
+SHELL_ERRORS = (126, 127)  # the shell could not execute the program
+FSCK_CORRECTED, FSCK_REBOOT, FSCK_UNCORRECTED = 1, 2, 4  # bits of the exit status of fsck(8)
+
+
+def read_fstab(machine: MachineSpec) -> tuple[FstabMount, ...]:
+    """Return the entries of /etc/fstab, if the machine uses that file."""
+    return parse_fstab(proc.read_file(FSTAB)) if machine.fstab and os.path.exists(FSTAB) else ()
+
+
+class DiskManager:
+    """Starts the jobs for a machine's file systems. All state is in the job files."""
+
+    def __init__(self, machine: MachineSpec, fstab: tuple[FstabMount, ...]) -> None:
+        self._machine = machine
+        self.mounts: tuple[AnyMount, ...] = (*fstab, *machine.mounts)
+
+    def read_state(self) -> DiskState:
+        """Take a snapshot. Jobs are read first, so that a finished job's mount is included."""
+        checks = self._machine.fsck
+        keys = (*map(check_key, checks), *map(mount_key, self.mounts))
+        states = {key: jobs.read(key) for key in keys}
+        mounts = list(map(mount_points.describe_mount, proc.mounts()))
+        table = {each.target: each for each in mounts}
+        mounted = {
+            target: table[path]
+            for target in ("/", *(each.target for each in self.mounts))
+            if (path := devices.resolve_mount_point(target, table)) in table
+        }
+        numbers = {
+            path: number
+            for path in (*list_devices(self._machine), *(each.source for each in self.mounts))
+            if path.startswith("/dev/")
+            and ((number := devices.device_number(path)) or not os.path.exists(path))
+        }
+        media = devices.list_media()
+        if media is None:
+            media = {number: number for number in numbers.values() if number}
+        numbers = {path: number if number in media else "" for path, number in numbers.items()}
+        busy = {each.device for each in mounts} | {numbers.get(each.source, "") for each in mounts}
+        return DiskState(checks, self.mounts, states, mounted, numbers, media, frozenset(busy))
+
+    def start_check(self, check: Command, state: DiskState) -> None:
+        """Start an fsck command, or record that it has to wait."""
+        if obstacle := state.check_obstacle(check):
+            jobs.write(check_key(check), JobState(DEFERRED, obstacle))
+        else:
+            jobs.start(check_key(check), lambda: _check(check), state.media_of_check(check))
+
+    def start_mount(self, mount: AnyMount, state: DiskState) -> None:
+        """Start mounting a file system, or record that it has to wait."""
+        if obstacle := state.mount_obstacle(mount):
+            jobs.write(mount_key(mount), JobState(DEFERRED, obstacle.detail))
+            return
+        is_virtual = isinstance(mount, Mount) and mount.fstype == "tmpfs"
+        run = jobs.perform if is_virtual and not state.find_parents(mount) else jobs.start
+        run(mount_key(mount), lambda: self._mount(mount, state), state.media_of(mount))
+
+    def advance(self, mount: AnyMount, state: DiskState) -> bool:
+        """Take the next step for a disk that came or went; return whether there was one."""
+        job = state.job_of(mount)
+        if state.is_removed(mount):
+            self._start_detach(mount, state)
+        elif job.outcome == DAMAGED and mount.target not in state.mounted:
+            jobs.write(mount_key(mount), JobState(DONE, "", job.media))  # unmounted for repair
+        elif not state.needs_mounting(mount):
+            return False
+        elif (due := state.next_check(mount)) is not None:
+            if state.check_obstacle(due):
+                return False
+            self.start_check(due, state)
+        elif state.mount_obstacle(mount) is None:
+            self.start_mount(mount, state)
+        else:
+            return False
+        return True
+
+    def _start_detach(self, mount: AnyMount, state: DiskState) -> None:
+        """Detach a removed disk, and arrange for its steps to be repeated when it returns."""
+        for child in self.mounts:
+            if mount in state.find_parents(child) and not state.is_removed(child):
+                jobs.write(mount_key(child), JobState(DEFERRED))
+        for check in state.checks:
+            if state.job_of(mount).media in state.jobs[check_key(check)].media.split():
+                jobs.write(check_key(check), JobState(DEFERRED))
+        jobs.start(mount_key(mount), lambda: _detach(mount.target))
+
+    def _mount(self, mount: AnyMount, state: DiskState) -> JobState:
+        """Mount a file system; make it read-only if it has uncorrected errors."""
+        damaged, device = state.find_damaged(), state.device_of(mount)
+        if damaged and not device and is_tagged(mount):
+            device = _find_tagged(mount.source) or min(damaged)  # if in doubt, assume the worst
+        is_damaged = bool(device and damaged & {device, ALL_DEVICES})
+        protects = is_damaged and self._machine.on_fsck_error == "read-only"
+        mount_points.create(mount.target)
+        result = mount_points.mount_over(mount.target, lambda: _attach(mount, read_only=protects))
+        if result.outcome != DONE:
+            return result
+        after = self.read_state()
+        if is_tagged(mount) and mount.target not in after.mounted:  # hidden by the nofail option
+            return JobState(FAILED, f"{mount.source} is not present")
+        media = after.media.get(after.device_of(mount), "")
+        if not is_damaged:
+            return JobState(DONE, "", media)
+        mode = "read-only" if protects or is_read_only(mount) else "read-write"
+        return JobState(DAMAGED, f"{mount.source} has uncorrected errors; mounted {mode}", media)
+
+
+def _check(command: Command) -> JobState:
+    status = jobs.execute(command.argv)
+    code = os.waitstatus_to_exitcode(status)
+    if code >= 0 and not code & ~(FSCK_CORRECTED | FSCK_REBOOT):
+        if code & FSCK_REBOOT:
+            return JobState(NEEDS_REBOOT, "fsck repaired a mounted file system")
+        return JobState(DONE, "errors were corrected" if code else "")
+    is_damaged = code > 0 and code & FSCK_UNCORRECTED and code not in SHELL_ERRORS
+    return JobState(DAMAGED if is_damaged else FAILED, format_status(status))
+
+
+def _attach(mount: AnyMount, *, read_only: bool) -> JobState:
+    is_root = mount.target == "/"
+    if isinstance(mount, Mount):
+        perform_action(mount.replace(flags=mount.flags | READ_ONLY * read_only | REMOUNT * is_root))
+        return JobState(DONE)
+    options = f"{mount.data},ro" if read_only else mount.data
+    if is_root:
+        return jobs.run_command(("mount", "-o", f"remount,{options}", "/"))
+    argv = ("mount", "-t", mount.fstype, "-o", options, mount.source, mount.target)
+    return jobs.run_command(argv)
+
+
+def _detach(target: str) -> JobState:
+    try:
+        perform_action(Unmount(target, MNT_DETACH))
+    except OSError as error:
+        if error.errno not in (EINVAL, ENOENT):  # it was detached along with its parent
+            raise
+    return JobState(DEFERRED)
+
+
+def _find_tagged(tag: str) -> str:
+    """Return MAJOR:MINOR of the device with a label or UUID, or "" if findfs(8) fails."""
+    with open(native.memfd_create("findfs"), "rb") as output:
+        try:
+            jobs.execute(("findfs", tag), output.fileno())
+        except OSError:
+            return ""
+        output.seek(0)
+        return devices.device_number(os.fsdecode(output.read()).strip())

@@ -1,0 +1,152 @@
+"""Sets up the disks and network interfaces that appear after the boot steps have run."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.spec.devices import LINK, MOUNT
+from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.init import jobs, mount_points
+from lowsuper.init.disk_plan import DEFERRED, RUNNING, JobState
+from lowsuper.init.disks import DiskManager, read_fstab
+from lowsuper.init.steps import DONE, FAILED
+from lowsuper.linux import devices
+from lowsuper.linux.loop import READ
+from lowsuper.master.devices import RETRY_DELAY, observe_link
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.spec.devices import DeviceStatus
+    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.values import NetworkLink
+    from lowsuper.init.disk_plan import DiskState
+    from lowsuper.master.process import MasterProcess
+
+TIMER, RETRY_TIMER = "(hotplug)", "(hotplug retry)"  # no daemon can have these names
+
+
+def configure_link(link: NetworkLink, *, waits: bool) -> JobState:
+    """Configure an interface, and record its index so that a replacement can be recognized."""
+    from lowsuper.network.netlink import TIMEOUT, configure, find_index
+
+    index, job = 0, JobState(DONE, ", ".join((*link.addresses, *link.gateways)) or "up")
+    try:
+        index = find_index(link.name, TIMEOUT if waits else 0)
+        configure(link, 0)
+    except OSError as error:
+        job = JobState(FAILED, str(error))
+    jobs.write(LINK + link.name, job.replace(media=str(index)))
+    return job
+
+
+class HotplugManager:
+    """Implements `master.devices.DeviceSetup`. Creating it has no side effects."""
+
+    _on_change: Callable[[], None]
+
+    def __init__(
+        self,
+        machine: MachineSpec,
+        master: MasterProcess,
+        is_stopping: Callable[[], bool],
+        on_mounts: Callable[[dict[str, DeviceStatus]], None],
+    ) -> None:
+        """Store the settings. `on_mounts` receives the mounts that have changed, by target."""
+        self._machine, self._master, self._loop = machine, master, master.loop
+        self._is_stopping, self._on_mounts = is_stopping, on_mounts
+        self._disks = DiskManager(machine, ())
+        self._is_started = False
+        self._watched_jobs: set[str] = set()
+        self._mounts: dict[str, DeviceStatus] = {}
+
+    def list_names(self) -> list[str]:
+        """Return the names of the configured devices."""
+        if not self._is_started:
+            self._disks = DiskManager(self._machine, read_fstab(self._machine))
+        mounts = [MOUNT + each.target for each in self._disks.mounts]
+        return mounts + [LINK + each.link.name for each in self._machine.links]
+
+    def update(self, on_change: Callable[[], None]) -> dict[str, DeviceStatus]:
+        """Set up new devices and return the state of all devices."""
+        if not self._is_started:
+            self._is_started, self._on_change = True, on_change
+            if self._disks.mounts:
+                self._loop.call_guarded(self._subscribe)
+        links = (each.link for each in self._machine.links)
+        states = {LINK + link.name: self._update_link(link) for link in links}
+        if self._disks.mounts:
+            self._loop.call_guarded(self._update_mounts)  # an error must not affect the links
+        return states | {MOUNT + target: status for target, status in self._mounts.items()}
+
+    def unprotect(self) -> None:
+        """Make the unused mount points writable again."""
+        for mount in self._disks.mounts:
+            mount_points.unprotect(mount.target)
+
+    @property
+    def _may_set_up(self) -> bool:
+        return not (self._is_stopping() or self._master.config.dropped)
+
+    def _subscribe(self) -> None:
+        fd = devices.subscribe(devices.UEVENT)
+
+        def on_uevent() -> None:
+            devices.discard_messages(fd)
+            self._on_change()
+
+        self._loop.watch(fd, READ, on_uevent)
+
+    def _update_link(self, link: NetworkLink) -> DeviceStatus:
+        key = LINK + link.name
+        job, (index, _) = jobs.read(key), devices.query_link(link.name)
+        if self._may_set_up and job.outcome and job.media != str(index):
+            if os.path.exists(lease := f"{LEASE_SCRIPT}.{link.name}"):
+                os.unlink(lease)  # the address was lost with the old interface
+            if index:
+                configure_link(link, waits=False)
+            else:
+                jobs.write(key, JobState(DEFERRED, media=str(index)))
+            job = jobs.read(key)
+        status = observe_link(link.name)
+        if index and job.outcome == FAILED:  # it may be partly usable, so it can stay available
+            return status.replace(state=FAILED, detail=job.detail)
+        return status
+
+    def _update_mounts(self) -> None:
+        self._loop.set_timer(RETRY_TIMER, self._loop.now() + RETRY_DELAY, self._on_change)
+        state = self._disks.read_state()
+        # Repeat, because a job that finishes before the next snapshot is never watched.
+        while self._may_set_up and any(self._disks.advance(each, state) for each in state.mounts):
+            state = self._disks.read_state()
+        self._watch_jobs(state)
+        mounts = {each.target: state.describe(each) for each in state.mounts}
+        changed = {key: each for key, each in mounts.items() if each != self._mounts.get(key)}
+        self._mounts = mounts
+        if changed and self._may_set_up:
+            for mount in state.mounts:
+                if mount.target not in state.mounted and state.job_of(mount).outcome:
+                    mount_points.protect(mount.target)
+            self._on_mounts(changed)
+        self._loop.cancel_timer(RETRY_TIMER)
+
+    def _watch_jobs(self, state: DiskState) -> None:
+        for key, job in state.jobs.items():
+            if job.outcome == RUNNING and key not in self._watched_jobs:
+                self._watch_job(key)
+
+    def _watch_job(self, key: str) -> None:
+        pidfd = jobs.open_pidfd(key)
+        if pidfd < 0:  # it has just finished
+            self._loop.set_timer(TIMER, self._loop.now(), self._on_change)
+            return
+
+        def on_exit() -> None:
+            self._watched_jobs.remove(key)
+            self._loop.unwatch(pidfd)
+            os.close(pidfd)
+            self._on_change()
+
+        self._watched_jobs.add(key)
+        self._loop.watch(pidfd, READ, on_exit)

@@ -1,0 +1,116 @@
+"""Creates mount points, and keeps daemons from writing to them while nothing is mounted.
+
+An unused mount point is made immutable; see ioctl_iflags(2). Unlike a placeholder mount, this does
+not mislead programs that read the mount table.
+"""
+
+from __future__ import annotations
+
+import os
+from fcntl import ioctl
+from struct import Struct, calcsize
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.init.steps import DONE, MountedFileSystem
+from lowsuper.linux import devices, proc
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.init.disk_plan import JobState
+
+UNPROTECTED = ".unprotected"
+"""A marker in the runtime directory: the master has failed to start, so nothing is protected."""
+
+_GET_FLAGS, _SET_FLAGS = (code | calcsize("l") << 16 for code in (0x80006601, 0x40006602))
+_FLAGS = Struct("I")
+_IMMUTABLE = 0x10
+
+
+def describe_mount(mount: proc.MountInfo) -> MountedFileSystem:
+    """Return the facts about a mount that the boot plan depends on."""
+    is_writable = "rw" in mount.super_options.split(",")
+    return MountedFileSystem(
+        mount.mount_point, mount.fstype, mount.source, mount.device, is_writable
+    )
+
+
+def create(path: str) -> None:
+    """Create a mount point and its parents if they are missing.
+
+    Raises:
+        KernelError: Creation failed, usually because the file system is read-only.
+    """
+    if os.path.exists(path):
+        return  # may be a file, as the target of a bind mount
+    try:
+        os.makedirs(path)
+    except OSError as error:
+        advice = "add this directory to the root file system image"
+        raise KernelError("mkdir", error.errno or 0, path, advice) from None
+
+
+def protect(path: str) -> None:
+    """Make an empty, unused mount point immutable, if the root file system allows that."""
+    # An SSH server must be able to create a temporary host key in /etc.
+    if is_within(path, "/etc") or os.path.exists(f"{RUNTIME_DIR}/{UNPROTECTED}"):
+        return
+    if (fd := _open_unused(path)) >= 0:
+        try:
+            if not os.listdir(fd):
+                _set_immutable(fd, is_immutable=True)
+        finally:
+            os.close(fd)
+
+
+def unprotect(path: str) -> None:
+    """Undo `protect`."""
+    if (fd := _open_unused(path)) >= 0:
+        _set_immutable(fd, is_immutable=False)
+        os.close(fd)
+
+
+def mount_over(path: str, mount: Callable[[], JobState]) -> JobState:
+    """Call `mount`, and undo `protect` once the directory is covered."""
+    if (fd := _open_unused(path)) < 0:
+        return mount()
+    try:
+        result = mount()
+        if result.outcome == DONE:
+            _set_immutable(fd, is_immutable=False)
+        return result
+    finally:
+        os.close(fd)
+
+
+def _is_on_root(path: str) -> bool:
+    others = {each.mount_point for each in proc.mounts()} - {"/"}
+    path = devices.resolve_mount_point(path, others)
+    return path != "/" and not any(is_within(path, other) for other in others)
+
+
+def _open_unused(path: str) -> int:
+    """Create and open a directory of the root file system; return -1 for any other path."""
+    if not _is_on_root(path):
+        return -1
+    try:
+        create(path)
+        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError:
+        return -1
+    if _is_on_root(path):  # a job may have mounted it meanwhile
+        return fd
+    os.close(fd)
+    return -1
+
+
+def _set_immutable(fd: int, *, is_immutable: bool) -> None:
+    try:
+        (flags,) = _FLAGS.unpack(ioctl(fd, _GET_FLAGS, bytes(_FLAGS.size)))
+        if bool(flags & _IMMUTABLE) != is_immutable:
+            ioctl(fd, _SET_FLAGS, _FLAGS.pack(flags ^ _IMMUTABLE))
+    except OSError:
+        return  # the file system is read-only or has no such flag

@@ -1,0 +1,93 @@
+"""Late, slow and damaged devices in `lowsuper boot`. See tests/vm/test_hotplug.py for disks."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from tests.support.machines import Machine
+from tests.support.masters import RUNTIME, needs_root
+
+pytestmark = needs_root
+
+DAEMONS = "[daemon:ssh]\ncommand = sleep 1000\n[daemon:app]\ncommand = sleep 1000\n"
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Boot a machine whose mount(8) provides a tmpfs for every fstab entry."""
+    machines = []
+    (tmp_path / "etc/lowsuper").mkdir(parents=True)
+    (tmp_path / "etc/fstab").write_text("LABEL=lowsuper-test /data ext4 rw\n")
+    for name, script in (("mount", '/bin/mount -t tmpfs -o "$4" disk "$6"'), ("findfs", "false")):
+        (tmp_path / "etc" / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "etc" / name).chmod(0o755)
+
+    def begin(settings, keys=""):
+        (tmp_path / "etc/lowsuper/init.ini").write_text(f"[machine]\n{settings}\n{DAEMONS}{keys}\n")
+        env = {"PATH": f"/etc:{os.environ['PATH']}", RUNTIME: "/run/test"}
+        machines.append(Machine(tmp_path, env=env))
+        return machines[-1].wait_ready()
+
+    yield begin
+    for machine in machines:
+        machine.end()
+
+
+def ctl(machine, *arguments):
+    return machine.run("env", f"{RUNTIME}=/run/test", *machine.program, *arguments)
+
+
+def states(machine):
+    response = json.loads(ctl(machine, "status", "--json"))
+    return {each["name"]: each["state"] for each in response["daemons"] + response["devices"]}
+
+
+def is_writable(machine):
+    return machine.run("sh", "-c", "touch /data/file 2>/dev/null; echo $?") == "0\n"
+
+
+def test_failed_mount_is_reported_and_refuses_writes(start):
+    machine = start("mount = none:/data:nosuchfs\nmount = none:/data/tmp:tmpfs")
+    devices = json.loads(ctl(machine, "why", "--json"))["devices"]
+    assert [each["state"] for each in devices] == ["failed", "missing"]
+    assert "mount:/data" in ctl(machine, "why")
+    assert "mount:/data" in ctl(machine, "status")
+    assert not is_writable(machine)
+    machine.run("mount", "-t", "tmpfs", "none", "/data")
+    machine.wait_line("mount:/data/tmp: mounted")
+    assert is_writable(machine)
+
+
+@pytest.mark.parametrize("key", ["requires", "wants", "after"])
+def test_slow_check_continues_in_the_background_across_a_reexec(start, key):
+    fsck = "fsck = sh -c 'echo >>/run/checks; until [ -e /run/go ]; do sleep 0.1; done'"
+    machine = start(f"{fsck}\nfstab = true\ndisk_timeout = 1s", f"{key} = mount:/data")
+    ctl(machine, "reexec")
+    assert states(machine) == {"ssh": "running", "app": "waiting", "mount:/data": "pending"}
+    machine.run("touch", "/run/go")
+    machine.wait_started("app")
+    assert is_writable(machine)
+    assert machine.run("cat", "/run/checks") == "\n"
+
+
+@pytest.mark.parametrize(("mode", "app"), [("read-only", "waiting"), ("read-write", "running")])
+def test_damaged_fstab_entry(start, mode, app):
+    settings = f"fsck = sh -c 'exit 4'\nfstab = true\non_fsck_error = {mode}"
+    machine = start(settings, "requires = mount:/data")
+    assert states(machine) == {"ssh": "running", "app": app, "mount:/data": "damaged"}
+    assert is_writable(machine) == (mode == "read-write")
+    machine.run("/bin/busybox", "mount", "-o", "remount,rw", "/data")
+    ctl(machine, "wait", "app")
+
+
+def test_link_is_configured_each_time_it_appears(start):
+    machine = start("link = eth0,address=10.1.2.3/24,gateway=10.1.2.1", "requires = link:eth0")
+    for _ in range(2):
+        machine.run("ip", "link", "add", "eth0", "type", "veth")
+        machine.wait_started("app")
+        assert "default via 10.1.2.1" in machine.run("ip", "route")
+        machine.run("ip", "link", "delete", "eth0")
+        ctl(machine, "wait", "--stopped", "app")
