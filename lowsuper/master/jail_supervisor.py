@@ -223,7 +223,7 @@ class JailSupervisor:
             jail_process.lock_fds += fds
             self._handle_message(jail_process, fields)
 
-    def _handle_message(  # noqa: C901  # one case per message
+    def _handle_message(  # noqa: C901, PLR0912  # one case per message
         self, jail_process: JailProcess, fields: list[str]
     ) -> None:
         match fields:
@@ -259,6 +259,8 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailExiting(int(code), jail_process.is_shared))
                 if jail_process.resolver is not None:
                     jail_process.resolver.prepare_close()
+            case ["front", "stopping"] if self._state.goal == lifecycle.RELOAD:
+                pass  # the jail will be recreated, so the front process must still stop it later
             case ["front", *rest] if self.relay is not None:
                 self.relay(rest)
             case _:

@@ -47,6 +47,8 @@ class Project:
             timeout=TIMEOUT,
             check=False,
         )
+        with (self.path.parent / "commands.log").open("a") as log:
+            log.write(f"$ {command}\n{result.stdout}")
         assert result.returncode == status, result.stdout
         return result.stdout
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
 from tests.support.networks import Host
 from tests.support.sshd import open_guest
@@ -170,6 +171,33 @@ def test_example_project(project):
     project.ssh_config.write_text(project.guest.ssh_config("root"))
     shutil.copytree(ROOT / "tests/example", project.path, dirs_exist_ok=True)
     project.run("", "test_app.py")
+
+
+def test_reloaded_jail_is_stopped(project):
+    for name in ("bin", "dev", "proc", "tmp"):
+        (project.path / "jail" / name).mkdir(parents=True)
+    shutil.copy(BUSYBOX, project.path / "jail/bin")
+    (project.path / "jail/bin/sh").symlink_to("busybox")
+    project.write("services.ini", "[lowsuper]\nnamespace = %djail\n" + WEB.replace("%d", "/"))
+    tests = """
+        def test_reload(services):
+            Path("jail/page").write_text("new")
+            services.reload()
+            with services.open_another() as other:
+                other.wait("web")
+            assert fetch(services.address) == b"new"
+        """
+    project.run(tests)
+
+
+def test_copied_files(project):
+    (project.path / "env").mkdir()
+    for name in ("env/pyvenv.cfg", "../linked", "../listed", "../unlisted"):
+        project.write(name, "")
+    (project.path / "link").symlink_to("../linked")
+    check = "cat link ../listed && ! test -e env && ! test -e ../unlisted"
+    project.write("services.ini", f"[daemon:check]\ntype = oneshot\ncommand = sh -c '{check}'")
+    project.run(NOTHING, "-olowsuper_copy=. ../listed")
 
 
 def test_function_scope_without_sudo(project):
