@@ -33,8 +33,8 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
     The master's own output pipes are shared instead, where possible.
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
-    # A smart daemon must not depend on the master, and a spare is created before its run's pipes.
-    may_relay = spec.pidfile is None and not spec.quick_restart
+    outlives_master = spec.pidfile is not None and os.getpid() != 1
+    may_relay = not outlives_master and not spec.quick_restart  # a spare predates its run's pipes
     has_terminal = any(each.target == each.fd == 0 for each in plan.fds) and os.isatty(0)
     targets = []
     for source in plan.fds:

@@ -142,3 +142,14 @@ def test_log_receives_a_burst_completely(masters, domain):
         client.done("wait", "job", **{"for": "stopped"})
     assert master.stop() == 0
     assert log.read_text().split() == [str(number) for number in range(1, 200001)]
+
+
+def test_smart_daemon_in_a_jail_whose_master_has_a_uid(open_masters):
+    root, out = make_root(open_masters.directory / "root"), open_masters.directory / "out"
+    os.chown(root / "tmp", 1234, -1)
+    text = f"namespace = {root}\nnamespace-standard-mounts = true\nuid = web\n"
+    text += f"{DAEMON}pidfile = /tmp/pid\ndaemonize = true\n"
+    with out.open("ab") as file:
+        master = open_masters.begin(text, wrap_output=False, stdout=file, stderr=file)
+    wait_text(out, r"(?ms)^one.*^two.*^three")
+    assert master.stop() == 0
