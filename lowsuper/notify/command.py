@@ -75,6 +75,7 @@ class ExecProbe:
             self._error_fd = native.move_high(read_fd)
             context.loop.watch(self._error_fd, READ, self._on_stderr)
             null_fd = context.null_fd
+            os.fchmod(write_fd, 0o622)  # allows the probe to open /dev/stderr
             fds = (FdSource(0, null_fd), FdSource(1, null_fd), FdSource(2, write_fd))
             self._plan = plan = self._plan.replace(fds=fds)
             plan = self._view.join_mounts(plan)

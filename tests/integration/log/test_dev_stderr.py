@@ -129,6 +129,7 @@ def test_nginx_under_launch(open_masters):
     )
     nginx = f"/usr/sbin/nginx -p {directory} -c conf"
     daemon = {"command": nginx, "uid": "nobody", "pre_start": f"{nginx} -t"}
+    daemon["ready"] = f"exec:{nginx} -t"
     with lowsuper.launch({"web": daemon}, timeout=DEADLINE) as master:
         wait_text(Path(master.directory, ".logs/web.log"), "start worker process")
 
