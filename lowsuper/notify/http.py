@@ -10,8 +10,8 @@ import os
 from struct import Struct
 
 from lowsuper.linux.native import lib
+from lowsuper.notify.probes import DAEMON_ERRNOS
 from lowsuper.notify.receive import sanitize_status
-from lowsuper.notify.sockets import DAEMON_ERRNOS
 from lowsuper.notify.worker import ProbeWorker
 from lowsuper.process.plan import EXEC, SpawnPlan
 from lowsuper.process.spawn import pack

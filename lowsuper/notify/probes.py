@@ -11,7 +11,16 @@ blocks the master.
 from __future__ import annotations
 
 import os
-from errno import ENOENT, ENOTDIR
+from errno import (
+    ECONNREFUSED,
+    ECONNRESET,
+    EHOSTUNREACH,
+    ENETUNREACH,
+    ENOENT,
+    ENOTDIR,
+    EPIPE,
+    ETIMEDOUT,
+)
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
@@ -58,6 +67,16 @@ MAX_RETRY_DELAY: Ns = SECOND
 READY_TIMER = "ready\0"  # timer key prefix; daemon names cannot contain NUL
 CHECK_TIMER = "health\0"
 MISSING_ERRNOS = (ENOENT, ENOTDIR)
+DAEMON_ERRNOS = (
+    ECONNREFUSED,
+    ECONNRESET,
+    EPIPE,
+    ETIMEDOUT,
+    EHOSTUNREACH,
+    ENETUNREACH,
+    *MISSING_ERRNOS,
+)
+"""Connection errors that every client would get. Any other error is the master's problem."""
 ADDRESS_HELD = " is held by "  # marks a probe result as an address conflict
 
 

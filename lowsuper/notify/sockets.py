@@ -15,12 +15,8 @@ from errno import (
     EALREADY,
     ECONNREFUSED,
     ECONNRESET,
-    EHOSTUNREACH,
     EINPROGRESS,
-    ENETUNREACH,
-    EPIPE,
     EPROTOTYPE,
-    ETIMEDOUT,
 )
 from struct import pack
 
@@ -28,7 +24,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux.loop import WRITE
 from lowsuper.notify.address_conflicts import split_target
-from lowsuper.notify.probes import ADDRESS_HELD, MAX_RETRY_DELAY, MISSING_ERRNOS
+from lowsuper.notify.probes import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -46,16 +42,6 @@ CONNECT_TIMEOUT: Ns = 2 * SECOND
 WORKER_GRACE: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
 REFUSED = "connection refused"
 MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
-DAEMON_ERRNOS = (
-    ECONNREFUSED,
-    ECONNRESET,
-    EPIPE,
-    ETIMEDOUT,
-    EHOSTUNREACH,
-    ENETUNREACH,
-    *MISSING_ERRNOS,
-)
-"""Errors of connect(2) that every client would get. Any other error is the master's problem."""
 NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import socket
 import struct
 from types import SimpleNamespace
@@ -259,3 +260,24 @@ def test_sockets_of_datagrams_are_found(tmp_path):
         status = path.stat()
         found = ask(sockdiag.find_unix, b"", (status.st_dev, status.st_ino))
         assert found == [os.fstat(sock.fileno()).st_ino]
+
+
+def test_slow_handshake_is_awaited():
+    """With a full backlog, the kernel drops the first SYN."""
+    loop = EventLoop()
+    events = []
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        view = SimpleNamespace(
+            open_socket=lambda family, kind: socket.socket(family, kind | socket.SOCK_NONBLOCK)
+        )
+        prober = ProbeRunner(loop, "web", 1, lambda _, event: events.append(event))
+        with socket.create_connection(server.getsockname()):
+            select.select([server], [], [])
+            target = f"127.0.0.1:{server.getsockname()[1]}"
+            prober.probe = TcpProbe(prober, loop, view, target, conflicts=None)
+            assert not events
+            server.accept()[0].close()
+        while not prober.is_closed:
+            loop.run_once(lambda: None)
+    loop.close()
+    assert events[-1] == Ready(1)
