@@ -162,10 +162,10 @@ file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT "\
 #!python
 import sys
 
-from lowsuper.cli import main
+from lowsuper.cli import main_and_exit
 
 if __name__ == \"__main__\":
-    sys.exit(main())
+    main_and_exit(sys.argv[1:])
 ")
 if(NOT SKBUILD_SCRIPTS_DIR)
   set(SKBUILD_SCRIPTS_DIR bin)

@@ -110,9 +110,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _run_reporting_errors(lambda: _dispatch(args))
 
 
-def main_and_exit() -> Never:
+def main_and_exit(arguments: Sequence[str] | None = None) -> Never:
     """Run the `lowsuper` command, and exit without the milliseconds of freeing every object."""
-    code = main()
+    code = main(arguments)
     if "atexit" in sys.modules:  # a library may have registered a handler
         sys.exit(code)
     try:
