@@ -235,6 +235,14 @@ int lowsuper_inotify_remove(int fd, int watch)
 	return result_of(inotify_rm_watch(fd, watch));
 }
 
+/* See FIONREAD in pipe(7). Python has that constant only in termios, which is slow to import. */
+int lowsuper_unread_bytes(int fd)
+{
+	int size;
+
+	return result_of(ioctl(fd, FIONREAD, &size) ? -1 : size);
+}
+
 /* See SO_PEERGROUPS in socket(7); Linux 4.13. */
 int lowsuper_peer_groups(int fd, char *groups, int size)
 {

@@ -34,6 +34,7 @@ int lowsuper_memfd(const char *name, int sealable);
 int lowsuper_attach_filter(int fd, const char *filter, int size);
 int lowsuper_timerfd(int clock_id);
 int lowsuper_timerfd_settime(int fd, int64_t at_ns, int wall);
+int lowsuper_unread_bytes(int fd);
 int lowsuper_inotify(void);
 int lowsuper_inotify_add(int fd, const char *path, uint32_t mask);
 int lowsuper_inotify_remove(int fd, int watch);

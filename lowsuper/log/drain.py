@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import sys
-from fcntl import ioctl
-from termios import FIONREAD
 from time import monotonic
+
+from lowsuper.linux.native import lib
 
 TIMEOUT = 30.0
 """Seconds without progress after which the remaining output is dropped."""
@@ -18,10 +17,7 @@ STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 
 def count_unread(fd: int) -> int:
     """Return the number of bytes in a pipe, or 0 if `fd` does not support FIONREAD."""
-    try:
-        return int.from_bytes(ioctl(fd, FIONREAD, bytes(4)), sys.byteorder)
-    except OSError:
-        return 0
+    return max(lib.lowsuper_unread_bytes(fd), 0)
 
 
 class DrainTimeout:
