@@ -165,12 +165,12 @@ def start_checks(
 def measure_waiting(setup: Setup) -> Figures:
     for mode, keys in LOG_MODES.items():
         for label, program in setup.programs.items():
-            if label == "lowsuper" or "log_stderr" not in keys:  # unknown to older releases
+            if label == "lowsuper" or mode == "default":  # older releases fork for each daemon
                 with run_master(
                     program, setup.daemons, f"ready = log:^listening\n{keys}"
                 ) as master:
                     time.sleep(0.5)
-                    yield f"Waiting for a log line ({mode}), kB", label, settled_memory(master)
+                    yield f"Waiting for a log line ({mode}), kB", label, memory(master)
 
 
 def measure_steady(setup: Setup) -> Figures:
@@ -216,7 +216,7 @@ def find_programs() -> dict[str, str]:
 
 
 def measure(quick: bool) -> Iterator[Table]:
-    setup = Setup(find_programs(), 2, 1.5) if quick else Setup(find_programs(), 100, 12)
+    setup = Setup(find_programs(), 2, 1.5) if quick else Setup(find_programs(), 100, 10)
     rows: dict[str, dict[str, float]] = {}
     for workload in WORKLOADS.values():
         for row, label, value in workload(setup):
