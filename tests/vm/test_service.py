@@ -201,3 +201,10 @@ def test_doctor_finds_the_unit_in_order(service):
     found = service.run(f"journalctl -u {UNIT} -o cat | grep 'systemd unit' | tail -n 1")
     seen = f"{UNIT}.service: KillMode=process, Delegate=yes"
     assert re.match(rf"\s+ok\s+systemd unit\s+{re.escape(seen)}$", found.rstrip())
+
+
+def test_output_reaches_the_journal_and_is_kept_in_memory(service):
+    command = "sh -c 'echo 4712 >/dev/stderr; exec sleep 1000'"
+    service.start(f"[daemon:web]\ncommand = {command}\nuid = nobody\n")
+    service.machine.wait(f"journalctl -o cat -u {UNIT} | grep -x 4712")
+    assert service.run(f"lowsuper --instance {FILE} logs web").split() == ["4712"]
