@@ -119,6 +119,16 @@ def cpu_time(master: int) -> float:
     return sum(time.clock_gettime((~pid << 3) | 2) for pid in own_processes(master))
 
 
+def wait_until_started(master: int) -> None:
+    """Wait until the master is asleep and has stopped creating auxiliary processes."""
+    previous, status = [], Path(f"/proc/{master}/status")
+    while (current := own_processes(master)) != previous or "(sleeping)" not in status.read_text():
+        if "(zombie)" in status.read_text():
+            raise RuntimeError("the master exited")
+        previous = current
+        time.sleep(0.5)
+
+
 @contextmanager
 def run_master(program: str, daemons: int, keys: str, extra: str = "") -> Iterator[int]:
     """Yield the pid of a master once its daemons, which all have these keys, are running."""
@@ -169,7 +179,7 @@ def measure_waiting(setup: Setup) -> Figures:
                 with run_master(
                     program, setup.daemons, f"ready = log:^listening\n{keys}"
                 ) as master:
-                    time.sleep(0.5)
+                    wait_until_started(master)
                     yield f"Waiting for a log line ({mode}), kB", label, memory(master)
 
 
