@@ -93,6 +93,19 @@ class BootRunner:
             for mount in self._disks.mounts:
                 mount_points.unprotect(mount.target)
 
+    def finish_disks(self) -> None:
+        """After a failed start, wait for the slow disks, which may hold what the master lacked.
+
+        Otherwise, repeated failures could reboot the system before a long check ever finishes.
+        """
+        if self._disks is None or not os.path.exists(f"{RUNTIME_DIR}/{mount_points.UNPROTECTED}"):
+            return
+        while keys := [
+            k for k, job in self._disks.advance().jobs.items() if job.outcome == RUNNING
+        ]:
+            self._log_line(f"boot: the master failed to start; waiting for {keys[0]}")
+            self._wait(keys[0], None)
+
     def run_steps(self, steps: Iterable[BootStep]) -> None:
         """Execute steps in order and record their outcomes.
 

@@ -100,7 +100,7 @@ def boot_system(
         retry_failed_steps,
     )
     from lowsuper.init.channel import DOWN, SHELL
-    from lowsuper.init.fallback import leave_fallback, record_failed_start, select_config
+    from lowsuper.init.fallback import FALLBACK, leave_fallback, record_failed_start, select_config
     from lowsuper.log.master import MasterLog
 
     if channel.is_resumed:
@@ -128,6 +128,8 @@ def boot_system(
         if boot.is_debug:
             boot.flush_debug_log()
         prepare(arguments, boot)
+        if not os.path.exists(FALLBACK):
+            boot.finish_disks()
         channel.failures = boot.failures
     except RebootRequiredError as error:
         log_line(f"boot: {error}; rebooting")

@@ -141,10 +141,8 @@ class DiskState(Record):
         return parents
 
     def check_obstacle(self, check: Command) -> str:
-        """Return why a check cannot start yet, or ""."""
+        """Return why a check cannot start yet, or "". A script may create a missing device."""
         devices = set(self.checked_devices(check))
-        if not devices:
-            return "the device is not present"
         for other in self.checks:
             if other != check and self.jobs[check_key(other)].outcome == RUNNING:
                 others = set(self.checked_devices(other))
@@ -182,7 +180,8 @@ class DiskState(Record):
         if job.outcome in ("", RUNNING) or self.find_mounted(mount) is not None:
             return False
         if job.outcome in (DONE, DAMAGED):  # an operator has unmounted it
-            return bool(job.media) and job.media not in self.media_of(mount).split()
+            media = self.media_of(mount).split()
+            return bool(job.media and media) and job.media not in media
         return job.outcome == DEFERRED or job.media != self.media_of(mount)
 
     def next_check(self, mount: AnyMount) -> Command | None:

@@ -96,8 +96,15 @@ class DiskManager:
         run = jobs.perform if is_virtual and not state.find_parents(mount) else jobs.start
         run(mount_key(mount), lambda: self._mount(mount, state), state.media_of(mount))
 
-    def advance(self, mount: AnyMount, state: DiskState) -> bool:
-        """Take the next step for a disk that came or went; return whether there was one."""
+    def advance(self) -> DiskState:
+        """Start the jobs for disks that came or went, and return the resulting state."""
+        state = self.read_state()
+        while any(self._advance_mount(each, state) for each in self.mounts):
+            state = self.read_state()
+        return state
+
+    def _advance_mount(self, mount: AnyMount, state: DiskState) -> bool:
+        """Take the next step for one mount; return whether there was one."""
         job = state.job_of(mount)
         if state.is_removed(mount):
             self._start_detach(mount, state)
@@ -110,6 +117,9 @@ class DiskManager:
                 return False
             self.start_check(due, state)
         elif state.mount_obstacle(mount) is None:
+            for child in self.mounts:
+                if mount in state.find_parents(child) and state.job_of(child).outcome == DONE:
+                    jobs.write(mount_key(child), JobState(DEFERRED))
             self.start_mount(mount, state)
         else:
             return False
@@ -117,9 +127,6 @@ class DiskManager:
 
     def _start_detach(self, mount: AnyMount, state: DiskState) -> None:
         """Detach a removed disk, and arrange for its steps to be repeated when it returns."""
-        for child in self.mounts:
-            if mount in state.find_parents(child) and not state.is_removed(child):
-                jobs.write(mount_key(child), JobState(DEFERRED))
         for check in state.checks:
             if state.job_of(mount).media in state.jobs[check_key(check)].media.split():
                 jobs.write(check_key(check), JobState(DEFERRED))

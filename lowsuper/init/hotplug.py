@@ -116,10 +116,7 @@ class HotplugManager:
 
     def _update_mounts(self) -> None:
         self._loop.set_timer(RETRY_TIMER, self._loop.now() + RETRY_DELAY, self._on_change)
-        state = self._disks.read_state()
-        # Repeat, because a job that finishes before the next snapshot is never watched.
-        while self._may_set_up and any(self._disks.advance(each, state) for each in state.mounts):
-            state = self._disks.read_state()
+        state = self._disks.advance() if self._may_set_up else self._disks.read_state()
         self._watch_jobs(state)
         mounts = {each.target: state.describe(each) for each in state.mounts}
         changed = {key: each for key, each in mounts.items() if each != self._mounts.get(key)}

@@ -15,6 +15,12 @@ pytestmark = needs_root
 DAEMONS = "[daemon:ssh]\ncommand = sleep 1000\n[daemon:app]\ncommand = sleep 1000\n"
 
 
+class RestartingMachine(Machine):
+    """A machine whose master is started again after a failure, as lowsuper-init would do."""
+
+    program = ("sh", "-c", '"$@" || exec "$@"', "sh", *Machine.program)
+
+
 @pytest.fixture
 def start(tmp_path):
     """Boot a machine whose mount(8) provides a tmpfs for every fstab entry."""
@@ -25,11 +31,11 @@ def start(tmp_path):
         (tmp_path / "etc" / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "etc" / name).chmod(0o755)
 
-    def begin(settings, keys=""):
+    def begin(settings, keys="", machine_type=Machine):
         (tmp_path / "etc/lowsuper/init.ini").write_text(f"[machine]\n{settings}\n{DAEMONS}{keys}\n")
         env = {"PATH": f"/etc:{os.environ['PATH']}", RUNTIME: "/run/test"}
-        machines.append(Machine(tmp_path, env=env))
-        return machines[-1].wait_ready()
+        machines.append(machine_type(tmp_path, env=env))
+        return machines[-1].wait_ready() if machine_type is Machine else machines[-1]
 
     yield begin
     for machine in machines:
@@ -81,6 +87,15 @@ def test_damaged_fstab_entry(start, mode, app):
     assert is_writable(machine) == (mode == "read-write")
     machine.run("/bin/busybox", "mount", "-o", "remount,rw", "/data")
     ctl(machine, "wait", "app")
+
+
+def test_master_that_cannot_start_without_a_slow_disk_waits_for_it(start):
+    fsck = "fsck = sh -c 'until [ -e /run/go ]; do sleep 0.1; done'"
+    hook = "[lowsuper]\nexec-as-root = grep -q ' /data ' /proc/mounts"
+    machine = start(f"{fsck}\nfstab = true\ndisk_timeout = 1s", hook, RestartingMachine)
+    machine.wait_line("failed to start; waiting")
+    machine.run("touch", "/run/go")
+    machine.wait_started("app")
 
 
 def test_link_is_configured_each_time_it_appears(start):

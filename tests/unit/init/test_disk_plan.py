@@ -1,0 +1,54 @@
+"""When late disks are checked and mounted."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.hook import Mount
+from lowsuper.init.disk_plan import DEFERRED, RUNNING, DiskState, JobState, check_key, mount_key
+from lowsuper.init.steps import DONE, FAILED
+
+DATA, OTHER = Mount("ext4", "/dev/a", "/data"), Mount("ext4", "/dev/b", "/other")
+BIND = Mount("none", "/data/www", "/srv")
+CHECK = parse_command("fsck -p /dev/a")
+STATE = DiskState(
+    checks=(CHECK,),
+    mounts=(DATA, OTHER, BIND),
+    jobs={check_key(CHECK): JobState(FAILED)},
+    mounted={},
+    numbers={"/dev/a": "8:0", "/dev/b": "8:16"},
+    media={"8:0": "8:0@2", "8:16": "8:16@3"},
+    busy=frozenset(),
+)
+
+
+@pytest.mark.parametrize(
+    ("mount", "outcome", "media", "expected"),
+    [
+        (DATA, "", "", False),
+        (DATA, DEFERRED, "", True),
+        (DATA, FAILED, "8:0@2", False),
+        (DATA, FAILED, "8:0@1", True),
+        (DATA, DONE, "8:0@2", False),
+        (DATA, DONE, "8:0@1", True),
+        (BIND, DONE, "8:0@2", False),
+    ],
+)
+def test_mount_is_repeated_only_for_a_new_medium(mount, outcome, media, expected):
+    state = STATE.replace(jobs={mount_key(mount): JobState(outcome, media=media)})
+    assert state.needs_mounting(mount) == expected
+
+
+def test_running_check_delays_only_the_mounts_of_its_disk():
+    state = STATE.replace(jobs={check_key(CHECK): JobState(RUNNING)})
+    assert [each for each in state.mounts if state.mount_obstacle(each)] == [DATA, BIND]
+
+
+def test_new_disk_is_checked_unless_it_is_mounted_elsewhere():
+    assert STATE.next_check(DATA) == CHECK
+    assert STATE.replace(busy=frozenset({"8:0"})).next_check(DATA) is None
+
+
+def test_check_may_run_without_its_device_because_it_may_create_it():
+    assert not STATE.replace(numbers={"/dev/a": ""}).check_obstacle(CHECK)
