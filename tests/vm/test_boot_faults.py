@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
 
 from appliance import EXAMPLE
+from emulator import join_command_line
 from machine import on_demand
 from qemu import PROCESSOR, QUICK
 from target import HERE
@@ -42,8 +44,9 @@ def build(directory, config, *options):
     call(sys.executable, HERE / "appliance.py", "build", "--output", directory, *options, file)
 
 
-def run(directory, script, *, cpu=PROCESSOR):
+def run(directory, script, *qemu, cpu=PROCESSOR):
     options = (f"--output={directory}", f"--append={QUICK}", "--qemu=-cpu", f"--qemu={cpu}")
+    options += tuple(f"--qemu={word}" for word in qemu)
     try:
         return call(sys.executable, HERE / "appliance.py", "run", *options, f"set -ex\n{script}")
     finally:
@@ -59,11 +62,13 @@ def damage_data_disk(directory):
 
 def test_invalid_configuration_and_damaged_disk_without_hardware_randomness(images, tmp_path):
     # The builder rejects an invalid file, so truncate a line during the boot.
-    truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/init.ini'\n"
+    truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/more.ini'\n"
+    truncate += "[lowsuper]\nini = %dmore.ini\n"
+    (tmp_path / "more.ini").write_text("[lowsuper]\n")
     build(tmp_path, CONFIG.replace("link = eth0,dhcp", "") + truncate, FALLBACK)
     damage_data_disk(tmp_path)
     script = """
-    grep -q 'init.ini:[0-9]' /run/lowsuper/degraded
+    grep -q 'more.ini:[0-9]' /run/lowsuper/degraded
     grep -q ' /data ext4 ro' /proc/mounts
     ls -L /dev/fd/0 /dev/stdin /dev/stdout /dev/stderr
     lowsuper apply
@@ -87,3 +92,24 @@ def test_degraded_update_returns_to_the_old_root_which_runs_without_its_log(imag
     """
     run(tmp_path, script)
     assert (tmp_path / "root.record").read_text().split() == ["a", "b", "failed"]
+
+
+@on_demand
+def test_missing_boot_record_and_a_master_that_cannot_start(images, tmp_path):
+    hook = "[lowsuper]\nexec-asap = echo start >>/run/starts && false\n"
+    build(tmp_path, CONFIG + hook, FALLBACK, "--roots")
+    line = join_command_line(f"console=ttyS0 {QUICK}", "--roots=/dev/absent,/dev/vdc,/dev/vdd")
+    script = """
+    test "$(wc -l </run/starts)" = 3
+    test -s /run/lowsuper/degraded
+    lowsuper -n fallback is-ready ssh
+    echo image | update-root install - && exit 1
+    dmesg
+    """
+    log = run(tmp_path, script, "-append", line)
+    # The guest's clock follows its instructions, not the host's load.
+    detected, mounted = (
+        float(re.search(rf"([\d.]+)\] .*{text}", log)[1])
+        for text in (r"\[vdd\]", r"\(vdc\): mounted")
+    )
+    assert 1.5 < mounted - detected < 10
