@@ -132,5 +132,11 @@ def save_seed(path: str, previous_seed: bytes = b"") -> None:
         finally:
             os.close(fd)
         os.rename(partial, path)
+        # Otherwise a power failure could undo the rename, and the old seed would be reused.
+        fd = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
     except OSError as error:
         raise KernelError("write", error.errno or 0, path) from None
