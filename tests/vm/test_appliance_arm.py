@@ -14,8 +14,6 @@ from qemu import QUICK
 from target import ARCHITECTURES, HERE
 
 EXTRA = """
-[machine]
-mount = tmp:/etc/dropbear:tmpfs:mode=700
 [daemon:filtered]
 command = grep -q 'Seccomp:.2' /proc/self/status
 type = oneshot
@@ -44,6 +42,7 @@ truncate -s 3G /tmp/large.log
 lowsuper --logto /tmp/large.log --attach-control-daemon 'echo appended'
 tail -c 2000 /tmp/large.log | grep -q '^appended'
 lowsuper -n init wait lord large-uid --ready -q --timeout 300
+lowsuper -n init wait blocked --ready -q --timeout 300
 agent=$(grep -l 'legion[.]agent' /proc/[0-9]*/cmdline | cut -d / -f 3)
 grep -q 'Seccomp:.2' /proc/$agent/status
 """
@@ -54,6 +53,10 @@ legion-node = solo 127.0.0.1:4243
 [daemon:lord]
 command = sleep 999
 legion = solo
+[daemon:blocked]
+command = sh -c 'swapoff /dev/vda 2>&1 | grep "not permitted"'
+type = oneshot
+seccomp = default
 [daemon:large-uid]
 command = sh -c 'echo reopened >/dev/stdout && exec sleep 999'
 uid = 100000

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 CONFIG = "/etc/lowsuper/init.ini"
 FALLBACK = "/etc/lowsuper/fallback.ini"
+HOST_KEY_MOUNT = "mount = tmp:/etc/dropbear:tmpfs:mode=700"
 DISK_MODULES = ("virtio_pci", "virtio_blk", "ext4")
 MODULES = (*DISK_MODULES, "virtio_net", "button", "evdev", "i6300esb")
 """Kernel modules for QEMU's devices, included in addition to the configured ones."""
@@ -48,7 +49,7 @@ class Image:
 
     def __init__(self, target: Target, tree: Path) -> None:
         """Add the base directories and busybox. `tree` is an empty scratch directory."""
-        self.archive, self._target = Archive(), target
+        self.archive, self._target, self._tree = Archive(), target, tree
         self.archive.skeleton()
         # An added tree does not change the owner or mode of a directory that already exists.
         self.archive.directory("etc/dropbear", 0o700)
@@ -167,6 +168,21 @@ class Image:
         names = [*MODULES, *configured, *filter(exists, set(file_systems))]
         self.archive.modules(directory, [aliases.get(name, name) for name in names], aliases)
 
+    def add_host_key_mount(self, name: str) -> None:
+        """Let dropbear generate its host key on a read-only root; otherwise every login fails."""
+        warning = f"{name}: warning: dropbear cannot store its host key on the read-only root"
+        entry = self.archive.find(name)
+        # A nested master has no [machine] section, and fstab may make the root writable.
+        if entry is None or name not in (CONFIG, FALLBACK) or self.archive.find("etc/fstab"):
+            report(f"{warning}; add {HOST_KEY_MOUNT} to [machine]")
+            return
+        report(f"{warning}; adding {HOST_KEY_MOUNT}, so the key changes at every boot")
+        text = entry.data + f"\n[machine]\n{HOST_KEY_MOUNT}\n".encode()
+        path = self.archive.resolve(name)
+        del self.archive.entries[path]
+        self.archive.file(path, text, entry.mode & 0o777)
+        (self._tree / path).write_bytes(text)
+
     def check(self, needs: Needs, mount_points: Sequence[str]) -> list[str]:
         """Run `lowsuper check` in the image; return the errors that would also occur at boot."""
         errors = []
@@ -273,8 +289,7 @@ def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace
         errors += image.check(needs, mount_points)
         is_writable = not arguments.roots or {"/", "/etc", "/etc/dropbear"} & {*mount_points}
         if needs.generates_host_key and not (has_host_key or is_writable or needs.roots):
-            advice = "add mount = tmp:/etc/dropbear:tmpfs:mode=700 to [machine]"
-            report(f"{needs.file}: warning: dropbear cannot store its host key; {advice}")
+            image.add_host_key_mount(needs.file)
     if fallback := archive.find(FALLBACK):
         errors += check_fallback(os.fsdecode(fallback.data), configs[1], configs[0])
     if errors:
