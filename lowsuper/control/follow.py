@@ -5,7 +5,6 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
-from collections import deque
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -26,6 +25,7 @@ from lowsuper.core.report import messages
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections import deque
     from collections.abc import Callable, Collection, Generator
     from typing import Protocol
 
@@ -48,6 +48,8 @@ if TYPE_CHECKING:
             self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
         ) -> LogFollower:
             """Return a reader for the daemon's future output."""
+else:
+    from _collections import deque  # saves a jail from preloading `collections`
 
 
 MAX_BUFFERED_EVENTS = 2000

@@ -16,7 +16,6 @@ from __future__ import annotations
 import _socket
 import os
 import select
-from collections import deque
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -41,6 +40,7 @@ from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections import deque
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
@@ -70,6 +70,8 @@ if TYPE_CHECKING:
 
             `data` is the input that has been read but not yet handled.
             """
+else:
+    from _collections import deque  # saves a jail from preloading `collections`
 
 
 PARK, LATER, FORWARD = 0, 1, 2

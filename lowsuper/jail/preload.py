@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 MODULES = {
     "master": (
-        "collections",
         "resource",
         "select",
         "termios",

@@ -7,13 +7,15 @@ and a plain daemon by its command. Identical daemons are matched in file order.
 
 from __future__ import annotations
 
-from collections import deque
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections import deque
     from collections.abc import Hashable, Mapping, Sequence
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+else:
+    from _collections import deque  # saves a jail from preloading `collections`
 
 
 def keep_names(
