@@ -7,7 +7,6 @@ and a plain daemon by its command. Identical daemons are matched in file order.
 
 from __future__ import annotations
 
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections import deque
