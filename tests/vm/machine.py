@@ -23,13 +23,14 @@ from qemu import QUICK, Qemu
 
 ROOT = Path(__file__).resolve().parents[2]
 
-on_demand = pytest.mark.skipif(
-    os.environ.get("LOWSUPER_TIER") != "vm", reason="on demand: sh vagrant/machines.sh test"
-)
+FULL_VMS = os.environ.get("LOWSUPER_TIER") == "vm"
+"""Whether the `machine` fixture is a VM rather than a container."""
+
+on_demand = pytest.mark.skipif(not FULL_VMS, reason="on demand: sh vagrant/machines.sh test")
 """Marker for tests that take minutes and are skipped by default."""
 
-TIMEOUT = 120.0
-"""Default timeout in seconds, sized for an emulated VM on a busy host."""
+TIMEOUT = 300.0 if FULL_VMS else 120.0
+"""Default timeout in seconds, sized for a busy host."""
 
 
 DEBIANS_PYTHON = (3, 11)

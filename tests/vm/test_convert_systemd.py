@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from machine import FULL_VMS
 
 from lowsuper.convert.command import convert
 from tests.support.convert_inputs import RECORDER, count_finished, parse_records, systemd_service
@@ -13,7 +14,8 @@ from tests.support.effort import times
 pytestmark = pytest.mark.xdist_group("machine")
 
 DIRECTORY, UNITS = "/var/tmp/generated", "/run/systemd/system"
-NAMES = [f"generated-{number}" for number in range(20)]
+# The services start simultaneously. In emulation, 20 can take longer than their start timeout.
+NAMES = [f"generated-{number}" for number in range(5 if FULL_VMS else 20)]
 
 
 def take_records(machine):

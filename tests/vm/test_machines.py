@@ -24,7 +24,7 @@ command = sh -c 'while :; do date +%%s.%%N >>/var/log/beat; sleep 0.3; done'
 legion = here
 """
 UNIT = "lowsuper@legion"
-FAILOVER = 90.0
+FAILOVER = 180.0
 """Seconds: the tolerance is 15, and the machines are slow."""
 
 
@@ -67,7 +67,7 @@ def nodes(disk, tmp_path_factory):
             found.append(Node(number, machine))
         wire.start()
         for node in found:
-            node.machine.connect(300.0)
+            node.machine.connect()
             node.run(f"ip link set eth1 up; ip address add 10.9.0.{node.number}/24 dev eth1")
         yield found
 
