@@ -55,6 +55,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "watchdog": {"watchdog": "6s", "notify_access": "all"},
     "requires": {"requires": "{name}-service"},
     "requires-job": {"requires": "{name}-job"},
+    "requires-device": {"requires": "mount:{base}/disk link:lo"},
     "wants": {"wants": "{name}-service"},
     "after": {"after": "{name}-service"},
     "never-restart": {"restart": "never"},

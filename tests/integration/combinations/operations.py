@@ -11,6 +11,7 @@ import os
 import resource
 import signal
 import socket
+import subprocess
 import time
 from collections.abc import Callable, Container
 from dataclasses import dataclass
@@ -20,7 +21,13 @@ from tests.integration.combinations.features import DEPENDENT, SMART, TIMERS
 from tests.integration.combinations.output import has_log_file
 from tests.integration.combinations.states import GIVES_UP, recognize
 from tests.integration.combinations.subject import Run, Subject
-from tests.integration.combinations.testbed import Request, Testbed, ViolationError, list_processes
+from tests.integration.combinations.testbed import (
+    Request,
+    Testbed,
+    ViolationError,
+    list_processes,
+    mount_tmpfs,
+)
 
 STALL_SECONDS = 3
 AUXILIARY = {
@@ -435,6 +442,20 @@ def remove_sockets(bed, checker, targets):
         for subject in listening:
             (bed.base / "sockets" / subject.name).unlink(missing_ok=True)
         restart(bed, checker, listening)
+
+
+@operation(6)
+def unmount_disk(bed, checker, targets):
+    """Only the daemons that require the mount stop, and they start again when it returns."""
+    users = [subject for subject in bed.subjects if subject.has("requires-device")]
+    if any(subject.has("control") for subject in users):
+        return  # its exit may stop the master
+    runs = _runs_to_stop(users)
+    checker.permit_restart(users)
+    subprocess.run(["umount", "--lazy", bed.base / "disk"], check=True)
+    bed.watch(0.5)
+    _expect_stop(bed, runs)
+    mount_tmpfs(bed.base / "disk", "1m")
 
 
 # Output

@@ -29,6 +29,7 @@ NEW_FEATURES = {
     "log-stderr",
     "min-uptime",
     "replicas",
+    "requires-device",
     "start-stop-commands",
 }
 """The features that the release before an upgrade does not have."""

@@ -87,6 +87,11 @@ class Reader(threading.Thread):
                 time.sleep(0.02)
 
 
+def mount_tmpfs(path: Path, size: str) -> None:
+    path.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-ttmpfs", f"-osize={size},mode=755", "none", path], check=True)
+
+
 def list_processes() -> dict[int, tuple[str, str]]:
     """Return the name and state of every process except init and this one."""
     found = {}
@@ -148,11 +153,8 @@ class Testbed:
         os.umask(0o022)
         with socket.socket() as handle:
             fcntl.ioctl(handle, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
-        for path, size in ((self.base, "128m"), (self.base / "logs", "8m")):
-            path.mkdir(exist_ok=True)
-            subprocess.run(
-                ["mount", "-ttmpfs", f"-osize={size},mode=755", "none", path], check=True
-            )
+        for name, size in (("", "128m"), ("logs", "8m"), ("disk", "1m")):
+            mount_tmpfs(self.base / name, size)
         create_files(self.base)
         subprocess.run(["mount", "--bind", "/proc/self/ns/net", self.base / "netns"], check=True)
         shutil.copy(executable, self.base / "subject")
