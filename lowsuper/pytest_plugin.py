@@ -34,11 +34,11 @@ _parser: pytest.Parser
 _remote_masters: list[Launched] = []
 _monitors: dict[Launched, CrashMonitor] = {}
 _crashes: list[str] = []  # not reported yet
-_excused: set[str] = set()  # the ID of the current test, if it has failed or was skipped
+_excused: set[str] = set()  # the ID of the current test, if it has failed
 
 
 class DaemonCrashWarning(UserWarning):
-    """A daemon crashed during a test that passed."""
+    """A daemon crashed during a test that passed or was skipped."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -132,12 +132,34 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
     launcher: Any = config.pluginmanager.get_plugin(MACHINE_PLUGIN) or lowsuper
     try:
         with launcher.launch(directory / config.getini(FILE), timeout=timeout) as master:
-            _collect_crashes()  # start monitoring before dependent fixtures run
+            _report_startup_warnings(master)
+            _update_monitors()
+            _monitors[master].add_earlier_crashes()
             yield master
             _collect_crashes()
     except lowsuper.LaunchError as error:
         # The message is complete, so omit the traceback and the cause.
         raise pytest.fail.Exception(f"{error}", pytrace=False) from None
+
+
+def _report_startup_warnings(master: Launched) -> None:
+    """Show the master's warnings, and fail if it has ignored every daemon."""
+    if not master.warnings:
+        return
+    text = "\n".join(master.warnings)
+    with master.open_another() as connection:
+        if not connection.status():
+            pytest.fail(f"no daemons defined:\n{text}", pytrace=False)
+    with warnings.catch_warnings():
+        warnings.simplefilter("always")  # the file is valid, even with `-W error`
+        warnings.warn(text, stacklevel=1)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup() -> Generator[None, Any, None]:
+    """Monitor the daemons of a custom fixture before its dependent fixtures run."""
+    yield
+    _update_monitors()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -156,7 +178,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
         return
     report = outcome.get_result()
     _collect_crashes()
-    if not report.passed:
+    # A skip is no excuse: many tests skip themselves if a service is unreachable.
+    if report.failed or (report.skipped and hasattr(report, "wasxfail")):
         _excused.add(item.nodeid)
     if _crashes and not (report.when == "setup" and report.passed):
         _report_crashes(item, report)
@@ -173,14 +196,19 @@ def _list_masters() -> list[Launched]:
 
 
 def _collect_crashes() -> None:
-    """Add new crashes to `_crashes`, and keep one monitor for each running master."""
+    """Add new crashes to `_crashes`."""
+    _update_monitors()
+    for monitor in _monitors.values():
+        _crashes.extend(monitor.poll())
+
+
+def _update_monitors() -> None:
+    """Keep one monitor for each running master."""
     masters = _list_masters()
     for master in _monitors.keys() - masters:
         _monitors.pop(master).close()
     for master in masters:
-        if master in _monitors:
-            _crashes.extend(_monitors[master].poll())
-        else:
+        if master not in _monitors:
             from lowsuper.client.crashes import CrashMonitor
 
             _monitors[master] = CrashMonitor(master)
@@ -208,4 +236,5 @@ def _report_crashes(item: pytest.Item, report: pytest.TestReport) -> None:
             action = "fail"
     if action == "fail":
         report.outcome, report.longrepr = "failed", text
+        vars(report).pop("wasxfail", None)  # pytest would not count the failure
         _excused.add(item.nodeid)

@@ -6,7 +6,19 @@ Only the control protocol is used, so the master can be behind a forwarded socke
 from __future__ import annotations
 
 import os
-from signal import SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM
+from contextlib import suppress
+from signal import (
+    SIGABRT,
+    SIGBUS,
+    SIGFPE,
+    SIGILL,
+    SIGINT,
+    SIGKILL,
+    SIGQUIT,
+    SIGSEGV,
+    SIGSTOP,
+    SIGTERM,
+)
 from time import monotonic
 
 from lowsuper.client.connection import ClientError
@@ -20,8 +32,17 @@ if TYPE_CHECKING:
     from lowsuper.client.master import Client
 
 STOP_SIGNALS = frozenset((SIGINT, SIGKILL, SIGQUIT, SIGTERM))
+FAULT_SIGNALS = frozenset((SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV))
 SHELL_SIGNAL_BASE = 128
 MAX_POLL_TIME = 2.0  # seconds; a busy master may never stop sending events
+
+
+def is_fault(status: int | None, signals: AbstractSet[int]) -> bool:
+    """Return whether a wait status shows a program error, which even a stop does not explain."""
+    if status is None:
+        return False
+    code = os.waitstatus_to_exitcode(status)
+    return (-code if code < 0 else code - SHELL_SIGNAL_BASE) in FAULT_SIGNALS - signals
 
 
 def is_crash(status: int | None, signals: AbstractSet[int]) -> bool:
@@ -30,6 +51,8 @@ def is_crash(status: int | None, signals: AbstractSet[int]) -> bool:
         return not signals
     if os.WIFSIGNALED(status):
         return os.WTERMSIG(status) not in signals
+    if is_fault(status, signals):
+        return True
     code = os.WEXITSTATUS(status)
     return bool(code) and code - SHELL_SIGNAL_BASE not in signals and not signals & STOP_SIGNALS
 
@@ -41,6 +64,7 @@ class CrashMonitor:
         """Subscribe to the events of a master, if it is running. Its connection is not used."""
         self._master = master
         self._signals: dict[int, set[int]] = {}  # sent at a client's request, by pid
+        self._last_failure: dict[str, int] = {}  # the pid, by daemon name
         self._crashes: list[str] = []
         self._events: Client | None = None
         self._subscribe()
@@ -50,6 +74,16 @@ class CrashMonitor:
         if self._events is not None:
             self._events.close()
             self._events = None
+
+    def add_earlier_crashes(self) -> None:
+        """Count the failed exits so far as crashes. No client may have sent a signal yet."""
+        with suppress(ClientError, OSError), self._master.open_another() as connection:
+            for name, daemon in connection.status().items():
+                last = daemon.exit
+                if last is None or last.after is None:  # the exit after a stop has no duration
+                    continue
+                if (last.code or last.signal) and daemon.state != "done":
+                    self._crashes.append(escape_output(f"{name}: {last.status}"))
 
     def poll(self) -> list[str]:
         """Return a description of each crash since the previous call."""
@@ -91,12 +125,19 @@ class CrashMonitor:
 
     def _handle(self, event: Fields) -> None:
         match event.get("event"):
-            case "DaemonSignalled":
+            case "DaemonSignalled" | "DaemonEnding":
                 self._signals.setdefault(event["pid"], set()).add(event["signal"])
+            case "DaemonGone":
+                signals = self._signals.pop(event["pid"], set())
+                is_handled = self._last_failure.pop(event["daemon"], None) == event["pid"]
+                if not is_handled and is_fault(event["status"], signals):
+                    self._crashes.append(escape_output(event["line"]))
             case "DaemonDied":
+                self._last_failure[event["daemon"]] = event["pid"]
                 if is_crash(event["status"], self._signals.pop(event["pid"], set())):
                     self._crashes.append(escape_output(event["line"]))
             case "DaemonUnwell" | "DaemonSilent":
+                self._last_failure[event["daemon"]] = event["pid"]
                 if SIGSTOP not in self._signals.pop(event["pid"], ()):
                     self._crashes.append(escape_output(event["line"]))
             case "lost":

@@ -76,6 +76,8 @@ class Launched(Client):
     """A temporary directory that is removed on exit: `%(run-dir)` in the configuration."""
     environ: Mapping[str, str] = {}
     """The variables that the configuration exports with `run-env = NAME=value`."""
+    warnings: Sequence[str] = ()
+    """The warnings that the master printed at startup, as for an unknown section."""
 
     def describe(self, lines: int = 20) -> dict[str, str]:
         """Return each daemon's state and up to `lines` lines of output, keyed by name.
@@ -208,7 +210,7 @@ class _LauncherProcess:
                 case ["ready", path]:
                     master = Launched(path)
                     master.address, master.directory = address, directory
-                    master.environ = environ
+                    master.environ, master.warnings = environ, self._read_warnings()
                     return master
         code = self._process.wait()
         if self.failed:
@@ -218,6 +220,13 @@ class _LauncherProcess:
             raise LaunchError("not-ready", text, self.failed)
         kind = "bad-configuration" if code == 78 else "not-ready"
         raise LaunchError(kind, self.read_log() or f"lowsuper exited with status {code}")
+
+    def _read_warnings(self) -> list[str]:
+        return [
+            escape_output(line.decode("utf-8", "surrogateescape"))
+            for line in os.pread(self._log.fileno(), LOG_BYTES, 0).splitlines()
+            if line.startswith(b"lowsuper: ") and b": warning: " in line
+        ]
 
     def read_log(self) -> str:
         """Return the tail of the master's log."""

@@ -290,8 +290,8 @@ class Agent:
             os.environ.clear()
             os.environ.update(previous)
         self._running = master, tracker
-        names = ("path", "pid", "address", "directory", "environ")
-        return {name: getattr(master, name) for name in names}
+        names = ("path", "pid", "address", "directory", "environ", "warnings")
+        return {name: getattr(master, name) for name in names if hasattr(master, name)}
 
     def abort_start(self, *_: object) -> None:
         """Stop waiting for readiness if the host has disconnected."""

@@ -59,6 +59,7 @@ class RemoteClient(Launched):
         run.guard.pids.add(self.pid)
         self.address, self.directory = attributes["address"], attributes["directory"]
         self.environ = json.loads(json.dumps(attributes["environ"]).replace(run.root, ""))
+        self.warnings = [each.replace(run.root, "") for each in attributes.get("warnings", ())]
 
     def sees(self, instance: object) -> bool:
         """Return False, because the master's PIDs are not valid on the host."""

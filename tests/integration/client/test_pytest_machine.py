@@ -166,6 +166,15 @@ def test_api_is_the_same_in_both_places(project, user):
     project.run(tests, where=["--lowsuper-ssh-config", project.ssh_config] if user else [])
 
 
+@pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
+def test_misspelled_section_is_reported(project, where):
+    misspelled = "[deamon:db]\ncommand = sleep 1000\n"
+    project.write("services.ini", WEB + misspelled)
+    assert "deamon:db" in project.run(NOTHING, where=where)
+    project.write("services.ini", misspelled)
+    project.run(NOTHING, where=where, status=1)
+
+
 def test_example_project(project):
     find_program("psql")
     project.ssh_config.write_text(project.guest.ssh_config("root"))

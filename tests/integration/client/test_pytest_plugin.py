@@ -199,6 +199,71 @@ def test_crash_can_fail_the_test(project, tmp_path, option):
     assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
 
 
+def test_crash_is_not_hidden_by_skip_stop_or_custom_fixture(project, tmp_path):
+    (tmp_path / "fault.sh").write_text(
+        "ulimit -c 0; trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
+    )
+    faulty = "command = exec sh fault.sh\nready = log:up\nrestart = never\n"
+    services = f"[daemon:e]\n{faulty}[daemon:f]\n{faulty}stopsignal = ABRT\n"
+    test = """
+import lowsuper, pytest
+from test_a import crash
+
+def test_skip(services):
+    crash(services, "a")
+    pytest.skip()
+
+@pytest.mark.xfail
+def test_xfail(services):
+    crash(services, "b")
+    assert 0
+
+def test_stop(services):
+    services.restart("e")
+
+def test_requested(services):
+    services.signal("e", "SEGV")
+    services.wait("e", "stopped")
+    services.stop("f")
+
+@pytest.fixture
+def custom():
+    with lowsuper.launch("services.ini") as master:
+        yield master
+
+@pytest.fixture
+def dependent(custom):
+    crash(custom, "a")
+
+def test_custom(dependent):
+    pass
+"""
+    files = {**CRASHES, "services.ini": CRASHES["services.ini"] + services, "test_b.py": test}
+    project(files, "test_b.py", "--lowsuper-on-crash=fail", "--junitxml=junit.xml", code=1)
+    assert read_failures(tmp_path) == {"test_skip", "test_stop", "test_custom"}
+
+
+def test_crash_before_monitoring_starts_fails_even_an_xpass(project):
+    test = """
+import contextlib, lowsuper, pytest
+from test_a import crash
+
+@contextlib.contextmanager
+def launch_and_crash(file, timeout, launch=lowsuper.launch):
+    with launch(file, timeout=timeout) as master:
+        crash(master, "a")
+        yield master
+
+lowsuper.launch = launch_and_crash
+
+@pytest.mark.xfail
+def test_one(services):
+    pass
+"""
+    files = {**CRASHES, "test_b.py": test}
+    assert "SIGKILL" in project(files, "test_b.py", "--lowsuper-on-crash=fail", code=1)
+
+
 def test_unknown_crash_action_is_rejected(project):
     project({}, "-o", "lowsuper_on_crash=abort", code=4)
     test = "import pytest\n@pytest.mark.lowsuper_on_crash\ndef test_a(): pass\n"
