@@ -1,4 +1,4 @@
-"""An appliance with two root file systems: an update that is not well goes away by itself."""
+"""An appliance with two root file systems: an unhealthy update is rolled back."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from machine import on_demand
+from qemu import PROCESSOR, QUICK
 
 pytestmark = on_demand
 
@@ -26,19 +27,42 @@ type = oneshot
 env = UPDATE_TIMEOUT=3s
 env = UPDATE_SETTLE=1
 """
-TIMEOUT = 400.0
-"""Seconds that two boots may take, and what they wait for."""
+INSTALL = """
+set -ex
+exec 2>&1
+cd /tmp
+before=$(update-root status)
+seq 50000 >image
+update-root install missing && exit 1
+echo other | sha256sum >image.sha256
+update-root install image && exit 1
+test "$(update-root status)" = "$before"
+sha256sum image >image.sha256
+update-root install image
+update-root status | grep -q new
+head -c 1000 image | update-root install --sha256 "$(cut -c -64 image.sha256)" - && exit 1
+test "$(update-root status)" = "$before"
+rm image.sha256
+update-root install image 2>&1 | grep warning
+update-root status | grep -q new
+head -c "$(stat -c %s image)" /dev/vdc | cmp - image
+echo passed
+"""
+"""Only a verified image is scheduled, with BusyBox's tools and a real block device."""
+
+TIMEOUT = 900.0
+"""Seconds allowed for two boots on a busy host."""
 
 UPDATES = {
     "good": (lambda text: f"{text}; new", "in use: b; good: b"),
-    "a daemon is not well": (
+    "a daemon fails": (
         lambda text: text.replace("busybox httpd", "false"),
         "in use: a; good: a; the other one: failed",
     ),
-    "no master stays up": (lambda _: "[machine", "in use: a; good: a; the other one: failed"),
+    "the master fails": (lambda _: "[machine", "in use: a; good: a; the other one: failed"),
     "no file system": (None, "in use: a; good: a; the other one: failed"),
 }
-"""What an update does with the configuration, and what is used in the end."""
+"""Each update's change to the configuration, and the final output of `update-root status`."""
 
 
 def ask(directory: Path, command: str) -> str:
@@ -50,7 +74,7 @@ def ask(directory: Path, command: str) -> str:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
-            timeout=60,
+            timeout=180,
             check=False,
         ).stdout
     return ""
@@ -84,15 +108,18 @@ def test_update_is_tried_once_and_kept_only_if_healthy(built, tmp_path, update):
         subprocess.run(edit, check=True, capture_output=True)
     else:
         (directory / "root.b").write_bytes(b"x" * (1 << 20))
-    run = [sys.executable, PROGRAM, "run", "--output", directory]
+    run = [sys.executable, PROGRAM, "run", "--output", directory, f"--append={QUICK}"]
+    run += ["--qemu=-cpu", f"--qemu={PROCESSOR}"]
     with (
         (tmp_path / "console").open("wb") as console,
         subprocess.Popen(run, stdin=subprocess.DEVNULL, stdout=console, stderr=console) as process,
     ):
         try:
-            ends = time.monotonic() + TIMEOUT
-            while expected not in (said := ask(directory, "update-root status")):
-                assert time.monotonic() < ends, said + (tmp_path / "console").read_text()
-                time.sleep(1)  # there is no event to wait for
+            deadline = time.monotonic() + TIMEOUT
+            while expected not in (output := ask(directory, "update-root status")):
+                assert time.monotonic() < deadline, output + (tmp_path / "console").read_text()
+                time.sleep(3)  # there is no event to wait for
+            if update == "good":
+                assert ask(directory, INSTALL).endswith("\npassed\n")
         finally:
             process.terminate()  # also terminates QEMU
