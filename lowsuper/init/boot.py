@@ -142,7 +142,7 @@ class BootRunner:
             self._log_line(line)
         self._debug_lines.clear()
 
-    def _execute(self, action: BootAction) -> str:  # noqa: PLR0911  # dispatch table
+    def _execute(self, action: BootAction) -> str:  # noqa: C901, PLR0911  # dispatch table
         """Execute a boot action and return a detail for the debug log, which may be empty."""
         match action:
             case Mount() | FstabMount():
@@ -166,6 +166,10 @@ class BootRunner:
             case RunCommand(command=command):
                 jobs.start(command.text, lambda: jobs.run_command(command.argv))
                 return _result_of(self._wait(command.text, self._machine.disk_timeout))
+            case LoadSeed(path=str(path)) | SetClock(timestamp_file=str(path)):
+                key = f"{action.wire_name} {path}"
+                jobs.start(key, lambda: JobState(DONE, _execute_lazy(action)))
+                return _result_of(self._wait(key, self._machine.disk_timeout))
             case _:
                 return _execute_lazy(action)
 
@@ -178,6 +182,8 @@ class BootRunner:
         is_root = root is not None and root.device in state.checked_devices(command)
         job = self._wait(check_key(command), None if is_root else self._machine.disk_timeout)
         if job.outcome == NEEDS_REBOOT:
+            if state.checks_only_data_disks(command):  # the result could recur at every boot
+                raise LowsuperError("ignoring the reboot request; treating the disk as damaged")
             raise RebootRequiredError(job.detail)
         return _result_of(job)
 

@@ -198,7 +198,7 @@ class InitChannel:
 
             self._log_settings = log_settings(spec)
             if self._master is None:
-                spec = replace_unwritable_logs(spec, self._report_failure)
+                spec = replace_unwritable_logs(spec, self._report_failure, waits=True)
             elif self._supervisor.spec.logto == MEMORY_LOG:
                 spec = replace_unwritable_logs(spec, self._master.log_line)
         return spec.replace(daemonize=None, daemonize2=None)

@@ -98,6 +98,13 @@ class DiskState(Record):
         named = [self.numbers[path] for path in device_arguments(check) if path in self.numbers]
         return list(filter(None, named)) if named else [ALL_DEVICES]
 
+    def checks_only_data_disks(self, check: Command) -> bool:
+        """Return whether a check names devices, all of which have yet to be mounted below /."""
+        sources = {each.source for each in self.mounts if each.target != "/"}
+        named = set(device_arguments(check))
+        is_unused = self.busy.isdisjoint(self.checked_devices(check))
+        return bool(named) and named <= sources and is_unused
+
     def media_of_check(self, check: Command) -> str:
         """Identify the media that a check would examine."""
         if any(tag in check.text for tag in _TAGS):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from errno import ENXIO
 from stat import S_ISFIFO
+from time import monotonic, sleep
 
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import RUNTIME_DIR
@@ -26,6 +28,8 @@ _MEMORY_SETTINGS = {
     "log_backups": 1,
     "log_backupname": None,
 }
+READER_TIMEOUT_SECONDS = 5  # an early daemon may be about to read a FIFO
+_open_fifos: dict[str, int] = {}  # closing a probed FIFO would signal EOF to its reader
 
 
 def follow_mounts(
@@ -51,21 +55,41 @@ def log_settings(spec: MasterSpec) -> dict[str, str | int | None]:
     return {name: getattr(spec, name) for name in _MEMORY_SETTINGS}
 
 
-def replace_unwritable_logs(spec: MasterSpec, report: Callable[[str], None]) -> MasterSpec:
+def replace_unwritable_logs(
+    spec: MasterSpec, report: Callable[[str], None], *, waits: bool = False
+) -> MasterSpec:
     """Return the configuration with `MEMORY_LOG` in place of a log file that cannot be opened."""
     for path in filter(None, (spec.logto, spec.logto2)):
         try:
-            _probe(path)
+            _probe(path, READER_TIMEOUT_SECONDS if waits else 0)
         except OSError as error:
             report(f"boot: cannot open {path}: {error.strerror}; logging to {MEMORY_LOG}")
             return spec.replace(**_MEMORY_SETTINGS)
     return spec
 
 
-def _probe(path: str) -> None:
+def _probe(path: str, reader_timeout: float) -> None:
     """Raise OSError if a log file cannot be opened or created. Leave no new file behind."""
     if not os.path.exists(path):
         os.close(open_log(path))
         os.unlink(os.path.realpath(path))  # the master may have to create it as another user
-    elif not S_ISFIFO(os.stat(path).st_mode):  # closing a FIFO would signal EOF to its reader
+    elif S_ISFIFO(os.stat(path).st_mode):
+        _probe_fifo(path, reader_timeout)
+    else:
         os.close(open_log(path))
+
+
+def _probe_fifo(path: str, timeout: float) -> None:
+    """Raise OSError if a FIFO gets no reader in time, since opening it would block the master."""
+    deadline = monotonic() + timeout
+    while True:
+        try:
+            fd = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            break
+        except OSError as error:
+            if error.errno != ENXIO or monotonic() >= deadline:
+                raise
+        sleep(0.1)
+    if path in _open_fifos:
+        os.close(_open_fifos[path])
+    _open_fifos[path] = fd

@@ -71,6 +71,22 @@ def test_unwritable_log_is_replaced_by_one_in_memory(start, key):
     wait_text(Path(f"/proc/{machine.first}/root/run/lowsuper/fallback.log"), "700006")
 
 
+def test_log_fifo_without_a_reader_does_not_block_the_boot(start, tmp_path):
+    os.mkfifo(tmp_path / "etc/log")
+    machine = start("[lowsuper]\nlogto = /etc/log\n[daemon:a]\ncommand = sleep 999")
+    machine.hear(channel.ALIVE)
+    assert Path(f"/proc/{machine.first}/root/run/lowsuper/fallback.log").exists()
+
+
+def test_reader_of_a_log_fifo_receives_the_log(start, tmp_path):
+    os.mkfifo(fifo := tmp_path / "etc/log")
+    with subprocess.Popen(("timeout", "60", "grep", "-q", "700006", fifo)) as reader:
+        start(
+            "[lowsuper]\nlogto = /etc/log\n[daemon:a]\ncommand = sh -c 'expr 6 + 700000; sleep 999'"
+        )
+        assert reader.wait() == 0
+
+
 def boot_targets():
     return {mount.target: mount.fstype for mount, _ in steps.FILE_SYSTEMS}
 

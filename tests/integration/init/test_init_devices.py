@@ -106,3 +106,15 @@ def test_link_is_configured_each_time_it_appears(start):
         assert "default via 10.1.2.1" in machine.run("ip", "route")
         machine.run("ip", "link", "delete", "eth0")
         ctl(machine, "wait", "--stopped", "app")
+
+
+def test_check_of_a_data_disk_cannot_cause_a_reboot_loop(start):
+    machine = start("fsck = sh -c 'exit 2' /dev/absent\nmount = /dev/absent:/data:xfs")
+    assert states(machine)["ssh"] == "running"
+
+
+def test_blocked_random_seed_does_not_block_the_boot(start, tmp_path):
+    os.mkfifo(blocker := tmp_path / "etc/seed.part")
+    machine = start("random_seed = /etc/seed\ndisk_timeout = 1s")
+    blocker.unlink()
+    ctl(machine, "is-active", "ssh")
