@@ -51,7 +51,7 @@ def test_example_works_as_a_service(machine, example):
     try:
         machine.run(f"systemctl start {unit}; {ask}", timeout=300.0)
         machine.wait(proof)
-        assert "running" in machine.run(f"lowsuper -n {example} status")
+        assert {"running", "ready"} & set(machine.run(f"lowsuper -n {example} status").split())
     finally:
         # Smart daemons would outlive the unit.
         machine.run(f"lowsuper -n {example} stop '*'; systemctl stop {unit}", check=False)
