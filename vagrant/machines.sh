@@ -117,6 +117,10 @@ test_project() {
 
 test_with_vagrant() {
   start_libvirtd
+  # Debian's Vagrant names its temporary directory after its PID, which a concurrent run in another
+  # PID namespace can also have. The path must be short enough for SSH control sockets.
+  export TMPDIR=/run/libvirt/tmp
+  mkdir -m 1777 "$TMPDIR"
   export VAGRANT_HOME="$LOWSUPER_STATE/home" VAGRANT_CWD="$root/vagrant" LOWSUPER_BOX=lowsuper
   export VAGRANT_DOTFILE_PATH="$LOWSUPER_STATE/machines" VAGRANT_DEFAULT_PROVIDER=libvirt
   export VAGRANT_CHECKPOINT_DISABLE=1 VAGRANT_NO_COLOR=1

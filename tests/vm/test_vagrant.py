@@ -61,6 +61,8 @@ def test_legion_has_one_lord_and_the_next_takes_over(tmp_path_factory):
     names = ["node1", "node2", "node3"]
     with open_hosts(names, tmp_path_factory.mktemp("nodes")) as nodes:
         first, second, _ = nodes
+        for node in nodes:
+            node.run(f"systemctl is-active {LEGION}")
 
         def find_lords():
             return [node.name for node in nodes if "running" in node.run(f"{STATUS} || :")]
