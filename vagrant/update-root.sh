@@ -34,6 +34,7 @@ record=${roots%%,*} a=${roots#*,} b=${roots##*,}
 a=${a%,*}
 other=b target=$b
 [ "$used" = a ] || { other=a target=$a; }
+[ ! -b "$target" ] || target=$(readlink -f "$target")
 
 # write_record TEXT: the record is one sector, so the write is atomic.
 write_record() {

@@ -26,6 +26,8 @@
 #define ROOT "/root"
 #define PROGRAM "/sbin/lowsuper-init"
 #define MODULES "/modules"		/* module paths, one per line, in load order */
+#define BY_SERIAL "/dev/disk/by-id/virtio-"
+#define SERIAL_BYTES 20			/* VIRTIO_BLK_ID_BYTES */
 
 struct roots {
 	const char *record;		/* device that holds the boot record */
@@ -79,12 +81,58 @@ static int parse_roots(struct roots *roots, char *text)
 	return count == 3 ? 0 : -1;
 }
 
+/*
+ * Link `path` to the virtio disk with this serial number, as udev would. Reading the number sends a
+ * request to the disk, so the search ends with vda, which is usually the data disk.
+ */
+static void link_by_serial(const char *path, const char *serial)
+{
+	char attribute[] = "/sys/block/vd?/serial", device[] = "/dev/vd?";
+
+	for (char letter = 'z'; letter >= 'a'; letter--) {
+		char found[SERIAL_BYTES + 1] = "";
+
+		attribute[sizeof "/sys/block/vd" - 1] = device[sizeof "/dev/vd" - 1] = letter;
+		const int fd = open(attribute, O_RDONLY | O_CLOEXEC);
+		const ssize_t size = fd < 0 ? 0 : read(fd, found, SERIAL_BYTES);
+
+		close(fd);
+		if (size > 0 && !strcmp(found, serial)) {
+			make_directory("/dev/disk");
+			make_directory("/dev/disk/by-id");
+			syscall(SYS_symlinkat, device, AT_FDCWD, path);
+			return;
+		}
+	}
+}
+
+/* Create the missing links for all three disks, since update-root also needs the inactive root. */
+static void link_disks(const struct roots *roots)
+{
+	const char *const paths[] = { roots->record, roots->devices[0], roots->devices[1] };
+
+	for (int i = 0; i < 3; i++) {
+		if (strncmp(paths[i], BY_SERIAL, sizeof BY_SERIAL - 1) || !access(paths[i], F_OK))
+			continue;
+		make_directory("/sys");
+		mount("sysfs", "/sys", "sysfs", 0, NULL);
+		link_by_serial(paths[i], paths[i] + sizeof BY_SERIAL - 1);
+		umount2("/sys", MNT_DETACH);
+	}
+}
+
+static int open_disk(const struct roots *roots, const char *path, int flags)
+{
+	link_disks(roots);
+	return open(path, flags | O_CLOEXEC);
+}
+
 static int open_record(const struct roots *roots)
 {
 	int64_t until_ms = roots->until_ms;
 	int fd;
 
-	while ((fd = open(roots->record, O_RDWR | O_CLOEXEC)) < 0 && now_ms() < until_ms) {
+	while ((fd = open_disk(roots, roots->record, O_RDWR)) < 0 && now_ms() < until_ms) {
 		if (until_ms > now_ms() + RECORD_TIMEOUT_MS && !access(roots->devices[0], F_OK) &&
 		    !access(roots->devices[1], F_OK))
 			until_ms = now_ms() + RECORD_TIMEOUT_MS;
@@ -134,7 +182,7 @@ static int mount_root(const struct roots *roots, int which)
 	const char *const device = roots->devices[which];
 	int fd;
 
-	while ((fd = open(device, O_RDONLY | O_CLOEXEC)) < 0 && now_ms() < roots->until_ms)
+	while ((fd = open_disk(roots, device, O_RDONLY)) < 0 && now_ms() < roots->until_ms)
 		poll(NULL, 0, RETRY_MS);
 	close(fd);
 	for (int i = 0; i < (int)(sizeof types / sizeof *types); i++) {

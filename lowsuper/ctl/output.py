@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
-    from lowsuper.client import Daemon
+    from lowsuper.client import Client, Daemon
     from lowsuper.ctl.procs import MemoryUsageReader
     from lowsuper.ctl.subcommands import Invocation
 
@@ -19,12 +19,37 @@ MAX_MEMORY_READS = 200
 """Above this number of daemons, reading their memory usage dominates the run time of `status`."""
 
 
+def may_name_device(call: Invocation) -> bool:
+    """Return whether an argument has the form of a device name."""
+    return any(name.startswith(("mount:", "link:")) for name in call.names)
+
+
+def fetch_status(call: Invocation, master: Client) -> dict[str, Any]:
+    """Request the status of the named daemons and devices, or of all."""
+    if not may_name_device(call):
+        return master.request("status", names=call.names or None)
+    from lowsuper.ctl.devices import request_status
+
+    return request_status(master, call.names)
+
+
+def named_devices(call: Invocation, response: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the devices of a status response that the arguments name."""
+    if not may_name_device(call):
+        return []
+    from lowsuper.ctl.devices import select_devices
+
+    return select_devices(response, call.names)
+
+
 def render_status(
     call: Invocation, response: dict[str, Any], memory: MemoryUsageReader
 ) -> tuple[str, list[Daemon]]:
     """Format a status response; return the text and the daemons that it lists."""
     from lowsuper.client import Daemon
 
+    if named := named_devices(call, response):
+        response = {**response, "devices": named}
     if call.has("json"):
         daemons = [Daemon(dict(fields)) for fields in response["daemons"]]
         for fields, size in zip(response["daemons"], memory.read(daemons), strict=True):
@@ -40,10 +65,11 @@ def render_status(
     rows = table.build_rows(daemons, response["monotonic"], sizes)
     color = screen.wants_color(call.options.get("color", "auto"))
     text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
-    if response.get("devices") and not call.names:
+    if response.get("devices") and (named or not call.names):
         from lowsuper.ctl.devices import format_devices
 
-        text += "\n" + format_devices(response["devices"])
+        text = "" if named and not daemons else f"{text}\n"
+        text += format_devices(response["devices"])
     if response.get("legions") and not call.names:
         from lowsuper.ctl.table import format_legion_state
 

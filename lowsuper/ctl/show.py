@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import print_daemons, print_json
+from lowsuper.ctl.output import fetch_status, named_devices, print_daemons, print_json
 from lowsuper.ctl.progress import ProgressLine
 from lowsuper.ctl.subcommands import STATUS_NOT_RUNNING, UsageError, print_error
 
@@ -62,14 +62,11 @@ def why(call: Invocation) -> int:
     from lowsuper.client import Daemon
     from lowsuper.ctl.devices import format_devices, is_faulty
 
-    may_name_device = any(":" in name for name in call.names)
     with call.connect() as master:
-        status = master.request("status", names=None if may_name_device else call.names or None)
-        devices = [x for x in status.get("devices", ()) if x["name"] in call.names or is_faulty(x)]
+        status = fetch_status(call, master)
+        named = named_devices(call, status)
+        devices = [x for x in status.get("devices", ()) if x in named or is_faulty(x)]
         daemons = list(map(Daemon, status["daemons"]))
-        if may_name_device:
-            patterns = [name for name in call.names if all(name != x["name"] for x in devices)]
-            daemons = list(master.status(patterns).values()) if patterns else []
         names = [each.name for each in daemons if call.names or not _is_healthy(each)]
         if call.has("json"):
             if devices and not names:

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import print_json, render_status, status_exit_code
-from lowsuper.ctl.subcommands import exit_code, print_error
+from lowsuper.ctl.output import (
+    fetch_status,
+    named_devices,
+    print_json,
+    render_status,
+    status_exit_code,
+)
+from lowsuper.ctl.subcommands import STATUS_NOT_RUNNING, exit_code, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,6 +35,8 @@ def status(call: Invocation) -> int:
     for number, (heading, response, memory) in enumerate(results):
         text, listed = render_status(call, response, memory)
         daemons += listed
+        if not all(each["available"] for each in named_devices(call, response)):
+            code = code or STATUS_NOT_RUNNING
         if len(results) > 1 and not call.has("json"):
             text = "\n" * (number > 0) + f"{heading}\n{text}"
         if not call.has("quiet"):
@@ -57,7 +65,7 @@ def query_masters(
     for each in masters:
         try:
             with discovery.connect_instance(each, call.response_deadline) as master:
-                response = master.request("status", names=call.names or None)
+                response = fetch_status(call, master)
                 instance = response.get("instance")
                 memory = MemoryUsageReader(
                     pids_visible=master.sees(instance), jail=master.find_jail(instance)

@@ -14,7 +14,7 @@ from time import CLOCK_MONOTONIC, clock_gettime, monotonic
 from lowsuper.client import ClientError, discovery
 from lowsuper.ctl import screen
 from lowsuper.ctl.dashboard import DashboardState, split_keys
-from lowsuper.ctl.output import render_status, status_exit_code
+from lowsuper.ctl.output import fetch_status, may_name_device, render_status, status_exit_code
 from lowsuper.ctl.procs import MemoryUsageReader
 
 TYPE_CHECKING = False
@@ -72,7 +72,7 @@ class _WatchedMaster:
         self._call, self.master, self.heading = call, master, heading
         self.events = master.open_another()
         try:
-            self.events.listen(call.names)
+            self.events.listen(() if may_name_device(call) else call.names)
             self.refresh()
         except BaseException:
             self.close()
@@ -85,9 +85,7 @@ class _WatchedMaster:
 
     def refresh(self) -> None:
         """Fetch the current status from the master."""
-        self.response: dict[str, Any] = self.master.request(
-            "status", names=self._call.names or None
-        )
+        self.response: dict[str, Any] = fetch_status(self._call, self.master)
 
     def render(self, *, full_screen: bool) -> tuple[str, list[Daemon]]:
         """Return the formatted table and the daemons that it lists."""

@@ -95,6 +95,7 @@ class InitChannel:
         self.is_resumed = False  # this master is the first after an emergency shell
         self.early: EarlyBootDaemons | None = None  # daemons that lowsuper-init has started
         self.failures: list[str] = []  # boot errors already printed on the console
+        self.validate_startup: Callable[[MasterSpec], None] = lambda _spec: None
         self._master: MasterProcess | None = None
         self._machine: MachineSpec | None = None
         self._supervisor: Supervisor
@@ -180,7 +181,7 @@ class InitChannel:
         An unwritable log file is replaced at startup, and in reloads until it is writable again.
 
         Raises:
-            LowsuperError: The configuration specifies a jail.
+            LowsuperError: The configuration specifies a jail, or lacks daemons at startup.
         """
         if spec.jail is not None:
             raise LowsuperError(
@@ -189,6 +190,7 @@ class InitChannel:
             )
         machine = spec.machine or MachineSpec()
         if self._machine is None:
+            self.validate_startup(spec)
             self._machine = machine
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")

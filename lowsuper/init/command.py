@@ -100,7 +100,13 @@ def boot_system(
         retry_failed_steps,
     )
     from lowsuper.init.channel import DOWN, SHELL
-    from lowsuper.init.fallback import FALLBACK, leave_fallback, record_failed_start, select_config
+    from lowsuper.init.fallback import (
+        FALLBACK,
+        leave_fallback,
+        record_failed_start,
+        require_daemons,
+        select_config,
+    )
     from lowsuper.log.master import MasterLog
 
     if channel.is_resumed:
@@ -130,7 +136,7 @@ def boot_system(
         prepare(arguments, boot)
         if not os.path.exists(FALLBACK):
             boot.finish_disks()
-        channel.failures = boot.failures
+        channel.failures, channel.validate_startup = boot.failures, require_daemons
     except RebootRequiredError as error:
         log_line(f"boot: {error}; rebooting")
         stop_early_daemons(channel)  # after DOWN they would have no time to stop

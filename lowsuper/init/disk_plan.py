@@ -73,6 +73,7 @@ class DiskState(Record):
     numbers: Mapping[str, str]  # MAJOR:MINOR by path; "" if missing; no entry if not a disk
     media: Mapping[str, str]  # see `linux.devices.list_media`
     busy: frozenset[str]  # MAJOR:MINOR of all mounted devices
+    reserved: frozenset[str] = frozenset()  # configured paths that refer to the boot record
 
     def job_of(self, mount: AnyMount) -> JobState:
         """Return the state of a mount's job."""
@@ -149,6 +150,8 @@ class DiskState(Record):
 
     def check_obstacle(self, check: Command) -> str:
         """Return why a check cannot start yet, or "". A script may create a missing device."""
+        if paths := self.reserved.intersection(device_arguments(check)):
+            return f"{min(paths)} is the boot record; the data disk is missing"
         devices = set(self.checked_devices(check))
         for other in self.checks:
             if other != check and self.jobs[check_key(other)].outcome == RUNNING:

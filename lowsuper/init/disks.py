@@ -76,9 +76,15 @@ class DiskManager:
         media = devices.list_media()
         if media is None:
             media = {number: number for number in numbers.values() if number}
+        # If a data disk is missing, the kernel gives its name to the next disk.
+        record = devices.device_number(devices.boot_record_path())
+        reserved = frozenset(path for path in numbers if record and numbers[path] == record)
+        media.pop(record, None)
         numbers = {path: number if number in media else "" for path, number in numbers.items()}
         busy = {each.device for each in mounts} | {numbers.get(each.source, "") for each in mounts}
-        return DiskState(checks, self.mounts, states, mounted, numbers, media, frozenset(busy))
+        return DiskState(
+            checks, self.mounts, states, mounted, numbers, media, frozenset(busy), reserved
+        )
 
     def start_check(self, check: Command, state: DiskState) -> None:
         """Start an fsck command, or record that it has to wait."""

@@ -8,20 +8,22 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import EXIT_CONFIG, LowsuperError
+from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
 from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
     create_marker,
-    read_command_line,
     read_file,
     retry_failed_steps,
 )
+from lowsuper.linux.devices import boot_record_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.init.boot import BootRunner
     from lowsuper.init.channel import InitChannel
 
@@ -47,6 +49,20 @@ def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
         )
     boot.report_failure(f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason")
     return (FALLBACK,)
+
+
+def require_daemons(spec: MasterSpec) -> None:
+    """Reject a configuration without daemons if there is a fallback or an old root to boot.
+
+    Raises:
+        ConfigError: There are no daemons other than the generated DHCP clients.
+    """
+    if any(each.origin.key != "link" for each in spec.daemons) or os.path.exists(DEGRADED):
+        return
+    if os.path.exists(FALLBACK) or is_trial_boot():
+        origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
+        advice = "check whether the file is empty or truncated"
+        raise ConfigError([ConfigProblem(origin, "no daemons are defined", advice=advice)])
 
 
 def leave_fallback() -> None:
@@ -78,7 +94,7 @@ def _list_errors(arguments: Sequence[str], channel: InitChannel) -> Sequence[str
     from lowsuper.master.config_loader import ConfigLoader
 
     try:
-        ConfigLoader(list(arguments), "/", channel).read(is_reload=False)
+        require_daemons(ConfigLoader(list(arguments), "/", channel).read(is_reload=False))
     except LowsuperError as error:
         return list(format_error_lines(error))
     return ()
@@ -86,9 +102,8 @@ def _list_errors(arguments: Sequence[str], channel: InitChannel) -> Sequence[str
 
 def is_trial_boot() -> bool:
     """Return whether the root is an unconfirmed update; see UPDATES in lowsuper-init(8)."""
-    device = read_command_line().partition("--roots=")[2].partition(",")[0]
     try:
-        with open(device, "rb") as file:
+        with open(boot_record_path(), "rb") as file:
             record = os.fsdecode(file.read(RECORD_BYTES)).split()
     except OSError:
         return False

@@ -27,6 +27,7 @@ _GET_FLAGS, _GET_INDEX = 0x8913, 0x8933  # SIOCGIF*, see netdevice(7)
 _FLAGS, _INDEX = Struct("16sH22x"), Struct("16si20x")  # struct ifreq
 _MAX_MESSAGES = 256
 _MAX_SYMLINKS = 40
+_ABORTING_TYPES = ("btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "msdos", "ubifs", "vfat")
 
 
 def subscribe(protocol: int) -> int:
@@ -75,6 +76,32 @@ def device_number(path: str) -> str:
     if not S_ISBLK(status.st_mode):
         return ""
     return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+
+
+def boot_record_path() -> str:
+    """Return RECORD from --roots=RECORD,A,B on the kernel command line, or ""."""
+    return proc.read_file("/proc/cmdline").partition("--roots=")[2].partition(",")[0]
+
+
+def list_aborted_mounts() -> set[str]:
+    """Return the mount points of writable mounts in which the kernel has found errors."""
+    lines = filter(None, proc.read_file(proc.MOUNTINFO).split("\n"))
+    top = {proc.parse_mount(line).mount_point: line for line in lines}
+    return {path for path, line in top.items() if _is_aborted(line)}
+
+
+def _is_aborted(line: str) -> bool:
+    """Examine a line of mountinfo. Unlike mount(8), the kernel changes only the superblock."""
+    mount = proc.parse_mount(line)
+    if mount.fstype not in _ABORTING_TYPES or not line.split(" ")[5].startswith("rw"):
+        return False
+    if {"ro", "emergency_ro", "shutdown"}.intersection(mount.super_options.split(",")):
+        return True
+    try:  # in Linux 6.12, the mount options of ext4 do not change
+        name = os.path.basename(os.readlink(f"{BLOCK_DEVICES}/{mount.device}"))
+        return proc.read_file(f"/sys/fs/ext4/{name}/errors_count").strip() != "0"
+    except FileNotFoundError:
+        return False
 
 
 def list_media() -> dict[str, str] | None:

@@ -64,8 +64,9 @@ class DeviceMonitor:
 
     @property
     def states(self) -> dict[str, DeviceStatus]:
-        """The state of each configured device, by name."""
-        return {name: self._states.get(name, DeviceStatus(UNKNOWN)) for name in self._configured}
+        """The state of each configured device, by name, for reporting to a client."""
+        states = {name: self._states.get(name, DeviceStatus(UNKNOWN)) for name in self._configured}
+        return states | _find_aborted(states)
 
     def configure(self, spec: MasterSpec, *, is_resumed: bool = False) -> None:
         """Watch the devices of a configuration, before any of its daemons is started."""
@@ -149,6 +150,25 @@ class DeviceMonitor:
         if before is not None and before.identity not in ("", status.identity):
             self._supervisor.post(DeviceChanged(name, is_available=False))  # removed or replaced
         self._supervisor.post(_to_event(name, status))
+
+
+def _find_aborted(states: dict[str, DeviceStatus]) -> dict[str, DeviceStatus]:
+    """Return the mounts in which the kernel has found errors, for which there is no notification.
+
+    They remain available, because a query must not stop daemons.
+    """
+    mounted = {name: each for name, each in states.items() if each.state == "mounted"}
+    try:
+        if not mounted or not (aborted := devices.list_aborted_mounts()):
+            return {}
+        points = {each.mount_point for each in proc.mounts()}
+        return {
+            name: each.replace(state="damaged", detail=f"{each.detail} has file system errors")
+            for name, each in mounted.items()
+            if devices.resolve_mount_point(name.removeprefix(MOUNT), points) in aborted
+        }
+    except OSError:  # such as EMFILE, which must not fail the query
+        return {}
 
 
 def _to_event(name: str, status: DeviceStatus) -> DeviceChanged:

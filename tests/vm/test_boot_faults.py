@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import filecmp
 import re
 import shutil
 import subprocess
 import sys
 
 from appliance import EXAMPLE
-from emulator import join_command_line
+from emulator import create_root_disks, join_command_line
 from machine import on_demand
 from qemu import PROCESSOR, QUICK
 from target import HERE
@@ -44,8 +45,8 @@ def build(directory, config, *options):
     call(sys.executable, HERE / "appliance.py", "build", "--output", directory, *options, file)
 
 
-def run(directory, script, *qemu, cpu=PROCESSOR):
-    options = (f"--output={directory}", f"--append={QUICK}", "--qemu=-cpu", f"--qemu={cpu}")
+def run(directory, script, *qemu, cpu=PROCESSOR, options=()):
+    options += (f"--output={directory}", f"--append={QUICK}", "--qemu=-cpu", f"--qemu={cpu}")
     options += tuple(f"--qemu={word}" for word in qemu)
     try:
         return call(sys.executable, HERE / "appliance.py", "run", *options, f"set -ex\n{script}")
@@ -113,3 +114,49 @@ def test_missing_boot_record_and_a_master_that_cannot_start(images, tmp_path):
         for text in (r"\[vdd\]", r"\(vdc\): mounted")
     )
     assert 1.5 < mounted - detected < 10
+
+
+@on_demand
+def test_roots_are_found_and_updated_without_the_data_disk(images, tmp_path):
+    erase = "[machine]\nfsck = sh -c 'echo erased | tee /dev/vda'\n"
+    build(tmp_path, CONFIG + erase, "--roots")
+    create_root_disks(tmp_path)
+    shutil.copyfile(tmp_path / "root", tmp_path / "root.b")
+    (tmp_path / "root.record").write_text("b".ljust(4096))
+    script = """
+    update-root status | grep 'in use: b; good: b'
+    lowsuper status mount:/data | grep missing
+    echo image | update-root install -
+    """
+    run(tmp_path, script, options=("--no-data",))
+    assert (tmp_path / "root.record").read_text().split() == ["b", "a", "new"]
+    assert (tmp_path / "root.a").read_bytes().startswith(b"image\n")
+    assert filecmp.cmp(tmp_path / "root", tmp_path / "root.b", shallow=False)
+
+
+@on_demand
+def test_example_with_a_data_disk_that_stalls_and_then_fails(images, tmp_path):
+    config = EXAMPLE.read_text().replace("commit=600", "errors=remount-ro")
+    config += "[daemon:flood]\ncommand = sh -c 'mkfifo /run/go; cat /run/go; yes'\n"
+    build(tmp_path, config, f"--add={shutil.which('fsfreeze')}:/freeze")
+    # Dropbear logs each connection before it sends its banner. First fill the pipe of its log,
+    # if it has one.
+    script = """
+    until [ -p /run/go ]; do sleep 0.1; done
+    /freeze -f /data
+    trap '/freeze -u /data' EXIT
+    : >/run/go
+    sleep 2
+    log=/proc/$PPID/fd/2
+    [ ! -p $log ] || timeout 2 yes >$log || :
+    sleep 2 | timeout 10 nc 127.0.0.1 22 | grep -q SSH-
+    lowsuper stop flood
+    lowsuper restart web
+    lowsuper why ssh mount:/data | grep 'mount:/data: mounted'
+    /freeze -u /data
+    trap - EXIT
+    echo test >/sys/fs/ext4/vda/trigger_fs_error
+    grep /data /proc/self/mountinfo
+    lowsuper why | grep 'mount:/data: damaged'
+    """
+    run(tmp_path, script)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from builder import build
 from chroot import InvalidConfigError
-from emulator import run, ssh
+from emulator import NO_DISK, run, ssh
 from image import BuildError, MissingError, report
 from target import ARCHITECTURES, HERE, HOST
 
@@ -68,6 +68,9 @@ def main() -> int:
     )
     subparser.add_argument(
         "--data", type=Path, help="data disk, created if missing (default: OUTPUT/data)"
+    )
+    subparser.add_argument(
+        "--no-data", dest="data", action="store_const", const=NO_DISK, help="omit the data disk"
     )
     subparser.add_argument("--append", default="", help="extra kernel parameters")
     subparser.add_argument("--qemu", action="append", default=[], help="extra argument for QEMU")

@@ -11,6 +11,7 @@ import shutil
 import socket
 import subprocess
 import time
+from pathlib import Path
 
 from image import MissingError, report, run_quietly
 from target import ARCHITECTURES, HOST
@@ -19,7 +20,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Sequence
-    from pathlib import Path
 
     from target import Architecture
 
@@ -29,6 +29,9 @@ COMMAND_LINE = "quiet panic=-1 no_timer_check"
 DATA_SIZE = "64M"
 ROOTS = ("root.record", "root.a", "root.b")
 """The disks for A/B updates: the boot record and the two root file systems."""
+
+BY_SERIAL = "/dev/disk/by-id/virtio-"
+NO_DISK = Path(os.devnull)
 
 ROOT_GROWTH = 4
 """The size of each (sparse) root disk as a multiple of the first image, to fit larger updates."""
@@ -50,6 +53,21 @@ def join_command_line(extra: str, *words: str) -> str:
     """
     dash = "" if "--" in extra.split() else " --"
     return f"{COMMAND_LINE} {extra}{dash} {' '.join((*words, '--busybox-signals'))}"
+
+
+def roots_option(output: Path) -> str:
+    """Return the --roots option, with serial numbers if the image's lowsuper-init supports them."""
+    if BY_SERIAL.encode() not in (output / "initrd").read_bytes():
+        return "--roots=/dev/vdb,/dev/vdc,/dev/vdd"
+    return "--roots=" + ",".join(BY_SERIAL + name for name in ROOTS)
+
+
+def disk_options(path: Path, serial: str) -> tuple[str, ...]:
+    """Return the QEMU options for a virtio disk with a serial number."""
+    return (
+        *("-drive", f"file={path},if=none,format=raw,id=disk.{serial}"),
+        *("-device", f"virtio-blk-pci,drive=disk.{serial},serial={serial}"),
+    )
 
 
 class Machine:
@@ -78,15 +96,17 @@ class Machine:
             f"hostfwd=tcp:127.0.0.1:{host}-:{guest}"
             for host, guest in (("0", "22"), *arguments.port)
         )
-        words, disks = [], ["-no-reboot"]
+        data = arguments.data or output / "data"
+        data_disks = [] if data == NO_DISK else [data]
         if (output / "root").exists():
             create_root_disks(output)
-            words = ["--roots=/dev/vdb,/dev/vdc,/dev/vdd", "--on-crash=reboot"]
-            disks = [
-                word
-                for name in ROOTS
-                for word in ("-drive", f"file={output / name},if=virtio,format=raw")
-            ]
+            words = [roots_option(output), "--on-crash=reboot"]
+            disks = [word for path in data_disks for word in disk_options(path, "data")]
+            disks += [word for name in ROOTS for word in disk_options(output / name, name)]
+        else:
+            words, disks = [], ["-no-reboot"]
+            for path in data_disks:
+                disks += ("-drive", f"file={path},if=virtio,format=raw")
         # Tie guest time to instructions, or the watchdog would fire when the host is busy.
         clock = () if arguments.accel == "kvm" else ("-icount", "shift=1")
         command = [
@@ -99,7 +119,6 @@ class Machine:
             *("-device", "virtio-net-pci,netdev=net,romfile="),
             *("-chardev", f"socket,id=monitor,fd={fd}", "-mon", "monitor,mode=control"),
             *("-device", "i6300esb", "-watchdog-action", "reset"),
-            *("-drive", f"file={arguments.data or output / 'data'},if=virtio,format=raw"),
             *disks,
             *clock,
             *arguments.qemu,

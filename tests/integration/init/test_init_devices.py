@@ -118,3 +118,16 @@ def test_blocked_random_seed_does_not_block_the_boot(start, tmp_path):
     machine = start("random_seed = /etc/seed\ndisk_timeout = 1s")
     blocker.unlink()
     ctl(machine, "is-active", "ssh")
+
+
+@pytest.mark.parametrize("text", ["", "; A comm", "[machine]\nlink = lo,dhcp\n[lowsuper]\n"])
+def test_configuration_without_daemons_triggers_the_fallback(tmp_path, text):
+    (directory := tmp_path / "etc/lowsuper").mkdir(parents=True)
+    (directory / "init.ini").write_text(text)
+    (directory / "fallback.ini").write_text(DAEMONS)
+    machine = RestartingMachine(tmp_path)
+    try:
+        machine.wait_started("ssh")
+        assert machine.run("cat", "/run/lowsuper/degraded").count("init.ini") >= 2
+    finally:
+        machine.end()

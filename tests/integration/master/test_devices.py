@@ -121,3 +121,20 @@ def test_invalid_device_is_a_configuration_error(masters, name):
     master = masters.begin(daemon("a", f"requires = {name}"))
     master.wait_line("test.ini:3: error")
     assert master.wait() == 78
+
+
+def test_status_and_why_accept_device_names(masters):
+    host = Host(masters, daemon("app", "wants = mount:/ mount:{T}/disk link:eth9"))
+    disk = f"mount:{host.disk}"
+
+    def listed(*arguments, status=0):
+        response = json.loads(host.ctl("status", "--json", *arguments, status=status))
+        validate(response, "status")
+        return [each["name"] for each in response["daemons"] + response["devices"]]
+
+    assert listed("app", "mount:/") == ["app", "mount:/"]
+    assert listed("link:*", f"{disk}/", status=3) == [disk, "link:eth9"]
+    assert host.ctl("status", "link:eth9", status=3).startswith("link:eth9: missing")
+    assert "mount:/: mounted" in host.ctl("why", "mount:/")
+    assert disk in host.ctl("status", "link:other", status=4)
+    assert disk in host.ctl("why", "mount:/other", status=5)
