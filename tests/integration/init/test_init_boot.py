@@ -57,6 +57,7 @@ def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
         "[daemon:web]\ncommand = sleep 1000\n"
     )
     machine.wait_line("boot: mount /nowhere: mount /nowhere: No such device")
+    machine.hear(channel.ALIVE)  # until then, the master may create and remove the file
     wait_text(tmp_path / "data" / "log", "ready: 1 daemon up")
     assert (tmp_path / "data" / "log").read_text().count(line) == 1
 
