@@ -108,7 +108,10 @@ apply_file='
       return 1
     fi
   fi
-  control apply --quiet --timeout "$timeout" &&
+  has_daemons() {
+    [ -n "$(control list)" ] || { echo "no daemons are configured; check the section names" && exit 1; }
+  }
+  control apply --quiet --timeout "$timeout" && has_daemons &&
     control start --all --quiet --no-block &&
     control wait --all --timeout "$timeout" && return
   control why

@@ -171,6 +171,10 @@ def test_current_files_are_applied_first(machine, masters):
     assert (done.returncode, done.stdout) == (125, "")
     assert "web.ini:7" in done.stderr
 
+    (local / "parts/web.ini").write_text(text.replace("[daemon:", "[deamon:"))
+    done = machine.run("echo", "ran")
+    assert (done.returncode, done.stdout) == (125, "")
+
 
 def test_invalid_arguments_are_reported(machine):
     assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
