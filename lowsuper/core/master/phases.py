@@ -388,7 +388,7 @@ def _on_signal(
     name = SIGNAL_NAMES.get(signal, f"signal {signal}")
     if signal == SIGHUP:
         return _reload(spec, state, name, False, daemons, now)
-    if signal == SIGTERM and not spec.die_on_term and state.phase != STOPPING:
+    if signal == SIGTERM and not spec.die_on_term and state.phase not in (STOPPING, ENDED):
         return _reload(spec, state, f"{name} with die-on-term = false", True, daemons, now)
     if signal in (SIGTERM, SIGINT, SIGQUIT):
         return _shut_down(spec, state, name, daemons, now)
@@ -427,7 +427,7 @@ def _force_shutdown(
 ) -> Result:
     """Shut down immediately, as if two shutdown requests had arrived."""
     state, first = _shut_down(spec, state, reason, daemons, now)
-    if state.forced_stop or state.phase != STOPPING:
+    if state.forced_stop:
         return state, first
     state, second = _shut_down(spec, state, reason, daemons, now)
     return state, (*first, *second)
@@ -550,6 +550,8 @@ def _shut_down(
         already_down: The number of stopped daemons that `active_count` still includes.
     """
     if state.phase == ENDED:
+        if requested:  # a second request also cancels the wait for a slow log reader
+            state = state.replace(stop_requested=True, forced_stop=state.stop_requested)
         return state, ()
     hook: Actions = (KillHook(),) if state.hook is not None else ()
     load: Actions = (CancelLoad(),) if state.loading else ()

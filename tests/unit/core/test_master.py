@@ -1256,6 +1256,14 @@ def test_first_request_when_a_control_daemon_has_ended_gives_stop_timeout():
     assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
 
 
+def test_second_stop_signal_counts_after_the_last_daemon_has_stopped():
+    play = Play(config()).boot()
+    play.step(SignalReceived(TERM))
+    assert (play.state.phase, play.state.forced_stop) == ("ended", False)
+    assert play.step(SignalReceived(TERM)) == []
+    assert play.state.forced_stop
+
+
 def test_abandoned_daemon_makes_it_125():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
@@ -1278,7 +1286,7 @@ def test_exited_master_ignores_further_requests(event):
     play.down("a")
     before = play.state
     assert play.step(event) == []
-    assert play.state == before
+    assert play.state.replace(forced_stop=False) == before
 
 
 # Signals and the FIFO.
