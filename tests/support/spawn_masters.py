@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import subprocess
@@ -17,7 +18,7 @@ class SpawnMaster:
     def __init__(self, **options) -> None:
         self.life, life_writer = os.pipe()
         input_reader, self._input_fd = os.pipe()
-        high = [os.dup2(fd, 100 + n) for n, fd in enumerate((life_writer, input_reader))]
+        high = [fcntl.fcntl(fd, fcntl.F_DUPFD, 100) for fd in (life_writer, input_reader)]
         os.close(life_writer)
         os.close(input_reader)
         # A shell moves the pipes to descriptors 3 and 4 and then execs Python.

@@ -21,6 +21,7 @@ class World:
 
     def __init__(self):
         self.loop = EventLoop()
+        self.runtime = SimpleNamespace(attempt=lambda call: call(), reap=lambda: True)
         self.runs = SimpleNamespace(smart=SimpleNamespace(exit_source=None))
 
     def log_line(self, line):
