@@ -152,7 +152,9 @@ def _start_due(
     inactive = [
         each
         for each in selected
-        if is_stopped(state, each.name, daemons) and each.name not in state.waiting
+        if is_stopped(state, each.name, daemons)
+        and each.name not in state.waiting
+        and each.name not in state.restarting  # its queued DaemonDown event starts it
     ]
     background_starts = (*state.background_starts, *(each.name for each in inactive))
     state = state.replace(
