@@ -7,7 +7,6 @@ To replay a failing seed: `SEED=n pytest tests/sim/test_daemon_smart.py`.
 
 from __future__ import annotations
 
-import os
 import random
 from dataclasses import replace
 
@@ -18,8 +17,8 @@ from lowsuper.core.daemon import Backoff, CheckingPidfile, Up
 from tests.sim.host import DEAD, UNRELATED_PID, Program, SimulatedHost
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 from tests.support.effort import times
+from tests.support.seeds import IS_REPLAY, SEED
 
-FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 100
 NAMES = "abc"
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
@@ -290,10 +289,10 @@ def test_random_history_keeps_the_rules(seed):
         History(seed * 1000 + number).play()
 
 
-def test_random_history_from_a_fresh_seed_keeps_the_rules():
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
-    for number in range(1 if os.environ.get("SEED") else ROUNDS):
-        History(FRESH + number).play()
+def test_random_history_from_the_chosen_seed_keeps_the_rules():
+    print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
+    for number in range(1 if IS_REPLAY else ROUNDS):
+        History(SEED + number).play()
 
 
 @pytest.mark.parametrize("seed", [7, 77, 777])
@@ -420,7 +419,7 @@ def test_random_changes_of_the_configuration_never_run_two_of_one(seed):
         Changes(seed * 1000 + number).play()
 
 
-def test_random_changes_from_a_fresh_seed_never_run_two_of_one():
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
-    for number in range(1 if os.environ.get("SEED") else ROUNDS):
-        Changes(FRESH + number).play()
+def test_random_changes_from_the_chosen_seed_never_run_two_of_one():
+    print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
+    for number in range(1 if IS_REPLAY else ROUNDS):
+        Changes(SEED + number).play()

@@ -1,7 +1,7 @@
 """Simulated legions never run two daemons at once, and recover when the faults stop.
 
 CI runs a fixed list of seeds and one random seed, which is printed.
-To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion.py -k fresh`.
+To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion.py -k chosen`.
 For a longer run, use `SEED=random COUNT=10000`.
 """
 
@@ -26,9 +26,8 @@ from tests.sim.legion import (
     take_over,
 )
 from tests.support.effort import times
+from tests.support.seeds import SEED
 
-_SEED = os.environ.get("SEED", "random")
-FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_SEED)
 COUNT = int(os.environ.get("COUNT", "20"))
 BATCH = 20
 
@@ -298,10 +297,10 @@ def test_no_two_daemons_run_under_random_faults(seed):
         play(seed * 1000 + number)
 
 
-def test_no_two_daemons_run_under_random_faults_from_a_fresh_seed():
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
+def test_no_two_daemons_run_under_random_faults_from_the_chosen_seed():
+    print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):
-        play(FRESH + number)
+        play(SEED + number)
 
 
 def test_node_that_starts_again_has_one_vote():

@@ -1,8 +1,8 @@
 """Elections through a simulated etcd never run two daemons at once, and always recover.
 
 The clocks of the nodes and of etcd drift independently. Requests and responses are delayed or
-lost. Each run uses a fixed list of seeds, scaled by LOWSUPER_EFFORT, and some random seeds.
-To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion_etcd_election.py -k fresh`.
+lost. Each run uses a fixed list of seeds, scaled by LOWSUPER_EFFORT, and those from SEED on.
+To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion_etcd_election.py -k chosen`.
 """
 
 from __future__ import annotations
@@ -57,10 +57,9 @@ from lowsuper.legion.states import (
     StopDriver,
     TimerExpired,
 )
+from tests.support.seeds import SEED
 
 MS = SECOND // 1000
-_SEED = os.environ.get("SEED", "random")
-FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_SEED)
 COUNT = int(os.environ.get("COUNT", "50"))
 BATCH = 25
 KNOWN = 100 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
@@ -605,8 +604,8 @@ def test_known_schedules(first):
         play(seed)
 
 
-def test_fresh_schedules():
-    for seed in range(FRESH, FRESH + COUNT):
+def test_schedules_from_the_chosen_seed():
+    for seed in range(SEED, SEED + COUNT):
         play(seed)
 
 

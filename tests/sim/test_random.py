@@ -6,7 +6,6 @@ To replay a seed: `SEED=n pytest tests/sim/test_random.py`.
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
@@ -20,8 +19,8 @@ from lowsuper.core.spec.values import ProbeSpec
 from tests.sim.host import Program, SimulatedHost
 from tests.sim.world import Behaviour, InvariantError, SimulatedMaster, config, daemon, hook
 from tests.support.effort import times
+from tests.support.seeds import IS_REPLAY, SEED
 
-FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 60
 NAMES = "abcdef"
 CHECK = ProbeSpec("tcp", "localhost:1")
@@ -301,10 +300,10 @@ def test_masters_that_follow_each_other_keep_the_rules():
         play_masters(seed)
 
 
-def test_masters_that_follow_each_other_from_a_fresh_seed_keep_the_rules():
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # as below
-    for number in range(1 if os.environ.get("SEED") else ROUNDS):
-        play_masters(FRESH + number)
+def test_masters_that_follow_each_other_from_the_chosen_seed_keep_the_rules():
+    print(f"seed: {SEED}")  # noqa: T201  # as below
+    for number in range(1 if IS_REPLAY else ROUNDS):
+        play_masters(SEED + number)
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + times(6)))
@@ -313,10 +312,14 @@ def test_random_history_keeps_the_rules(seed):
         play(seed * 1000 + number)
 
 
-def test_random_history_from_a_fresh_seed_keeps_the_rules():
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
-    for number in range(1 if os.environ.get("SEED") else ROUNDS):
-        play(FRESH + number)
+def test_random_history_from_the_chosen_seed_keeps_the_rules():
+    print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
+    for number in range(1 if IS_REPLAY else ROUNDS):
+        play(SEED + number)
+
+
+def test_trigger_during_a_pending_restart_starts_the_daemon_once():
+    play(528174525)
 
 
 @pytest.mark.parametrize("seed", [7, 77, 777])

@@ -35,9 +35,9 @@ from tests.support.masters import (
     read_environ,
     wait_gone,
 )
+from tests.support.seeds import SEED
 from tests.support.smart_daemons import SOLE
 
-SEED = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 CLIENTS = 4
 OPERATIONS = 60  # per client and round
 ROUNDS = times(1)

@@ -7,21 +7,19 @@ Each run uses a random seed, which is printed. To replay it: `SEED=n pytest THIS
 from __future__ import annotations
 
 import os
-import random
 
 from tests.support.legion_faults import play
 from tests.support.masters import needs_root
+from tests.support.seeds import SEED
 
 pytestmark = needs_root
 
-_SEED = os.environ.get("SEED", "random")
-FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_SEED)
 COUNT = int(os.environ.get("COUNT", "1"))
 
 
-def test_no_two_daemons_run_under_random_faults_on_real_nodes_from_a_fresh_seed(tmp_path):
-    print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
+def test_no_two_daemons_run_under_random_faults_on_real_nodes_from_the_chosen_seed(tmp_path):
+    print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):
         directory = tmp_path / str(number)
         directory.mkdir()
-        assert play(directory, FRESH + number)["clashes"] == 0
+        assert play(directory, SEED + number)["clashes"] == 0
