@@ -13,7 +13,6 @@ pytestmark = pytest.mark.skipif(
 
 LEGION = "lowsuper@legion"
 IS_LORD = "lowsuper is-active beat"
-STATUS = "lowsuper status beat"
 FAILOVER = 120.0
 """Seconds: the tolerance is 15, and the machines are slow."""
 
@@ -65,7 +64,8 @@ def test_legion_has_one_lord_and_the_next_takes_over(tmp_path_factory):
             node.run(f"systemctl is-active {LEGION}")
 
         def find_lords():
-            return [node.name for node in nodes if "running" in node.run(f"{STATUS} || :")]
+            command = f"{IS_LORD} >/dev/null 2>&1; echo $?"
+            return [node.name for node in nodes if node.run(command).strip() == "0"]
 
         first.wait(IS_LORD, FAILOVER)
         assert find_lords() == ["node1"]
