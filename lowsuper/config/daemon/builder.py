@@ -28,6 +28,18 @@ _SCHEDULE_CONFLICTS = {
     "every": ("timezone", *_LONG_RUNNING_KEYS),
 }
 """The keys that conflict with each scheduling key."""
+_DEPENDENT_FIELDS = {
+    **dict.fromkeys(
+        ("kind", "ready", "pidfile", "pre_start", "reload_command"), ("start_timeout",)
+    ),
+    **dict.fromkeys(("at", "every"), ("start_timeout", "timezone", "jitter")),
+    **dict.fromkeys(("log", "log_stderr"), ("log_maxsize", "log_max_age", "log_backups")),
+    "health": ("health_every", "health_fails", "health_grace"),
+    "image": ("entrypoint",),
+    "listen": ("start", "idle_stop"),
+    "start": ("idle_stop",),
+}
+"""For each field, the fields that may be rejected if it is unset."""
 _MAX_SUGGESTIONS = 20
 """Maximum number of unknown keys that get a spelling suggestion, which is slow."""
 _COMMA_ADVICE = "if the comma is part of the command, quote it or escape it with \\"
@@ -204,6 +216,8 @@ class DaemonBuilder:
         configuration with errors is never run.
         """
         for draft in self._drafts:
+            if draft.broken:
+                _drop_dependent_fields(draft)
             if "image" in draft.fields:
                 draft.fields.setdefault("ns_pid", True)
                 _use_image_command(draft, str(draft.fields["image"]))
@@ -381,6 +395,13 @@ def check_env_list(option: Option) -> list[ConfigProblem]:
             advice = "use one env line for each variable"
             return [ConfigProblem(origin, reason, option.daemon, advice, is_error=False)]
     return []
+
+
+def _drop_dependent_fields(draft: _DaemonDraft) -> None:
+    """Unset the fields that depend on an invalid value, so that it causes only one error."""
+    for invalid in draft.origins.keys() - draft.fields.keys():
+        for field in _DEPENDENT_FIELDS.get(invalid, ()):
+            draft.fields.pop(field, None)
 
 
 def _build_daemon(draft: _DaemonDraft) -> DaemonSpec:

@@ -81,3 +81,24 @@ def test_oversized_configuration_is_refused(name):
     with pytest.raises(ConfigError) as caught:
         load(*OVERSIZED[name])
     assert len(caught.value.problems) < 10
+
+
+@pytest.mark.parametrize(
+    ("invalid", "dependent"),
+    [
+        ("health = x:", "health_every = 1s"),
+        ("ready = x:", "start_timeout = 1s"),
+        ("type = x", "start_timeout = 1s"),
+        ("at = x", "timezone = UTC"),
+        ("every = x", "jitter = 1s"),
+        ("log = ring:x", "log_maxsize = 1M"),
+        ("image = ::", "entrypoint = none"),
+        ("listen = x:x", "start = on-demand"),
+        ("start = x", "idle_stop = 1s"),
+    ],
+)
+def test_invalid_value_causes_one_error(invalid, dependent):
+    for first, lines in ((invalid, [3]), ("nice = x", [3, 4])):
+        with pytest.raises(ConfigError) as caught:
+            load_text(f"{DAEMON}{first}\n{dependent}")
+        assert [each.origin.line for each in caught.value.problems] == lines
