@@ -27,8 +27,8 @@ class ClientError(LowsuperError):
 
     Attributes:
         code: An error code from lowsuper-control(7), or one of `no-master` (not running or
-            unreachable), `several-masters`, `gone` (the master exited during the request), `silent`
-            (no response) and `bad-answer` (malformed response).
+            unreachable), `several-masters`, `gone` (the master exited, or the connection is no
+            longer usable), `silent` (no response) and `bad-answer` (malformed response).
         message: Human-readable description.
         answer: The master's response, or an empty dictionary if there was none.
     """
@@ -92,8 +92,13 @@ class ControlConnection:
             fields: The other request fields. None values are omitted.
             timeout: Seconds allowed for sending and for each read, or None for no limit.
             is_last: The response is a stream, so no further request can follow.
+
+        Raises:
+            ClientError: Sending timed out, or the connection is no longer usable.
         """
-        assert not self._is_last, "cannot reuse a connection after a stream or a timeout"
+        if self._is_last:
+            text = f"cannot reuse the connection to {self._peer_label}"
+            raise ClientError("gone", f"{text} after a shutdown, stream or timeout; connect again")
         self._is_last = is_last
         payload = {name: value for name, value in fields.items() if value is not None}
         data = jsonline.encode({"do": do, **payload}).encode() + b"\n"
@@ -105,7 +110,7 @@ class ControlConnection:
         try:
             self.socket.sendall(data)
         except TimeoutError:
-            raise self._timeout_error() from None
+            raise self._time_out() from None
         except OSError as error:
             if error.errno not in _DISCONNECT_ERRNOS:
                 raise
@@ -118,8 +123,7 @@ class ControlConnection:
             try:
                 data = self._receive()
             except TimeoutError:
-                self._is_last = True  # a late response would be matched with the next request
-                raise self._timeout_error() from None
+                raise self._time_out() from None
             if not data:
                 return None
             parts.append(data)
@@ -136,7 +140,7 @@ class ControlConnection:
             deadline = None if self._timeout is None else monotonic() + self._timeout
             while not self.wait_readable(PROGRESS_INTERVAL):
                 if deadline is not None and monotonic() >= deadline:
-                    raise self._timeout_error()
+                    raise self._time_out()
                 on_tick()
         line = self.read()
         if line is None:
@@ -230,7 +234,9 @@ class ControlConnection:
             raise _ERRORS.get(code, ClientError)(code, message, response)
         return response
 
-    def _timeout_error(self) -> ClientError:
+    def _time_out(self) -> ClientError:
+        """Mark the connection as unusable, and return the error to raise."""
+        self._is_last = True  # a late response would be matched with the next request
         text = f"{self._peer_label} did not respond within {self._timeout or 0:.3g} s"
         if self._deadline is not None and monotonic() >= self._deadline:
             return WaitTimeoutError("timeout", text)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import socket
 import subprocess
 import sys
 import threading
@@ -434,3 +435,18 @@ def test_shutdown_returns_pending_daemons(fake, monkeypatch):
             if "waiting" in each:
                 was_told.set()
     assert told[1]["waiting"][0]["name"] == "web"
+
+
+@pytest.mark.parametrize("callback", [None, lambda: None])
+def test_late_response_is_not_matched_with_the_next_request(runtime, callback):
+    path = str(runtime / "slow.sock")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path)
+        listener.listen()
+        with client.Client(path) as master, listener.accept()[0] as peer:
+            with pytest.raises(lowsuper.ClientError) as first:
+                master.request("hello", patience=0.01, meanwhile=callback)
+            peer.sendall(b'{"ok":true}\n')
+            with pytest.raises(lowsuper.ClientError) as second:
+                master.request("status")
+    assert (first.value.code, second.value.code) == ("silent", "gone")
