@@ -175,7 +175,12 @@ install(PROGRAMS "${CMAKE_CURRENT_BINARY_DIR}/bin/lowsuper" DESTINATION "${SKBUI
 if(SKBUILD_STATE STREQUAL "editable")
   # Locate the source tree with a .pth file, because an import hook would slow down every start.
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR PARENT_PATH source_root)
-  file(CONFIGURE OUTPUT lowsuper.pth CONTENT "${source_root}\n" @ONLY)
+  # pytest takes the build backend's unused module for part of our plugin, and warns if it is
+  # already imported. That would fail every project that has "filterwarnings = error".
+  file(CONFIGURE OUTPUT lowsuper.pth CONTENT [[
+@source_root@
+import sys; sys.modules.pop("_editable_skbc_lowsuper", None); sys.modules.pop("_lowsuper_editable", None)
+]] @ONLY)
   install(FILES "${CMAKE_CURRENT_BINARY_DIR}/lowsuper.pth" DESTINATION .)
 else()
   add_subdirectory(../docs docs)

@@ -312,3 +312,11 @@ def test_plugin_is_registered_and_loads_nothing():
     code = f"import sys, pytest, {name}; print(*(n for n in sys.modules if 'lowsuper' in n))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert set(done.stdout.split()) - {"_editable_skbc_lowsuper"} == {"lowsuper", name}
+
+
+def test_automatic_loading_causes_no_warning(tmp_path):
+    (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
+    test = "def test_a(pytestconfig):\n    assert pytestconfig.getini('lowsuper_file')\n"
+    (tmp_path / "test_a.py").write_text(test)
+    command = [sys.executable, "-m", "pytest"]
+    subprocess.run(command, cwd=tmp_path, env={}, timeout=3 * DEADLINE, check=True)
