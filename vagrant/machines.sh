@@ -173,9 +173,12 @@ box)
   ;;
 vagrant)
   # The box gets the wheels that the Vagrantfile installs. Building it takes less time than
-  # installing them in each emulated machine.
-  sh "$root/vagrant/provision.sh" wheels "$root/vagrant/wheels"
-  build_box "$root/vagrant/wheels"
+  # installing them in each emulated machine. They are not saved in vagrant/wheels, where a later
+  # "vagrant up" would install them instead of the current checkout.
+  export LOWSUPER_WHEELS_NAME=test-wheels
+  rm -rf "$root/vagrant/test-wheels"
+  sh "$root/vagrant/provision.sh" wheels "$root/vagrant/test-wheels"
+  build_box "$root/vagrant/test-wheels"
   enter_namespaces "$@"
   ;;
 esac
