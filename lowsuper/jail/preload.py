@@ -85,7 +85,7 @@ MODULES = {
         "lowsuper.notify.sockets",
     ),
     "http": ("lowsuper.notify.http",),
-    "output": ("re", "lowsuper.notify.output", "lowsuper.notify.relay"),
+    "output": ("re", "unicodedata", "warnings", "lowsuper.notify.output", "lowsuper.notify.relay"),
     "relays": ("lowsuper.log.reopen", "lowsuper.master.relays"),
     "hooks": ("lowsuper.hooks.file_actions", "lowsuper.hooks.runner"),
     "title": ("prctl",),

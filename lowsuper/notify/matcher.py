@@ -36,6 +36,7 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
     """Handle requests and poll logs until the master closes the channel."""
     import re
 
+    _preload_for_patterns()
     if not opens_files:
         drop_to_nobody()
     _signal.signal(_signal.SIGVTALRM, _interrupt)
@@ -66,6 +67,16 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
         elif number in jobs:
             jobs.pop(number).close()
         channel.send(b"%s%d" % (DONE, number))
+
+
+def _preload_for_patterns() -> None:
+    """Import the modules that `re` loads on demand, which the user `nobody` may not read."""
+    try:
+        import unicodedata  # noqa: F401  # for named characters
+        import warnings
+    except ImportError:
+        return  # the master has dropped its privileges; most patterns need neither module
+    warnings.simplefilter("ignore")  # already reported when the configuration was read
 
 
 class MatchJob:

@@ -130,3 +130,27 @@ def test_deferred_modules_load_without_opening_files(finder, is_eager):
     compileall.compile_dir(MODULES["__init__"].parent, quiet=1)
     output = subprocess.check_output([sys.executable, "-c", IMPORT_DEFERRED, finder], text=True)
     assert output == f"{is_eager}\n"
+
+
+MATCH_WITHOUT_IMPORTS = """
+import _socket, marshal, sys
+from lowsuper.jail import preload
+from lowsuper.notify import matcher
+sys.modules.pop("warnings", None)  # a .pth file may have imported the module
+matcher.drop_to_nobody = preload.disable_imports
+if sys.argv[1] == "jail":
+    for name in preload.MODULES["output"]:
+        __import__(name)
+    preload.disable_imports()
+ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+ours.send(marshal.dumps((matcher.WATCH, 1, (sys.argv[2], None))))
+ours.shutdown(_socket.SHUT_WR)
+matcher.serve(theirs, opens_files=False)
+assert ours.recv(9) == matcher.DONE + b"1"
+"""
+
+
+@pytest.mark.parametrize("place", ["jail", "host"])
+@pytest.mark.parametrize("pattern", ["[[]1]", r"\N{DIGIT ONE}"])
+def test_log_matcher_compiles_patterns_without_importing(place, pattern):
+    subprocess.run([sys.executable, "-c", MATCH_WITHOUT_IMPORTS, place, pattern], check=True)

@@ -1,0 +1,34 @@
+"""The results of `lowsuper reload` for a jail."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.jails import make_root
+from tests.support.masters import DEADLINE, needs_root, quote, wait_file
+
+pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
+
+
+@pytest.fixture
+def jail(tmp_path):
+    root = make_root(tmp_path / "root")
+    return f"namespace = {root}\ncontrol-socket = {tmp_path}/c\nattach-daemon = /bin/sleep 1000\n"
+
+
+def ctl(masters, *arguments):
+    socket = wait_file(masters.directory / "c")
+    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", socket]
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=False)
+
+
+@pytest.mark.parametrize("pattern", ["[[]1]", r"\N{DIGIT ONE}"])
+def test_new_log_pattern_may_need_further_modules(masters, jail, pattern):
+    master = masters.start(jail)
+    command = quote("/bin/sh", "-c", "echo [1]; exec sleep 1000")
+    masters.write(f"{jail}[daemon:web]\ncommand = {command}\nready = log:{pattern}\n")
+    assert ctl(masters, "reload").returncode == 0
+    assert master.wait_ready().stop() == 0
