@@ -552,6 +552,13 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
         return _prepend_actions(queued, _prepare(spec, state.replace(goal=RUN, spawns=0), now))
     if _is_final(spec, state, event):
         return _finish(state, code, queued)
+    return _recreate(spec, state, event, queued, now)
+
+
+def _recreate(
+    spec: MasterSpec, state: JailState, event: JailExited, queued: list[Action], now: Ns
+) -> Result:
+    """Recreate a failed jail, after a delay if the jail was short-lived."""
     age = Ns(now - state.created_at)
     spawns = count_spawns(state.spawns, age)
     delay = default_restart_delay(spawns, age, None)
@@ -563,7 +570,12 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
     queued.append(LogLine(f"jail {outcome} after {format_duration(age)}; recreating it {after}"))
     if state.hook is None and not delay:
         return _prepend_actions(queued, _prepare(spec, state, now))
-    return state, (*queued, SetJailTimer(Ns(now + max(delay, 1))))
+    queued.append(SetJailTimer(Ns(now + max(delay, 1))))
+    if state.deferred_reload and state.hook is None:
+        # The jail may never become ready with its current configuration.
+        result = _reload(spec, state, state.deferred_reload, state.brutal, now)
+        return _prepend_actions(queued, result)
+    return state, tuple(queued)
 
 
 def _is_final(spec: MasterSpec, state: JailState, event: JailExited) -> bool:

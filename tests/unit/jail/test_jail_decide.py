@@ -362,3 +362,13 @@ def test_reload_over_the_rate_limit_is_delayed(stops):
     if stops:
         play.do(SignalReceived(SIGTERM))
     assert play.do(JailTimerExpired(), after=1) == ([] if stops else [LoadConfig()])
+
+
+def test_deferred_reload_runs_after_a_failed_setup():
+    play = Play().start()
+    play.do(SignalReceived(SIGHUP), ConfigReloaded(), JailExited(0, 0))
+    assert play.do(SignalReceived(SIGHUP)) == []
+    failed = JailExited(125 << 8, 125, "jail: missing mount source")
+    assert play.do(failed)[-1] == LoadConfig()
+    assert play.do(ConfigReloaded()) == [SetJailTimer(None), CreateJail()]
+    assert LoadConfig() not in play.do(failed)
