@@ -157,7 +157,8 @@ def reload(call: Invocation) -> int:
             except ClientError as error:
                 if error.code != "not-possible":  # a jail that is down can still be reloaded
                     raise
-        master.reload()
+        with master.open_another() as outer:  # `status` passes a connection into the jail
+            outer.request("reload", patience=None, wait=not call.has("no-block"))
     return _report_success(call, {"changes": changes} if changes else {})
 
 

@@ -48,6 +48,11 @@ if TYPE_CHECKING:
         """The interface of a jail's outer process that the request handler uses."""
 
         offered: MasterSpec | None  # sent to the jailed master but not yet applied
+        last_setup: tuple[int, str]  # the number of the last finished attempt, and its error or ""
+
+        @property
+        def creations(self) -> int:
+            """The number of attempts to create the jail."""
 
         @property
         def spec(self) -> MasterSpec:
@@ -133,6 +138,8 @@ class OuterRequestHandler:
         self._waiters: set[ClientConnection] = set()  # waiting for the jail to be created
         self._workers = WorkerPool(loop)
         self._reload_waiters = ReloadWaiters()
+        self._setup_waiters: set[ClientConnection] = set()  # waiting for the result of a setup
+        self._replaced = 0  # the number of the jail that the latest reload replaces
 
     @property
     def is_settled(self) -> bool:
@@ -149,7 +156,7 @@ class OuterRequestHandler:
             case "apply":
                 return self._apply(connection)
             case "reload" if not request.names:
-                return self._reload(connection)
+                return self._reload(request, connection)
             case "wait" if self._is_creating:
                 return self._wait(request, connection)
             case "shutdown":
@@ -190,6 +197,8 @@ class OuterRequestHandler:
         self, spec: MasterSpec | None, _differ: changes.ConfigDiff | None, lines: list[str]
     ) -> None:
         """Report a reload's result to waiting clients; `spec` is None if the reload failed."""
+        if spec is not None:
+            self._replaced = self._outer.creations
         self._reload_waiters.notify(
             ReloadResult(None if spec is None else changes.ConfigDiff(), lines)
         )
@@ -217,7 +226,10 @@ class OuterRequestHandler:
         return not self._outer.is_open and self._outer.phase not in ("stopping", "ended")
 
     def wake_waiters(self) -> None:
-        """Resume `wait` requests once the jail has been created, or never will be."""
+        """Resume requests once the jail has been created, or never will be."""
+        if self._has_setup_result:
+            for connection in self._setup_waiters:
+                connection.wake()
         if not self._is_creating:
             for connection in self._waiters:
                 connection.wake()
@@ -275,7 +287,7 @@ class OuterRequestHandler:
         outer.offered = new
         yield FORWARD
 
-    def _reload(self, connection: ClientConnection) -> ResponseJob:
+    def _reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         outer = self._outer
         # A reload that is requested while the jail is busy is deferred.
         result = yield from self._reload_waiters.wait(
@@ -283,8 +295,32 @@ class OuterRequestHandler:
             lambda: outer.post_master(SignalReceived(SIGHUP)),
             lambda: outer.phase == "stopping",
         )
-        if result is not None:
-            yield success_response()
+        if result is None:
+            return
+        # A jail with `setns` waits indefinitely for another master.
+        joins = outer.spec.jail is not None and outer.spec.jail.joins is not None
+        if request.wait and result.changes is not None and not joins:
+            yield from self._wait_for_setup(connection)
+        yield success_response()
+
+    @property
+    def _has_setup_result(self) -> bool:
+        outer = self._outer
+        return outer.last_setup[0] > self._replaced or outer.phase in ("stopping", "ended")
+
+    def _wait_for_setup(self, connection: ClientConnection) -> ResponseJob:
+        """Wait for the first attempt to create the new jail; raise RequestError if it fails."""
+        self._setup_waiters.add(connection)
+        try:
+            while not self._has_setup_result:
+                yield PARK
+        finally:
+            self._setup_waiters.remove(connection)
+        attempt, failure = self._outer.last_setup
+        if attempt <= self._replaced:
+            failure = "cannot recreate the jail: the master is stopping; see its log"
+        if failure:
+            raise RequestError(FAILED, failure)
 
     def _shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         if not request.watch:

@@ -87,6 +87,7 @@ class JailSupervisor:
     _cgroups: OuterCgroups | None = None
     _handler: OuterRequestHandler | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
+    last_setup = (0, "")  # see `OuterProcessView`
 
     def __init__(
         self,
@@ -172,6 +173,8 @@ class JailSupervisor:
         while self._queue:
             event = self._queue.pop(0)
             now = self._loop.now()
+            if isinstance(event, lifecycle.JailExited) and self._state.goal == lifecycle.RUN:
+                self._record_setup(self._state.failure or event.failure or "jail setup failed")
             self._state, actions = lifecycle.step(self._spec, self._state, event, now)
             for action in actions:
                 try:
@@ -184,6 +187,11 @@ class JailSupervisor:
             self._interfaces.notify_status("stopping", " in a jail")
         elif self._state.ready and self._state.goal == lifecycle.RUN:
             self._interfaces.notify_status("ready", " in a jail")
+
+    def _record_setup(self, failure: str) -> None:
+        """Record the first result of the current attempt to create the jail."""
+        if self.last_setup[0] < self.creations:
+            self.last_setup = self.creations, failure
 
     def _on_action_error(self, action: Action, error: Exception) -> None:
         """Log an action's unexpected error, then retry the action or post its failure event."""
@@ -452,6 +460,7 @@ class JailSupervisor:
         return self._cgroups.mount_fd
 
     def _send_proceed(self) -> None:
+        self._record_setup("")
         self._log.flush()  # our log lines must precede those of the jailed master
         try:
             self.send(["go"])
@@ -596,6 +605,11 @@ class JailSupervisor:
     def phase(self) -> str:
         """The jail's state, expressed as the name of a master phase."""
         return lifecycle.describe_phase(self._state)
+
+    @property
+    def creations(self) -> int:
+        """The number of attempts to create the jail."""
+        return self._state.creations
 
     @property
     def is_open(self) -> bool:

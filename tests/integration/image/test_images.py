@@ -294,7 +294,7 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     assert "/version" in host.output("lowsuper reload", 1)
     host.output("lowsuper is-ready app")
     host.write(f"exec-pre-jail = true\n{on_a_file}")  # a hook might correct the mistake
-    host.output("lowsuper reload")
+    assert "/version" in host.output("lowsuper reload", 1)
     host.wait("test $(grep -c /version log) -ge 3")
     host.write(LAYOUTS["jail"])
     host.output("lowsuper reload")

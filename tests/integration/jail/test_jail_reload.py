@@ -32,3 +32,32 @@ def test_new_log_pattern_may_need_further_modules(masters, jail, pattern):
     masters.write(f"{jail}[daemon:web]\ncommand = {command}\nready = log:{pattern}\n")
     assert ctl(masters, "reload").returncode == 0
     assert master.wait_ready().stop() == 0
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "namespace-keep-mount = {T}/missing",
+        "namespace-net = true\nnamespace-net-link = macvlan:eth0,link=missing",
+    ],
+)
+def test_reload_reports_a_failed_setup(masters, jail, mistake):
+    master = masters.start(jail)
+    masters.write(f"{jail}exec-pre-jail = true\n{mistake}\n")  # the hook disables the checks
+    for _ in range(2):  # first with a running jail, then without
+        result = ctl(masters, "reload")
+        assert result.returncode == 1
+        assert "missing" in result.stderr
+    assert ctl(masters, "reload", "--no-block").returncode == 0
+    masters.write(jail)
+    assert ctl(masters, "reload").returncode == 0
+    assert ctl(masters, "list").returncode == 0
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("phase", ["pre-jail", "post-jail"])
+def test_reload_fails_if_a_hook_stops_the_master(masters, jail, phase):
+    master = masters.start(jail)
+    masters.write(f"{jail}exec-{phase} = false\n")
+    assert ctl(masters, "reload").returncode != 0
+    assert master.wait() == 1
