@@ -35,6 +35,7 @@ def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
         f"--append={QUICK}",
         "--qemu=-cpu",
         f"--qemu={PROCESSOR}",
+        "[ $(stat -c %a:%u /) = 755:0 ] || { ls -ld / >&2; exit 1; }; "
         "lowsuper wait web --ready -q; wget -qO- localhost; hostname; readlink /proc/1/exe; "
         "tr '\\0' ' ' </proc/1/cmdline; echo; "
         "read master rest </run/lowsuper/init.lock; "

@@ -68,6 +68,8 @@ def test_image_is_complete(tmp_path):
     assert result.returncode == 0, result.stderr
 
     subprocess.run(["zstd", "-qd", "out/initrd", "-o", "cpio"], check=True)
+    listing = subprocess.check_output(["busybox", "cpio", "-tvF", "cpio"], text=True).splitlines()
+    assert [line.split()[:2] for line in listing if line.endswith(" .")] == [["drwxr-xr-x", "0/0"]]
     (tree := tmp_path / "tree").mkdir()
     unpack(Path("cpio"), tree)
     status = (tree / "opt/app/private").stat()

@@ -10,13 +10,14 @@ import os
 import pwd
 import re
 import shutil
+import stat
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
 from chroot import Chroot, InvalidConfigError
 from emulator import ROOTS
-from image import PLAN, Archive, BuildError, MissingError, find_modules, report, run_quietly
+from image import PLAN, Archive, BuildError, Entry, MissingError, find_modules, report, run_quietly
 from programs import Programs
 from runtime import LAUNCHER, LEGION_PACKAGES, Runtime
 from target import ARCHITECTURES, HERE, SEARCH_PATH, Target
@@ -301,6 +302,8 @@ def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace
 
 def write_initramfs(archive: Archive, directory: Path) -> int:
     """Write a root file system as a compressed initramfs; return its uncompressed size."""
+    # Without this entry, the root directory keeps the default mode of tmpfs, which is 1777.
+    archive.entries["."] = Entry(stat.S_IFDIR | 0o755)
     archive.write(plain := directory / "cpio")
     size = plain.stat().st_size
     run_quietly("zstd", "--quiet", "-10", "--rm", plain, "-o", directory / "initrd")
