@@ -148,10 +148,18 @@ verify_root() {
   [ "$written" = "$actual" ] || die "$target: verification failed: the data read back differs"
 }
 
+# run_lowsuper ARGUMENT...: the result must not depend on the log, which may be on a full disk.
+run_lowsuper() {
+  status=0
+  output=$(lowsuper "$@" 2>&1) || status=$?
+  [ -z "$output" ] || printf '%s\n' "$output" || :
+  return "$status"
+}
+
 # are_healthy NAME...
 are_healthy() {
-  lowsuper wait "$@" --ready --timeout "${UPDATE_TIMEOUT:-5m}" &&
-    sleep "${UPDATE_SETTLE:-30}" && lowsuper is-ready "$@"
+  run_lowsuper wait "$@" --ready --timeout "${UPDATE_TIMEOUT:-5m}" &&
+    sleep "${UPDATE_SETTLE:-30}" && run_lowsuper is-ready "$@"
 }
 
 # Use dd: "read" reads one byte at a time, and an empty record has no newline.
@@ -182,10 +190,10 @@ confirm)
   fi
   if are_healthy "$@"; then
     write_record "$used"
-    echo "update-root: root $used confirmed"
+    echo "update-root: root $used confirmed" || :
   else
-    echo "update-root: root $used is unhealthy; rolling back to $good" >&2
-    lowsuper reboot
+    echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
+    run_lowsuper reboot
   fi
   ;;
 status)

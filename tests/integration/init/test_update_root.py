@@ -1,4 +1,4 @@
-"""`update-root install` under busybox, with files as disks and a simulated /proc."""
+"""`update-root` under busybox, with files as disks and a simulated /proc."""
 
 from __future__ import annotations
 
@@ -100,3 +100,16 @@ def test_root_that_reads_back_differently_is_not_scheduled(monkeypatch):
     assert install("--sha256", DIGEST, "image").returncode == 1
     assert Path("b").read_bytes()[7:] == IMAGE[7:]
     assert read_record() == ["a"]
+
+
+@pytest.mark.parametrize("log", ["log", "/dev/full"])
+@pytest.mark.parametrize("failing", ["", "wait", "is-ready"])
+def test_confirmation_and_rollback_do_not_depend_on_the_log(log, failing):
+    stub = f'lowsuper() {{ echo "$1" && echo "$1" >>calls && [ "$1" != "{failing}" ]; }}\n'
+    Path("script").write_text(f"UPDATE_SETTLE=0\n{stub}{SCRIPT.read_text()}")
+    Path("record").write_text("b a tried\n")
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", "confirm", "ssh")
+    with Path(log).open("wb") as output:
+        subprocess.run(command, stdout=output, stderr=output, check=True, timeout=120)
+    assert read_record() == (["b", "a", "tried"] if failing else ["a"])
+    assert ("reboot" in Path("calls").read_text()) == bool(failing)
