@@ -255,10 +255,11 @@ class InitChannel:
         if machine.on_crash is not None or machine.shutdown_timeout is not None:
             crash = -1 if machine.on_crash is None else ON_CRASH.index(machine.on_crash)
             self.send(CONFIGURE, crash, (machine.shutdown_timeout or 0) // MILLISECOND)
-        try:
-            self._send_devices(machine)
-        except OSError as error:
-            master.log_line(str(error))
+        for send_device in (self._send_buttons, self._send_watchdog):
+            try:
+                send_device(machine)
+            except OSError as error:
+                master.log_line(str(error))
 
     def _on_mounts(self, changed: dict[str, DeviceStatus]) -> None:
         if (master := self._master) is not None and self._log_settings:
@@ -267,13 +268,18 @@ class InitChannel:
             wanted = master.spec.replace(**self._log_settings)
             master.runtime.attempt(lambda: follow_mounts(master, wanted, changed))
 
-    def _send_devices(self, machine: MachineSpec) -> None:
-        """Pass the power button and watchdog descriptors to lowsuper-init."""
-        from lowsuper.init.devices import open_buttons, open_watchdog
+    def _send_buttons(self, machine: MachineSpec) -> None:
+        """Pass the power button descriptors to lowsuper-init."""
+        from lowsuper.init.devices import open_buttons
 
         for fd in open_buttons() if machine.power_button in SHUTDOWN_MODES else ():
             self.send(BUTTON, SHUTDOWN_MODES[machine.power_button], fd=fd)
             os.close(fd)
+
+    def _send_watchdog(self, machine: MachineSpec) -> None:
+        """Pass the watchdog descriptor to lowsuper-init."""
+        from lowsuper.init.devices import open_watchdog
+
         if machine.watchdog is not None:
             fd, timeout = open_watchdog(machine.watchdog)
             self._watchdog = timeout
@@ -411,4 +417,7 @@ class InitChannel:
         try:
             save_seed(path)
         except KernelError as error:
-            os.write(2, f"lowsuper: {error}\n".encode("utf-8", "backslashreplace"))
+            try:
+                os.write(2, f"lowsuper: {error}\n".encode("utf-8", "backslashreplace"))
+            except OSError:
+                return  # the log may be on the same faulty disk
