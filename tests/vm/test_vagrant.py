@@ -64,8 +64,8 @@ def test_legion_has_one_lord_and_the_next_takes_over(tmp_path_factory):
             node.run(f"systemctl is-active {LEGION}")
 
         def find_lords():
-            command = f"{IS_LORD} >/dev/null 2>&1; echo $?"
-            return [node.name for node in nodes if node.run(command).strip() == "0"]
+            command = f"if {IS_LORD} >/dev/null 2>&1; then echo lord; fi"
+            return [node.name for node in nodes if node.run(command).strip() == "lord"]
 
         first.wait(IS_LORD, FAILOVER)
         assert find_lords() == ["node1"]
