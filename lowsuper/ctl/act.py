@@ -145,12 +145,14 @@ def reload(call: Invocation) -> int:
             _request_on_running(master, list(call.names), lambda: master.reload(call.names))
             return _report_success(call, {"names": list(call.names)})
         changes: dict[str, Any] = {}
+        is_valid = True
         try:
             changes = master.diff()
         except ClientError as error:
             if error.code not in ("unknown-verb", "not-possible", "failed"):
                 raise  # configuration errors are reported by the reload below
-        if not call.has("json") and not call.has("quiet"):
+            is_valid = error.code != "failed"
+        if is_valid and not call.has("json") and not call.has("quiet"):
             screen.write(format_changes(changes, unchanged_text=""))
             try:
                 screen.write(_describe_restarts(master.status().values()))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -101,6 +103,15 @@ def test_reload_reports_restart_count(masters, shell):
         shell.pipe("reload").stdout
         == "restarting 2 daemons (use apply to restart only changed daemons)\n"
     )
+
+
+def test_rejected_reload_announces_no_restart(masters, shell):
+    masters.start("attach-daemon = sleep 1000\n")
+    (path,) = json.loads(shell.pipe("status", "--json").stdout)["instance"]["files"]
+    Path(path).write_text("[daemon:a]\nnice = x\n")
+    done = shell.pipe("reload")
+    assert done.returncode
+    assert not done.stdout
 
 
 def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
