@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from lowsuper.ctl import screen
 from lowsuper.ctl.subcommands import STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING
 
@@ -74,7 +76,19 @@ def render_status(
         from lowsuper.ctl.table import format_legion_state
 
         text += "".join(f"legion {format_legion_state(legion)}" for legion in response["legions"])
-    return text, daemons
+    return text + ("" if call.names else format_degraded_boot(response)), daemons
+
+
+def format_degraded_boot(response: dict[str, Any]) -> str:
+    """Return a notice if a status response comes from init's fallback master, or else ""."""
+    files = response.get("instance", {}).get("files")
+    if not files or "fallback" not in files[0]:
+        return ""  # avoids the import
+    from lowsuper.core.spec.machine import DEGRADED, FALLBACK
+
+    if files[0] != FALLBACK or not os.path.exists(DEGRADED):
+        return ""
+    return f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason\n"
 
 
 def status_exit_code(daemons: Iterable[Daemon]) -> int:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import fetch_status, named_devices, print_daemons, print_json
+from lowsuper.ctl.output import (
+    fetch_status,
+    format_degraded_boot,
+    named_devices,
+    print_daemons,
+    print_json,
+)
 from lowsuper.ctl.progress import ProgressLine
 from lowsuper.ctl.subcommands import STATUS_NOT_RUNNING, UsageError, print_error
 
@@ -79,7 +85,7 @@ def why(call: Invocation) -> int:
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
-    sections = [format_devices(devices)] if devices else []
+    sections = [text for text in (format_degraded_boot(status), format_devices(devices)) if text]
     sections += (format_why(each, now, color=color, width=screen.width()) for each in reports)
     screen.write("\n".join(sections))
     if not sections:

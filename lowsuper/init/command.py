@@ -90,6 +90,7 @@ def boot_system(
     Raises:
         LowsuperError: An essential boot step failed.
     """
+    from lowsuper.core.spec.machine import FALLBACK
     from lowsuper.init.boot import (
         BootInterruptedError,
         BootRunner,
@@ -101,7 +102,6 @@ def boot_system(
     )
     from lowsuper.init.channel import DOWN, SHELL
     from lowsuper.init.fallback import (
-        FALLBACK,
         leave_fallback,
         record_failed_start,
         require_daemons,

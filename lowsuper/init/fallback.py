@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
-from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.core.spec.machine import DEGRADED, FALLBACK
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
@@ -26,10 +26,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.init.boot import BootRunner
     from lowsuper.init.channel import InitChannel
-
-FALLBACK = "/etc/lowsuper/fallback.ini"
-DEGRADED = f"{RUNTIME_DIR}/degraded"
-"""Exists while the fallback configuration is in use, and contains the reasons as text."""
 
 RETRIES = 2  # for failures that may be temporary; lowsuper-init allows five starts in total
 RECORD_BYTES = 512

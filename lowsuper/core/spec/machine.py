@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 
 
 RUNTIME_DIR = "/run/lowsuper"
+FALLBACK = "/etc/lowsuper/fallback.ini"
+DEGRADED = f"{RUNTIME_DIR}/degraded"
+"""Exists while the fallback configuration is in use, and contains the reasons as text."""
 LEASE_SCRIPT = f"{RUNTIME_DIR}/lease"
 """The event script for DHCP clients. This path plus `.NAME` exists while a lease is held."""
 

@@ -125,9 +125,12 @@ def test_configuration_without_daemons_triggers_the_fallback(tmp_path, text):
     (directory := tmp_path / "etc/lowsuper").mkdir(parents=True)
     (directory / "init.ini").write_text(text)
     (directory / "fallback.ini").write_text(DAEMONS)
-    machine = RestartingMachine(tmp_path)
+    machine = RestartingMachine(tmp_path, env={RUNTIME: "/run/test"})
     try:
         machine.wait_started("ssh")
+        ctl(machine, "wait", "ssh")
         assert machine.run("cat", "/run/lowsuper/degraded").count("init.ini") >= 2
+        for subcommand in ("status", "why"):
+            assert "/run/lowsuper/degraded" in ctl(machine, subcommand)
     finally:
         machine.end()
