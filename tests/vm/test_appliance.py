@@ -26,8 +26,6 @@ def appliance(images, tmp_path):
 
 def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
     made = appliance("build")
-    if "kernel module " in made.stderr:
-        pytest.skip(f"needs: {made.stderr.strip()}")  # Debian's older kernel has no such watchdog
     assert made.returncode == 0, made.stderr
     assert "Python and lowsuper" in made.stderr
     found = appliance(

@@ -165,7 +165,10 @@ class Image:
                 return True
             return False
 
-        aliases = self._target.architecture.aliases
+        aliases = dict(self._target.architecture.aliases)
+        if "i6300esb" not in aliases and not exists("i6300esb"):  # as in Debian's 6.1 cloud kernel
+            report(f"warning: {directory.name} has no driver for QEMU's watchdog; using softdog")
+            aliases["i6300esb"] = "softdog"
         names = [*MODULES, *configured, *filter(exists, set(file_systems))]
         self.archive.modules(directory, [aliases.get(name, name) for name in names], aliases)
 
