@@ -162,6 +162,8 @@ void tee_run(struct task *task)
 				self.outputs[tag - EVENT_OUTPUT].is_blocked = 0;
 			else if (tag == EVENT_CONTROL)
 				read_control();
+			else if (events[i].events & EPOLLHUP)
+				hang_up_source((int)(tag / 2), (int)(tag % 2), now);
 			else
 				read_source((int)(tag / 2), (int)(tag % 2), now);
 		}

@@ -105,6 +105,7 @@ void terminate_lines(void);
 /* tee_source.c */
 void free_if_done(int slot);
 void read_source(int slot, int stream, int64_t now);
+void hang_up_source(int slot, int stream, int64_t now);
 int send_all(int64_t now);
 void drop_all(void);
 void set_label(const struct lowsuper_tee_msg *message);

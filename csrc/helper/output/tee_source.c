@@ -37,7 +37,8 @@ void free_if_done(int slot)
 			/* still mid-line, but the slot may be reused */
 			self.outputs[i].partial_slot = -1;
 	}
-	madvise(source->ring, SLOT_SIZE, MADV_REMOVE);
+	if (self.control_fd >= 0) /* otherwise the slot is never reused */
+		madvise(source->ring, SLOT_SIZE, MADV_REMOVE);
 	source->is_used = 0;
 	self.used--;
 	notify_master(LOWSUPER_TEE_FREE, slot, 0);
@@ -53,6 +54,21 @@ static void close_stream(int slot, int stream)
 	self.pipes_left += source->pipe_bytes[stream];
 	source->pipe_bytes[stream] = 0;
 	free_if_done(slot);
+}
+
+/*
+ * Handle a hangup. An empty pipe is closed unread, because read_source() would allocate a page of
+ * the ring. The absence of EPOLLIN proves nothing: the last write may race with the poll.
+ */
+void hang_up_source(int slot, int stream, int64_t now)
+{
+	const struct source *source = &self.sources[slot];
+	const int is_pipe = source->pipe_bytes[stream] > 0;
+
+	if (is_pipe && !unread_bytes(source->fds[stream]))
+		close_stream(slot, stream);
+	else
+		read_source(slot, stream, now);
 }
 
 /* Enlarge a pipe that the daemon has filled, so that the daemon blocks less often. */
