@@ -31,7 +31,7 @@ from lowsuper.control.protocol import (
     parse_request,
     quote,
 )
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -226,10 +226,8 @@ class ControlServer:
         """Close a connection and cancel its current request."""
         if self._connections.pop(connection.fd, None) is None:
             return
-        try:  # noqa: SIM105  # contextlib is slow to import
+        with suppress(OSError):  # closing the socket also unregisters it
             self._epoll.unregister(connection.fd)
-        except OSError:
-            pass  # closing the socket also unregisters it
         connection.job = None  # finalizes the generator, which releases its resources
         connection.is_parked = False
         connection.socket.close()

@@ -12,13 +12,11 @@ holds an flock(2) on it, so anything that a killed process leaves behind is reco
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
-from contextlib import suppress
 
 from lowsuper.config.daemon.images import FILE_TRANSPORTS
 from lowsuper.core.base import jsonline
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.linux import mount, safepath
 from lowsuper.linux.statedir import DIRECTORY
 from lowsuper.process.plan import DEFAULT_PATH
@@ -143,12 +141,18 @@ class ImageCache:
             return []
 
     def _record_path(self, reference: str) -> str:
+        import hashlib  # loads OpenSSL, which a start from the cache does not need
+
         return f"{self.directory}/references/{hashlib.sha256(os.fsencode(reference)).hexdigest()}"
 
-    def find(self, reference: str) -> str | None:
-        """Return the digest of a cached image, or None."""
-        _, digest = _read_record(self._record_path(reference))
-        return digest if digest and os.path.isdir(self.root_of(digest)) else None
+    def list_references(self) -> dict[str, str]:
+        """Return the digest of each reference whose image is cached."""
+        paths = (f"{self.directory}/references/{name}" for name in self._list("references"))
+        return {
+            reference: digest
+            for reference, digest in map(_read_record, paths)
+            if digest and os.path.isdir(self.root_of(digest))
+        }
 
     def set_reference(self, reference: str, digest: str, scratch: str) -> None:
         """Atomically point a reference to an image, using a temporary file in `scratch`."""
@@ -161,8 +165,7 @@ class ImageCache:
     def list_images(self) -> dict[str, list[str]]:
         """Return the references of each image, by digest."""
         images: dict[str, list[str]] = {digest: [] for digest in self._list("roots")}
-        paths = (f"{self.directory}/references/{name}" for name in self._list("references"))
-        for reference, digest in sorted(map(_read_record, paths)):
+        for reference, digest in sorted(self.list_references().items()):
             if digest in images:
                 images[digest].append(reference)
         return images
@@ -205,8 +208,9 @@ class ImageCache:
                 if self._is_running(digest):
                     continue
                 for reference in references:
-                    if self.find(reference) == digest:
-                        os.unlink(self._record_path(reference))
+                    path = self._record_path(reference)
+                    if _read_record(path) == (reference, digest):  # a pull may have changed it
+                        os.unlink(path)
                 os.rename(self.path_of(digest), f"{self.directory}/scratch/{os.urandom(8).hex()}")
                 removed[digest] = references
             finally:

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
 from errno import ENOENT
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker

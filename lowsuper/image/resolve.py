@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from lowsuper.image.settings import ImageSettings
     from lowsuper.process.plan import UserIdentity
 
+_UNQUOTED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_@%+=:,./-")
+
 
 def resolve_images(spec: MasterSpec, *, fetch: bool) -> MasterSpec:
     """Return the configuration with its images applied.
@@ -51,6 +53,7 @@ class _Resolver:
         self._spec, self._fetch = spec, fetch
         self._cache = ImageCache(spec.image_dir)
         self._images: dict[str, tuple[str, ImageSettings] | None] = {}
+        self._digests: dict[str, str] = {}  # the cache's references, as last read
         self.problems: list[ConfigProblem] = []
 
     def _origin_of(self, reference: str) -> ConfigOrigin:
@@ -85,8 +88,10 @@ class _Resolver:
         if self._fetch:
             self._cache.sweep()  # overlays of a master that was killed
         name = normalize(reference)
-        if digest := self._cache.find(name):
-            return digest
+        if name not in self._digests:
+            self._digests = self._cache.list_references()
+        if name in self._digests:
+            return self._digests[name]
         from lowsuper.image.pull import print_progress, pull, require_tools  # slow to import
 
         if self._fetch:
@@ -180,10 +185,11 @@ class _Resolver:
 
 
 def _join(words: Iterable[str]) -> str:
-    """Return a shell command line."""
-    import shlex  # slow to import
-
-    return shlex.join(words)
+    """Return a shell command line, like `shlex.join`, which is slow to import."""
+    return " ".join(
+        word if word and _UNQUOTED.issuperset(word) else "'" + word.replace("'", "'\"'\"'") + "'"
+        for word in words
+    )
 
 
 def _unmounted(settings: ImageSettings, targets: Iterable[str]) -> list[str]:

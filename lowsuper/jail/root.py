@@ -18,7 +18,7 @@ import os
 import stat
 from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.record import Record
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import mount, native, proc
@@ -175,10 +175,8 @@ def _private_filesystems(
     if jail.users is not None or (jail.standard_mounts and not keeps_dev):
         yield from _make_dev(jail.users or _HOST_IDS)
     elif not keeps_dev and standard_mounts.has_empty_dev(jail.root):
-        try:  # noqa: SIM105  # contextlib is slow to import
+        with suppress(KernelError):  # this jail does not require CAP_MKNOD
             yield from _make_dev(_HOST_IDS)
-        except KernelError:
-            pass  # this jail does not require CAP_MKNOD
     if jail.standard_mounts:
         yield "/sys", standard_mounts.make_sys()
     if jail.standard_mounts or jail.published:

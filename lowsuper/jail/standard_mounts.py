@@ -54,28 +54,35 @@ def make_etc_files(jail: JailSpec, on_resolver: Callable[[int], None]) -> Iterat
 
     `on_resolver` borrows a writable descriptor of the resolv.conf, which is still empty.
     """
-    from contextlib import ExitStack  # slow to import; the root has not changed yet
-
     assert jail.root is not None
-    owner = jail.users[0] if jail.users else 0
-    with ExitStack() as stack:
-        tree_fd = mount.create_filesystem("tmpfs", attributes=_RESTRICTED)
-        stack.callback(os.close, tree_fd)
+    tree_fd = mount.create_filesystem("tmpfs", attributes=_RESTRICTED)
+    try:
         # Before Linux 6.15, only a file on an attached mount can be cloned.
         mount.attach_at(tree_fd, jail.root)
-        directory = f"/proc/self/fd/{tree_fd}"
-        stack.callback(mount.detach, directory)
-        with open(f"{directory}/hosts", "xb") as file:
-            file.write(_build_hosts(jail.hostname or os.uname().nodename))
-        with open(f"{directory}/resolv.conf", "xb") as file:
-            on_resolver(file.fileno())
-        for name in ("hosts", "resolv.conf") if jail.standard_mounts else ("resolv.conf",):
-            os.chown(name, owner, owner, dir_fd=tree_fd)
-            os.chmod(name, 0o644, dir_fd=tree_fd)
-            file_fd = mount.clone_tree(f"{directory}/{name}")
-            if jail.read_only or name == "resolv.conf":
-                mount.set_attributes(file_fd, mount.ATTR_RDONLY, name)
-            yield f"/etc/{name}", file_fd
+        try:
+            yield from _write_etc_files(jail, tree_fd, on_resolver)
+        finally:
+            mount.detach(f"/proc/self/fd/{tree_fd}")
+    finally:
+        os.close(tree_fd)
+
+
+def _write_etc_files(
+    jail: JailSpec, tree_fd: int, on_resolver: Callable[[int], None]
+) -> Iterator[tuple[str, int]]:
+    owner = jail.users[0] if jail.users else 0
+    directory = f"/proc/self/fd/{tree_fd}"
+    with open(f"{directory}/hosts", "xb") as file:
+        file.write(_build_hosts(jail.hostname or os.uname().nodename))
+    with open(f"{directory}/resolv.conf", "xb") as file:
+        on_resolver(file.fileno())
+    for name in ("hosts", "resolv.conf") if jail.standard_mounts else ("resolv.conf",):
+        os.chown(name, owner, owner, dir_fd=tree_fd)
+        os.chmod(name, 0o644, dir_fd=tree_fd)
+        file_fd = mount.clone_tree(f"{directory}/{name}")
+        if jail.read_only or name == "resolv.conf":
+            mount.set_attributes(file_fd, mount.ATTR_RDONLY, name)
+        yield f"/etc/{name}", file_fd
 
 
 def _build_hosts(hostname: str) -> bytes:

@@ -145,6 +145,7 @@ class JailSupervisor:
         self._interfaces.open_control_socket()
         self._log.flush()
         while self._exit_code is None:
+            self._runtime.attempt(self._collect_overlays)
             self._runtime.run_iteration(self._process_events)
             finished, self._finished_runs = self._finished_runs, []
             self._runtime.attempt(*(daemon_run.release for daemon_run in finished))
@@ -152,6 +153,11 @@ class JailSupervisor:
         code = self._exit_code or (EXIT_FAILED if self._runtime.failures else 0)
         self._close(code)
         return code
+
+    def _collect_overlays(self) -> None:
+        """Delete the overlays of earlier jails. At exit, `_close` does that without a worker."""
+        if self._overlays is not None:
+            self._overlays.collect(lambda overlay: overlay.is_current)
 
     def _close(self, code: int) -> None:
         self._interfaces.remove_files()
@@ -312,7 +318,7 @@ class JailSupervisor:
         if self._cgroups is not None:
             self._runtime.attempt(self._cgroups.release)
         if self._overlays is not None:
-            self._overlays.collect(lambda _: False)
+            self._overlays.retire("")
 
     # Actions.
 

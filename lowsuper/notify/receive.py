@@ -18,7 +18,7 @@ import _socket
 import os
 from struct import Struct
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
 from lowsuper.core.spec.model import has_private_mounts
@@ -196,10 +196,8 @@ class NotifyServer:
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
         try:
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
-            try:  # noqa: SIM105  # contextlib is slow to import
+            with suppress(OSError):  # Linux before 6.5
                 sock.setsockopt(_socket.SOL_SOCKET, SO_PASSPIDFD, 1)
-            except OSError:
-                pass  # Linux before 6.5
             if address.startswith("@"):
                 sock.bind(b"\0" + os.fsencode(address[1:]))
             else:
@@ -563,7 +561,6 @@ def sanitize_status(value: bytes) -> str:
 
 
 def _unlink(path: str) -> None:
-    try:  # noqa: SIM105  # contextlib is slow to import
+    # After a privilege drop, the next master removes the file.
+    with suppress(FileNotFoundError, PermissionError):
         os.unlink(path)
-    except (FileNotFoundError, PermissionError):
-        pass  # after a privilege drop, the next master removes the file

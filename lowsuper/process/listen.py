@@ -5,11 +5,10 @@ While a daemon restarts, clients wait in the backlog instead of being refused. S
 
 from __future__ import annotations
 
-import contextlib
 import os
 from select import POLLRDHUP, poll
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.linux.listener import Listener, close_each, prebind
 
 TYPE_CHECKING = False
@@ -32,7 +31,7 @@ def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
     A failure is reported when the daemon starts.
     """
     for endpoint in list_low_ports(daemons):
-        with contextlib.suppress(KernelError):
+        with suppress(KernelError):
             prebind(OPTION, endpoint, BACKLOG)
 
 
@@ -110,10 +109,10 @@ class ListenSockets:
                 continue
             if each.endpoint.port and _is_shut_down(listener):
                 # A TCP socket can listen again, without the privilege that bind(2) may need.
-                with contextlib.suppress(OSError):
+                with suppress(OSError):
                     listener.socket.listen(BACKLOG)
             if _is_shut_down(listener) or _is_unlinked(listener):
-                with contextlib.suppress(OSError):  # `find` reports a missing directory
+                with suppress(OSError):  # `find` reports a missing directory
                     listener.restore_directory()
                 before_close(listener.fd)
                 self._listeners.pop(each.endpoint).close()

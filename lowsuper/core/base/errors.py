@@ -1,4 +1,4 @@
-"""The exception classes of lowsuper, and `assert_never`.
+"""The exception classes of lowsuper, and helpers for handling errors.
 
 These exceptions carry messages for operators; a bug raises AssertionError instead. `exit_code` is
 the program's exit status if the error is fatal.
@@ -91,6 +91,19 @@ class AdoptionError(LowsuperError):
     def __init__(self, reason: str, *, is_forbidden: bool = False) -> None:
         super().__init__(reason)
         self.is_forbidden = is_forbidden
+
+
+class suppress:  # noqa: N801  # named after the standard class
+    """Like `contextlib.suppress`, for startup code: importing `contextlib` takes about 3 ms."""
+
+    def __init__(self, *errors: type[BaseException]) -> None:
+        self._errors = errors
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: object, _traceback: object) -> bool:
+        return isinstance(error, self._errors)
 
 
 def assert_never(value: Never) -> Never:

@@ -6,12 +6,14 @@ Every test runs in private PID, network and mount namespaces.
 from __future__ import annotations
 
 import json
+import shlex
 import tarfile
 from pathlib import Path
 
 import pytest
 
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
+from lowsuper.image.resolve import _join
 from tests.support.guides import Shell, Step
 from tests.support.images import build_image, require
 from tests.support.masters import need, needs_root
@@ -309,3 +311,18 @@ def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
     assert "stop_signal" not in host.run("lowsuper diff")[1]
     assert "--image-dir /run/other" in host.run("lowsuper check app.ini")[1]
     host.stop()
+
+
+@in_both_layouts
+def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
+    host.build(Cmd=["sh", "-c", "echo 'two  words' >/out/result"])
+    assert host.run_once(layout) == "two words"
+    report = host.output("PYTHONPROFILEIMPORTTIME=1 lowsuper app.ini 2>&1")
+    imported = {line.rpartition("|")[2].strip() for line in report.splitlines()}
+    assert "lowsuper.image.cache" in imported
+    assert imported & {"contextlib", "hashlib", "re", "shlex"} == set()
+
+
+@pytest.mark.parametrize("word", ["plain-1.0", "", "it's", "$HOME", "a b", "é", "~", "a\n", "#"])
+def test_image_command_is_quoted_like_shlex(word):
+    assert _join(["run", word]) == shlex.join(["run", word])
