@@ -2,7 +2,7 @@
 
     roots/DIGEST/rootfs        an unpacked image; never modified
     roots/DIGEST/config.json   its OCI configuration
-    references/HASH            JSON: a reference and the digest that it last resolved to
+    references/HASH            JSON: a reference, its current digest and its earlier digests
     scratch/[DIGEST-]RANDOM    a run's overlay, a pull in progress, or a root being deleted
 
 Entries appear and disappear by rename(2). A root or scratch directory is in use while a process
@@ -44,7 +44,7 @@ def lock(path: str, operation: int) -> int:
     """Lock a directory and return the descriptor, or -1 if it is busy or gone."""
     try:
         fd = os.open(path, DIRECTORY)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return -1
     is_locked = False
     try:
@@ -76,6 +76,15 @@ def remove_scratch(path: str, *, wait: bool = False) -> None:
         _remove_tree(path)
     finally:
         unlock(fd)
+
+
+def rename_over(source: str, target: str, scratch: str) -> None:
+    """Rename `source`, first moving a target of the wrong file type into `scratch`."""
+    try:
+        os.rename(source, target)
+    except (IsADirectoryError, NotADirectoryError):
+        os.rename(target, f"{scratch}/{os.urandom(8).hex()}")
+        os.rename(source, target)
 
 
 def _remove_tree(path: str) -> None:
@@ -150,21 +159,27 @@ class ImageCache:
         paths = (f"{self.directory}/references/{name}" for name in self._list("references"))
         return {
             reference: digest
-            for reference, digest in map(_read_record, paths)
+            for reference, digest, _ in map(_read_record, paths)
             if digest and os.path.isdir(self.root_of(digest))
         }
 
     def set_reference(self, reference: str, digest: str, scratch: str) -> None:
         """Atomically point a reference to an image, using a temporary file in `scratch`."""
+        path = self._record_path(reference)
+        _, previous, earlier = _read_record(path)
+        earlier = sorted({previous, *earlier}.intersection(self._list("roots")) - {digest})
+        record = {"reference": reference, "digest": digest, "earlier": earlier}
         with open(f"{scratch}/reference", "w", encoding="ascii") as file:
-            file.write(jsonline.encode({"reference": reference, "digest": digest}))
+            file.write(jsonline.encode(record))
             file.flush()
             os.fsync(file.fileno())
-        os.rename(file.name, self._record_path(reference))
+        rename_over(file.name, path, scratch)
 
     def list_images(self) -> dict[str, list[str]]:
         """Return the references of each image, by digest."""
-        images: dict[str, list[str]] = {digest: [] for digest in self._list("roots")}
+        images: dict[str, list[str]] = {
+            digest: [] for digest in self._list("roots") if os.path.isdir(self.path_of(digest))
+        }
         for reference, digest in sorted(self.list_references().items()):
             if digest in images:
                 images[digest].append(reference)
@@ -197,19 +212,27 @@ class ImageCache:
         """Return whether a running master needs an image."""
         return _is_locked(self.path_of(digest)) or self._is_running(digest)
 
+    def _is_update_pending(self, reference: str) -> bool:
+        """Return whether a running master needs an earlier image of a reference."""
+        _, _, earlier = _read_record(self._record_path(reference))
+        return any(map(self.is_used, earlier))
+
     def prune(self) -> dict[str, list[str]]:
-        """Delete the images that no running master needs; return them as `list_images` does."""
+        """Delete the images that no running master needs; return them as `list_images` does.
+
+        A master also needs the image that its next reload or start will switch to.
+        """
         removed = {}
         for digest, references in self.list_images().items():
             fd = lock(self.path_of(digest), fcntl.LOCK_EX | fcntl.LOCK_NB)
             if fd < 0:
                 continue
             try:
-                if self._is_running(digest):
+                if self._is_running(digest) or any(map(self._is_update_pending, references)):
                     continue
                 for reference in references:
                     path = self._record_path(reference)
-                    if _read_record(path) == (reference, digest):  # a pull may have changed it
+                    if _read_record(path)[:2] == (reference, digest):  # a pull may have changed it
                         os.unlink(path)
                 os.rename(self.path_of(digest), f"{self.directory}/scratch/{os.urandom(8).hex()}")
                 removed[digest] = references
@@ -223,14 +246,17 @@ def _is_locked(path: str) -> bool:
     fd = lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
     if fd >= 0:
         unlock(fd)
-    return fd < 0 and os.path.exists(path)
+    return fd < 0 and os.path.isdir(path)
 
 
-def _read_record(path: str) -> tuple[str, str]:
-    """Return a reference and its digest, or empty strings if the file is missing or damaged."""
+def _read_record(path: str) -> tuple[str, str, list[str]]:
+    """Return a reference, its digest and its earlier digests; all empty for an invalid file."""
+    if not os.path.isfile(path):
+        return "", "", []
     try:
         with open(path, "rb") as file:
             record = jsonline.decode(file.read().decode())
-        return str(record["reference"]), str(record["digest"])
+        reference, digest = str(record["reference"]), str(record["digest"])
+        return reference, digest, [str(each) for each in record.get("earlier", ())]
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return "", ""
+        return "", "", []

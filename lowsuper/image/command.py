@@ -27,7 +27,7 @@ Manage the cache of OCI images.
   pull   fetch an image, or all images of a configuration, even if it is cached;
          running daemons keep their image until lowsuper apply or reload
   list   show the cached images, and whether a running master uses them
-  prune  delete all images that no running master uses
+  prune  delete all images that no running master uses or will use after a reload
 
   --image-dir DIR  the cache (default: $LOWSUPER_IMAGE_DIR or {DEFAULT_DIRECTORY})
 

@@ -48,13 +48,15 @@ class OverlayManager:
         """Pin the images of a configuration, and unpin all others."""
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
-        for root in roots - self._pins.keys():
+        previous = dict(self._pins)
+        for root in roots:  # also those with a pin: a pull may have recreated the directory
             cache, digest = ImageCache.containing(root)
             with suppress(OSError):  # reported by the next start that needs the image
                 if (fd := cache.pin(digest)) >= 0:
                     self._pins[root] = move_high(fd)
-        for root in self._pins.keys() - roots:
-            os.close(self._pins.pop(root))
+        for root in previous.keys() - roots:
+            del self._pins[root]
+        close_all([fd for root, fd in previous.items() if self._pins.get(root) != fd])
 
     def create_scratch(self, name: str, root: str) -> str:
         """Return a new scratch directory for an image, or raise KernelError."""

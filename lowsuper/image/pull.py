@@ -12,7 +12,7 @@ import subprocess
 from contextlib import ExitStack, suppress
 from errno import EEXIST, ENOENT, ENOTEMPTY
 
-from lowsuper.image.cache import ImageError, lock, remove_scratch, unlock
+from lowsuper.image.cache import ImageError, lock, remove_scratch, rename_over, unlock
 from lowsuper.image.settings import read_settings
 from lowsuper.linux.fork import die_with
 from lowsuper.linux.native import openat2
@@ -48,6 +48,8 @@ def print_progress(line: str) -> None:
 def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> str:
     """Resolve a normalized reference, add its image to the cache and return the digest.
 
+    A damaged cache entry for the same image is repaired.
+
     Raises:
         ImageError, OSError: The pull failed; the reference keeps its previous image.
     """
@@ -71,15 +73,41 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
             _unpack(scratch, config, progress)
             pin_fd = lock(f"{scratch}/image", fcntl.LOCK_SH)
             stack.callback(unlock, pin_fd)
-            try:
-                os.rename(f"{scratch}/image", cache.path_of(digest))
-            except OSError as error:
-                if error.errno not in (EEXIST, ENOTEMPTY):  # a concurrent pull was faster
-                    raise
+            _install(f"{scratch}/image", cache.path_of(digest), scratch)
         else:
             stack.callback(unlock, pin_fd)
+            # Repair in place: masters hold locks on the directory, and overlays use its root.
+            _restore_config(config, f"{cache.path_of(digest)}/config.json", scratch)
+            root = cache.root_of(digest)
+            if not (os.path.isdir(root) and os.listdir(root)):
+                progress(f"unpacking {reference} again because its cached files are missing")
+                _unpack(scratch, config, progress)
+                _install(f"{scratch}/image/rootfs", root, scratch)
         cache.set_reference(reference, digest, scratch)
     return digest
+
+
+def _install(source: str, target: str, scratch: str) -> None:
+    """Move a directory into the cache, unless a concurrent pull was faster."""
+    try:
+        rename_over(source, target, scratch)
+    except OSError as error:
+        if error.errno not in (EEXIST, ENOTEMPTY):
+            raise
+
+
+def _restore_config(fetched: str, cached: str, scratch: str) -> None:
+    """Atomically replace a cached configuration that differs from the fetched file."""
+    with open(fetched, "rb") as file:
+        data = file.read()
+    with suppress(OSError), open(cached, "rb") as file:
+        if file.read() == data:
+            return
+    with open(f"{scratch}/config.json", "wb") as copy:
+        copy.write(data)
+        copy.flush()
+        os.fsync(copy.fileno())
+    rename_over(copy.name, cached, scratch)
 
 
 def _read_layout(layout: str) -> tuple[str, str]:

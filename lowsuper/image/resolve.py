@@ -90,7 +90,7 @@ class _Resolver:
         name = normalize(reference)
         if name not in self._digests:
             self._digests = self._cache.list_references()
-        if name in self._digests:
+        if name in self._digests and self._has_settings(self._digests[name]):
             return self._digests[name]
         from lowsuper.image.pull import print_progress, pull, require_tools  # slow to import
 
@@ -100,10 +100,19 @@ class _Resolver:
         transport, path, *_ = name.split(":")
         if transport.endswith("-archive") and not os.path.exists(path):
             raise ImageError(f"{path} does not exist")
-        reason = "not checked because the image is not cached yet"
+        state = "damaged in the cache" if name in self._digests else "not cached yet"
+        reason = f"not checked because the image is {state}"
         option = ("--image-dir", self._spec.image_dir) if self._spec.image_dir else ()
         self._warn(reference, reason, f"run lowsuper image pull {_join((*option, reference))}")
         return None
+
+    def _has_settings(self, digest: str) -> bool:
+        """Return whether a cached configuration is still valid, as it was when it was pulled."""
+        try:
+            read_settings(self._cache.path_of(digest))
+        except (ImageError, OSError):
+            return False
+        return True
 
     def resolve_daemon(self, daemon: DaemonSpec) -> DaemonSpec:
         if daemon.image is None or (found := self._find(daemon.image)) is None:

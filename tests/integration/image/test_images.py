@@ -141,12 +141,86 @@ def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
     host.wait("cat /run/out/runs", "1 1")
     host.output("lowsuper image pull app.ini && rm app.tar")
     assert host.images() == [(0, True), (1, False)]
+    host.output("lowsuper image prune")
+    assert host.images() == [(0, True), (1, False)]
     host.output("lowsuper reload")
     host.wait("cat /run/out/runs", "1 1 2")
     host.wait(f"ls {CACHE}/scratch | wc -l", "1")
     host.output("lowsuper stop app && lowsuper image prune")
     assert host.images() == [(1, True)]
     host.stop()
+    host.output("lowsuper image prune")
+    assert host.images() == []
+
+
+def test_prune_keeps_only_the_latest_pending_update(host):
+    host.build_service("1")
+    host.start(LAYOUTS["daemon"])
+    for version in "23":
+        host.build_service(version)
+        host.output("lowsuper image pull app.ini")
+    host.output("rm app.tar; lowsuper image prune")
+    assert host.images() == [(0, True), (1, False)]
+    host.stop()
+    host.start(LAYOUTS["daemon"])
+    host.wait("cat /run/out/runs", "1 3")
+    host.stop()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "rm -r $entry/rootfs",
+        "rm -r $entry/rootfs/*",
+        "rm -r $entry/rootfs; touch $entry/rootfs",
+        "truncate -s 0 $entry/config.json",
+        "echo {} >$entry/config.json",
+        "rm $entry/config.json; mkdir $entry/config.json",
+        "rm -r $entry; touch $entry",
+    ],
+)
+def test_pull_repairs_a_damaged_image(host, damage):
+    host.build(Cmd=["sh", "-c", "echo intact >/out/result"])
+    host.output(f"lowsuper image pull {IMAGE}; entry=$(echo {CACHE}/roots/*); {damage}")
+    host.output(f"lowsuper image pull {IMAGE} && rm app.tar")
+    assert host.run_once(LAYOUTS["daemon"]) == "intact"
+
+
+@in_both_layouts
+def test_reload_repairs_a_damaged_image(host, layout):
+    host.build_service("1")
+    host.start(layout)
+    host.wait("cat /run/out/runs", "1")
+    host.output(f"entry=$(echo {CACHE}/roots/*)")
+    damages = ("truncate -s 0 $entry/config.json", "rm -r $entry/rootfs", "rm -r $entry")
+    for runs, damage in enumerate(damages, 2):
+        host.output(f"{damage}; lowsuper reload")
+        host.wait("cat /run/out/runs", "1 " * runs)
+    host.output("lowsuper stop app")
+    host.wait(f"test $(ls {CACHE}/scratch | wc -l) = {int(layout == LAYOUTS['jail'])}")
+    host.output("lowsuper image prune")
+    assert host.images() == [(1, True)]
+    host.stop()
+
+
+def test_repair_keeps_the_root_of_a_running_overlay(host):
+    host.build_service("1")
+    host.start(LAYOUTS["daemon"])
+    inodes = f"stat -c %i {CACHE}/roots/* {CACHE}/roots/*/rootfs"
+    before = host.output(inodes)
+    host.output(f"rm {CACHE}/roots/*/config.json; lowsuper image pull {IMAGE}")
+    assert host.output(f"test -s {CACHE}/roots/*/config.json && {inodes}") == before
+    assert host.output(f"cat {CACHE}/scratch/*/merged/version") == "1\n"
+    host.stop()
+
+
+def test_stray_entries_in_the_cache_are_ignored(host):
+    host.build()
+    host.output(f"lowsuper image pull {IMAGE}; record=$(echo {CACHE}/references/*)")
+    host.output(f"rm $record; mkdir $record $record.d; mkfifo $record.p; touch {CACHE}/roots/file")
+    assert host.images() == [(0, False)]
+    host.output(f"lowsuper image pull {IMAGE}")
+    assert host.images() == [(1, False)]
     host.output("lowsuper image prune")
     assert host.images() == []
 
