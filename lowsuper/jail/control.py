@@ -218,8 +218,17 @@ class OuterRequestHandler:
     def _forward(self, connection: ClientConnection) -> ResponseJob:
         del connection
         if not self._outer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {self._outer.phase}")
+            raise self._unavailable()
         yield FORWARD
+
+    def _unavailable(self) -> RequestError:
+        reason = f"the jail is unavailable while {self._outer.phase}"
+        return RequestError(NOT_POSSIBLE, self._add_setup_failure(reason))
+
+    def _add_setup_failure(self, reason: str) -> str:
+        """Append the cause if the last attempt to create the jail failed."""
+        _, failure = self._outer.last_setup
+        return f"{reason}; last attempt: {failure}" if failure else reason
 
     @property
     def _is_creating(self) -> bool:
@@ -246,7 +255,8 @@ class OuterRequestHandler:
         try:
             while self._is_creating:
                 if deadline is not None and monotonic_ns() >= deadline:
-                    raise RequestError(TIMEOUT, "timed out waiting for the jail to be created")
+                    reason = "timed out waiting for the jail to be created"
+                    raise RequestError(TIMEOUT, self._add_setup_failure(reason))
                 yield PARK
         finally:
             self._waiters.remove(connection)
@@ -268,7 +278,7 @@ class OuterRequestHandler:
         """Send the new daemons to the jailed master, then forward the client to apply them."""
         outer = self._outer
         if not outer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {outer.phase}")
+            raise self._unavailable()
         current = {daemon.name: daemon for daemon in outer.spec.daemons}
         data = yield from self._workers.gather(
             connection, lambda _: _prepare_apply(outer.preview, outer.spec), config_reader.TIMEOUT
