@@ -51,6 +51,7 @@ def describe_changes(changes: ConfigDiff) -> dict[str, object]:
         "changed": {name: [_key(each) for each in fields] for name, fields in changes.changed},
         "master": [_key(field) for field in changes.master],
         "values": [row for value in changes.values for row in _describe_value(value)],
+        **({"uncached": list(changes.uncached)} if changes.uncached else {}),
     }
 
 

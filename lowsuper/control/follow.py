@@ -102,6 +102,7 @@ class EventStream:
         """Yield future events for the daemons in `names`, or all events if it is empty."""
         position = self._count
         self._subscribers.add(connection)
+        connection.is_subscribed = True
         try:
             yield success_response(**timestamp_fields(monotonic_ns()))
             while True:
@@ -119,6 +120,7 @@ class EventStream:
                     yield event.render() if not names or event.name in names else b""
         finally:
             self._subscribers.discard(connection)
+            connection.is_subscribed = False
 
 
 def serialize_event(note: LogEvent, at: Ns) -> bytes:

@@ -103,6 +103,7 @@ class ClientConnection:
         "is_closing",
         "is_parked",
         "is_queued",
+        "is_subscribed",
         "is_woken",
         "job",
         "line",
@@ -129,6 +130,7 @@ class ClientConnection:
         self.is_parked = False  # the job is suspended until `wake` is called
         self.is_woken = False  # `wake` was called while the job was not suspended
         self.is_queued = False  # the job is in the run queue or deferred
+        self.is_subscribed = False  # the job streams events
         self.is_closing = False  # close the connection when all output is sent
         self.mask = READ
 
@@ -229,7 +231,7 @@ class ControlServer:
         with suppress(OSError):  # closing the socket also unregisters it
             self._epoll.unregister(connection.fd)
         connection.job = None  # finalizes the generator, which releases its resources
-        connection.is_parked = False
+        connection.is_parked = connection.is_subscribed = False
         connection.socket.close()
         uid = connection.peer.uid
         self._users[uid] -= 1
@@ -237,9 +239,11 @@ class ControlServer:
             del self._users[uid]
 
     def close(self) -> None:
-        """Send pending output without blocking, then close all connections."""
+        """Send pending output and events without blocking, then close all connections."""
         for connection in list(self._connections.values()):
             self._write(connection)
+            while connection.is_subscribed and not (connection.is_parked or connection.out):
+                self._attempt(self._advance_job, connection)
             self.drop(connection)
         self._loop.unwatch(self._epoll.fileno())
         self._epoll.close()

@@ -145,7 +145,7 @@ def reload(call: Invocation) -> int:
             _request_on_running(master, list(call.names), lambda: master.reload(call.names))
             return _report_success(call, {"names": list(call.names)})
         changes: dict[str, Any] = {}
-        is_valid = True
+        is_valid, restarts = True, ""
         try:
             changes = master.diff()
         except ClientError as error:
@@ -155,12 +155,13 @@ def reload(call: Invocation) -> int:
         if is_valid and not call.has("json") and not call.has("quiet"):
             screen.write(format_changes(changes, unchanged_text=""))
             try:
-                screen.write(_describe_restarts(master.status().values()))
+                restarts = _describe_restarts(master.status().values())
             except ClientError as error:
                 if error.code != "not-possible":  # a jail that is down can still be reloaded
                     raise
         with master.open_another() as outer:  # `status` passes a connection into the jail
             outer.request("reload", patience=None, wait=not call.has("no-block"))
+        screen.write(restarts)  # only now, because the master can still refuse a valid file
     return _report_success(call, {"changes": changes} if changes else {})
 
 
@@ -225,6 +226,9 @@ def format_changes(
     if changes.get("master"):
         texts = values.get(None, [", ".join(changes["master"])])
         rows += [("~", "(master)", text, screen.YELLOW) for text in texts]
+    for image in changes.get("uncached", ()):
+        text = f"{image} is not cached yet; fetching it may change and restart its daemons"
+        rows.append(("?", "(image)", text, screen.YELLOW))
     if not rows:
         return unchanged_text
     width = max(len(name) for _, name, _, _ in rows)

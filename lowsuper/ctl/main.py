@@ -128,7 +128,8 @@ def _report_error(call: Invocation, error: LowsuperError) -> int:
         failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
         write(jsonline.encode(error.answer or failed) + "\n")
     else:
-        print_error(error.message + _suggest(call, error))
+        problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
+        print_error("\n".join(problems) or error.message + _suggest(call, error))
     return exit_code(call, error)
 
 

@@ -88,6 +88,7 @@ class ConfigDiff(Record):
     affects_all: bool = False  # a master setting that all daemons inherit has changed
     values: tuple[FieldChange, ...] = ()  # one entry per changed field
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
+    uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
 
     def __bool__(self) -> bool:
         """Whether anything differs."""
@@ -143,6 +144,9 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
             stays_scheduled = is_scheduled(old) and is_scheduled(daemon)
             if stays_scheduled or (not affects_all and differs_only_in_health(old, daemon)):
                 updated_in_place.append(name)
+    images = [each.image for each in after.daemons if not each.image_ids]
+    if after.jail and after.jail.image:
+        images = [after.jail.image] if is_uncached else []
     return ConfigDiff(
         tuple(name for name in configured if name not in previous),
         tuple(daemon.name for daemon in before.daemons if daemon.name not in configured),
@@ -151,6 +155,7 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         affects_all,
         tuple(values),
         tuple(updated_in_place),
+        tuple(dict.fromkeys(filter(None, images))),
     )
 
 

@@ -269,8 +269,9 @@ def test_failed_fetch_changes_nothing(host):
     host.output("truncate -s 100000 app.tar; cp app.tar corrupt.tar")
     host.output(f"lowsuper image pull {IMAGE}", 1)
     host.write(LAYOUTS["daemon"].replace("app.tar", "corrupt.tar"))
-    (change,) = host.run("lowsuper diff")[1].splitlines()
+    change, uncached = host.run("lowsuper diff")[1].splitlines()
     assert "corrupt.tar" in change
+    assert "corrupt.tar" in uncached
     for reference in ("oci-archive:corrupt.tar", "oci-archive:missing.tar", "no-transport"):
         host.write(LAYOUTS["daemon"].replace(IMAGE, reference))
         status, text = host.run("lowsuper reload")
@@ -375,6 +376,51 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.write(LAYOUTS["jail"])
     host.output("lowsuper reload")
     host.wait("cat /run/out/runs", "1 1")
+    host.stop()
+
+
+@in_both_layouts
+def test_diff_reports_an_image_that_is_not_cached(host, layout):
+    host.build_service("1")
+    host.start(layout)
+    assert "uncached" not in json.loads(host.output("lowsuper diff --json"))["changes"]
+    host.output(f"rm {CACHE}/references/*")
+    assert json.loads(host.output("lowsuper diff --json"))["changes"]["uncached"] == [IMAGE]
+    assert IMAGE in host.output("lowsuper diff")
+    host.stop()
+
+
+def test_refused_reload_announces_no_restart(host):
+    host.build_service("1")
+    host.start(LAYOUTS["jail"])
+    host.output(f"rm {CACHE}/references/*; truncate -s 1000 app.tar")
+    lines = host.output("lowsuper reload 2>/dev/null", 1).splitlines()
+    assert [line for line in lines if line[0] not in "~?"] == []
+    host.stop()
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+def test_each_problem_of_a_refused_configuration_has_a_line(host, command):
+    host.build_service("1")
+    host.start(LAYOUTS["daemon"])
+    host.write(LAYOUTS["daemon"] + "nice = x\numask = y")
+    problems = json.loads(host.output(f"lowsuper {command} --json", 1))["problems"]
+    assert len(problems) > 1
+    lines = host.output(f"lowsuper {command}", 1).splitlines()
+    assert lines == [f"lowsuper: {each}" for each in problems]
+    host.stop()
+
+
+def test_requests_report_why_a_jail_cannot_be_recreated(host):
+    host.build_service("1")
+    host.output("mkdir /run/source")
+    host.start(f"namespace-keep-mount = /run/source:/data\n{LAYOUTS['jail']}")
+    host.output("rmdir /run/source; kill -9 $(cat /proc/$master/task/$master/children)")
+    host.wait("(lowsuper status 2>&1; true) | grep /run/source")
+    for command in ("apply", "wait --timeout 0.2 app"):
+        assert "/run/source" in host.run(f"lowsuper {command}")[1]
+    host.output("mkdir /run/source")
+    host.wait("lowsuper is-ready app")
     host.stop()
 
 
