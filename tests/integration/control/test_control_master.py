@@ -143,6 +143,17 @@ def test_events_are_streamed(pair):
             assert event["daemon"] == "web"
 
 
+def test_subscriber_receives_the_events_of_the_shutdown(pair):
+    master, client = pair
+    with Client(client.socket.getpeername()) as events:
+        events.send(b'{"do":"events"}\n')
+        assert events.next()["ok"] is True
+        assert master.stop() == 0
+        received = [(each["event"], each["daemon"]) for each in iter(events.next, None)]
+    assert {("DaemonGone", "web"), ("DaemonGone", "db")} <= set(received)
+    assert received[-1] == ("MasterEnds", None)
+
+
 def test_wait_fails_on_unreachable_state_or_timeout(masters):
     masters.start(
         "attach-daemon2 = name=bad,cmd=/bin/false,max_restarts=1/1m,backoff=10ms..10ms,"
