@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import warnings
+from contextlib import closing, suppress
 
 import pytest
 
@@ -32,6 +33,7 @@ TIMEOUT_HELP = "seconds to wait for all daemons to become ready"
 
 _parser: pytest.Parser
 _remote_masters: list[Launched] = []
+_services: list[Launched] = []  # the active values of the `services` fixture
 _monitors: dict[Launched, CrashMonitor] = {}
 _crashes: list[str] = []  # not reported yet
 _excused: set[str] = set()  # the ID of the current test, if it has failed
@@ -135,7 +137,9 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
             _report_startup_warnings(master)
             _update_monitors()
             _monitors[master].add_earlier_crashes()
+            _services.append(master)
             yield master
+            _services.remove(master)
             _collect_crashes()
     except lowsuper.LaunchError as error:
         # The message is complete, so omit the traceback and the cause.
@@ -163,11 +167,15 @@ def pytest_fixture_setup() -> Generator[None, Any, None]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Validate the crash marker."""
+    """Validate the crash marker, and detect a master that did not survive an earlier test."""
     _excused.clear()
     if _crash_action(item) not in CRASH_ACTIONS:
         choices = ", ".join(CRASH_ACTIONS)
         pytest.fail(f"the {ON_CRASH} marker requires one argument: {choices}", pytrace=False)
+    if "services" in getattr(item, "fixturenames", ()) and any(
+        _monitors[master].has_master_exited() for master in _services
+    ):
+        _crashes.append("the master exited before this test; no daemon is running")
 
 
 @pytest.hookimpl(hookwrapper=True)  # wrapper=True would require pluggy 1.2
@@ -184,10 +192,28 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     if _crashes and not (report.when == "setup" and report.passed):
         _report_crashes(item, report)
     if report.failed:
-        for master in _list_masters():
-            report.sections += (
-                (f"Daemon {name}", text) for name, text in master.describe(LINES).items()
-            )
+        # JUnit XML omits custom report sections, but includes the sections of a traceback.
+        has_junit = item.config.getoption("xmlpath", None)
+        for title, text in _describe_daemons():
+            if has_junit and hasattr(report.longrepr, "addsection"):
+                report.longrepr.addsection(title, text)
+            else:
+                report.sections.append((title, text))
+
+
+def _describe_daemons() -> Iterator[tuple[str, str]]:
+    """Yield report sections with the output, history and restart decision of each daemon."""
+    for master in _list_masters():
+        from lowsuper.client.connection import ClientError
+        from lowsuper.core.base.errors import escape_output
+
+        for name, text in master.describe(LINES).items():
+            yield f"Daemon {name}", text
+        with suppress(ClientError, OSError), master.open_another() as connection:
+            for name in connection.status():
+                why = connection.why(name)
+                lines = [*(each["line"] for each in why.history), why.failure, why.decision]
+                yield f"lowsuper why {name}", escape_output("\n".join(filter(None, lines)))
 
 
 def _list_masters() -> list[Launched]:
@@ -206,7 +232,8 @@ def _update_monitors() -> None:
     """Keep one monitor for each running master."""
     masters = _list_masters()
     for master in _monitors.keys() - masters:
-        _monitors.pop(master).close()
+        with closing(_monitors.pop(master)) as monitor:
+            _crashes.extend(monitor.poll())  # the events of the shutdown
     for master in masters:
         if master not in _monitors:
             from lowsuper.client.crashes import CrashMonitor

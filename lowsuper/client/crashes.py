@@ -21,7 +21,7 @@ from signal import (
 )
 from time import monotonic
 
-from lowsuper.client.connection import ClientError
+from lowsuper.client.connection import ClientError, NoMasterError
 from lowsuper.core.base.errors import escape_output
 
 TYPE_CHECKING = False
@@ -88,12 +88,24 @@ class CrashMonitor:
     def poll(self) -> list[str]:
         """Return a description of each crash since the previous call."""
         deadline = monotonic() + MAX_POLL_TIME
+        if self._events is None:
+            self._subscribe()  # a jail refuses subscriptions while it is being recreated
         while self._events is not None and monotonic() < deadline:
             self._synchronize()
             if not self._read(self._events):
                 break
         crashes, self._crashes = self._crashes, []
         return crashes
+
+    def has_master_exited(self) -> bool:
+        """Return whether the master had exited by the time of the last `poll`."""
+        if self._events is not None:
+            return False
+        try:
+            self._master.open_another().close()
+        except (ClientError, OSError) as error:
+            return isinstance(error, NoMasterError)
+        return False
 
     def _subscribe(self) -> None:
         self.close()

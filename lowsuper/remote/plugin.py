@@ -6,20 +6,18 @@ import os
 import re
 import subprocess
 import tempfile
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from lowsuper.client.connection import ClientError
-from lowsuper.client.launch import LaunchError
-from lowsuper.core.base.errors import escape_output
+from lowsuper.client.launch import LaunchError, list_launched
 from lowsuper.remote.machine import Machine
 from lowsuper.remote.ssh import Connection, MachineError
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
+    from collections.abc import Iterator
 
     from lowsuper.client.launch import Launched
 
@@ -59,15 +57,6 @@ def choose_host(path: Path, machine: str) -> str:
     return hosts[0]
 
 
-def explain(master: Launched) -> Iterator[tuple[str, str]]:
-    """Yield a report section with the history and restart decision of each daemon."""
-    with suppress(ClientError, OSError), master.open_another() as connection:
-        for name in connection.status():
-            why = connection.why(name)
-            lines = [*(each["line"] for each in why.history), why.failure, why.decision]
-            yield f"lowsuper why {name}", escape_output("\n".join(filter(None, lines)))
-
-
 class MachinePlugin:
     """Finds the machine when the session starts, and logs in when a test first needs it."""
 
@@ -104,21 +93,20 @@ class MachinePlugin:
         return f"lowsuper: services run in machine {self._host}"
 
     @pytest.hookimpl(trylast=True)
-    def pytest_runtest_call(self) -> None:
-        """Fail a test that passed while the daemons were unreachable."""
+    def pytest_runtest_call(self, item: pytest.Item) -> None:
+        """Fail a test that passed while its daemons were unreachable or not in the machine."""
+        uses_services = "services" in getattr(item, "fixturenames", ())
+        if uses_services and list_launched() and not self._masters:
+            text = (
+                f"the project's own services fixture ran its daemons locally, not in {self._host}; "
+                "remove that fixture, or let it request the plugin's services fixture"
+            )
+            pytest.fail(text, pytrace=False)
         try:
             if self._machine is not None:
                 self._machine.check()
         except LaunchError as error:
             raise pytest.fail.Exception(error.message, pytrace=False) from None
-
-    @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, Any, None]:
-        """Add `lowsuper why` to the report of a failed test."""
-        outcome = yield
-        if outcome.excinfo is None and outcome.get_result().failed:
-            for master in self._masters:
-                outcome.get_result().sections += explain(master)
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:

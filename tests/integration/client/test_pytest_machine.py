@@ -263,6 +263,28 @@ def test_failure_report_and_guest_pid(project):
         assert text in output
 
 
+def test_own_services_fixture_does_not_run_locally_unnoticed(project):
+    fixture = """
+        @pytest.fixture
+        def services():
+            with lowsuper.launch("services.ini") as master:
+                yield master
+        """
+    assert "1 failed" in project.run(fixture + NOTHING, status=1)
+    project.run(f"@pytest.fixture\ndef services(services): return services\n{FETCH}")
+
+
+def test_crash_at_the_final_stop_and_exit_of_the_master(project):
+    project.write(
+        "fault", "trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
+    )
+    project.write("services.ini", "[daemon:a]\ncommand = exec sh fault\nready = log:up\n")
+    assert "SIGSEGV" in project.run(NOTHING, "--lowsuper-on-crash=fail", status=1)
+    project.write("services.ini", WEB)
+    tests = f"def test_shutdown(services): services.shutdown()\n{NOTHING}"
+    assert "1 failed, 1 passed" in project.run(tests, "--lowsuper-on-crash=fail", status=1)
+
+
 def test_busy_local_port(project):
     project.write("services.ini", FIXED)
     output = project.run(f"busy = socket.create_server(('127.0.0.1', 8080))\n{NOTHING}", status=1)

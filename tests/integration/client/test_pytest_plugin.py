@@ -243,6 +243,47 @@ def test_custom(dependent):
     assert read_failures(tmp_path) == {"test_skip", "test_stop", "test_custom"}
 
 
+@pytest.mark.parametrize("fixture", ["services", "custom"])
+def test_crash_during_the_final_stop_is_reported(project, tmp_path, fixture):
+    (tmp_path / "fault.sh").write_text(
+        "ulimit -c 0; trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
+    )
+    test = f"""
+import lowsuper, pytest
+
+@pytest.fixture
+def custom():
+    with lowsuper.launch("services.ini") as master:
+        yield master
+
+def test_last({fixture}):
+    pass
+"""
+    services = "[daemon:a]\ncommand = exec sh fault.sh\nready = log:up\n"
+    files = {"services.ini": services, "test_a.py": test}
+    assert "SIGSEGV" in project(files, "--lowsuper-on-crash=fail", code=1)
+
+
+def test_tests_after_the_masters_exit_do_not_pass_silently(project, tmp_path):
+    test = """
+def test_shutdown(services): services.shutdown()
+def test_unrelated(): pass
+def test_later(services): pass
+"""
+    files = {"services.ini": SERVICES, "test_a.py": test}
+    project(files, "--lowsuper-on-crash=fail", "--junitxml=junit.xml", code=1)
+    assert read_failures(tmp_path) == {"test_later"}
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "1")])
+def test_junit_report_has_output_and_history(project, tmp_path, options):
+    files = {"services.ini": SERVICES.format("all"), "test_a.py": "def test_a(services): assert 0"}
+    project(files, "--junitxml=junit.xml", *options, code=1)
+    failure = ElementTree.parse(tmp_path / "junit.xml").find(".//failure").text
+    assert "serving all" in failure
+    assert "why web" in failure
+
+
 def test_crash_before_monitoring_starts_fails_even_an_xpass(project):
     test = """
 import contextlib, lowsuper, pytest
