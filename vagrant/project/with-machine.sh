@@ -5,8 +5,8 @@
 #
 # Copies and applies the current configuration, starts stopped daemons and waits until all are ready.
 # Then runs COMMAND and exits with its status. If an earlier step fails, prints the reason and exits
-# with 125. After any failure, the daemons' logs and the output of "lowsuper why" are copied to the
-# host.
+# with 125. After any failure or crash, the daemons' logs and the output of "lowsuper why" are copied
+# to the host.
 #
 #   --port GUEST         Forward a free local port, exported as $PORT_<GUEST>, to this guest port.
 #   --port HOST:GUEST    Forward the local port HOST instead.
@@ -16,7 +16,7 @@
 #   -n, --instance NAME  The master to use, if the machine runs several.
 #   --ssh-config FILE    Connect with "ssh -F FILE" instead of using Vagrant.
 #
-# The host needs only a shell, tar and ssh.
+# The host needs only a shell, tar and ssh. The login must be root, or have sudo without a password.
 
 set -eu
 
@@ -111,11 +111,19 @@ apply_file='
   has_daemons() {
     [ -n "$(control list)" ] || { echo "no daemons are configured; check the section names" && exit 1; }
   }
-  control apply --quiet --timeout "$timeout" && has_daemons &&
-    control start --all --quiet --no-block &&
-    control wait --all --timeout "$timeout" && return
-  control why
+  if control apply --quiet --timeout "$timeout" && has_daemons &&
+    control start --all --quiet --no-block && control wait --all --timeout "$timeout"; then
+    lowsuper check "$file" 2>&1 | grep ": warning: "
+    return 0
+  fi
+  control wait --all --timeout 1s >/dev/null 2>&1 || control why
   return 1'
+
+# The output changes when a daemon crashes, but not when a client restarts it.
+# shellcheck disable=SC2016
+list_crashes='
+  find_master || return
+  control status --json | grep -oE "\"restarts\":[1-9][0-9]*|\"state\":\"(failed|backoff)\"" || :'
 
 # list_files DIRECTORY FILE: append FILE and the relative paths that it includes to $work/files.
 list_files() {
@@ -148,14 +156,19 @@ copy_files() {
     [ -f "$project/$name" ] || die "$name not found; run this script in the project's directory"
     ;;
   esac
+  # The guest lists the copied files, so that a file that the project deletes is not left behind.
+  variables="destination=$(quote "${1%"$name"}") record=$(quote "${1%/*}/.${1##*/}.copied")"
+  run_remote "$variables; cat \"\$record\" 2>/dev/null" >"$work/copied" || :
   if [ ! -f "$project/$name" ]; then
+    [ ! -s "$work/copied" ] || die "$name not found; run this script in the project's directory"
     inform "warning: no local copy of the configuration $1; using the one in $host"
     return
   fi
   : >"$work/files"
   list_files "$project" "$name"
   tar -chf "$work/files.tar" -C "$project" -T "$work/files" || die "cannot read $name"
-  run_remote "destination=$(quote "${1%"$name"}") $unpack_files" <"$work/files.tar" >&2 ||
+  deleted=$(while read -r path; do [ -f "$project/$path" ] || echo "$path"; done <"$work/copied")
+  run_remote "$variables deleted=$(quote "$deleted") $unpack_files" <"$work/files.tar" >&2 ||
     die "cannot copy $name to $host"
 }
 
@@ -173,7 +186,15 @@ unpack_files='
     mkdir -p "${target%/*}"
     [ ! -e "$target" ] || [ -e "$target~" ] || cp -p "$target" "$target~"
     cp "$file" "$target"
-  done'
+  done
+  printf "%s\n" "$deleted" | while read -r file; do
+    [ -z "$file" ] || rm -f "$destination$file"
+  done
+  copied=$({
+    [ ! -e "$record" ] || grep -vxF -- "$deleted" "$record" || :
+    find . -type f | cut -c 3-
+  } | sort -u)
+  printf "%s\n" "$copied" >"$record"'
 
 # shellcheck disable=SC2016
 pack_logs='
@@ -192,6 +213,9 @@ pack_logs='
 
 copy_logs() {
   mkdir -p "$keep"
+  for path in "$keep"/*.why; do # from an earlier run, whose daemons may no longer exist
+    rm -f -- "$path" "${path%.why}.log"
+  done
   if run_remote "$pack_logs" </dev/null | tar -xf - -C "$keep"; then
     inform "saved the daemons' logs and status in $keep"
   else
@@ -251,9 +275,12 @@ abort() {
   copy_logs
   die "the daemons of $host are not ready with the current configuration; not running: $*"
 }
+run_remote : </dev/null || die "cannot become root in $host; the login needs sudo without a password"
 run_remote "$print_file" </dev/null >"$work/file" || abort "$@"
-copy_files "$(sed -n 's/^file=//p' "$work/file")" </dev/null
-run_remote "$apply_file" </dev/null >&2 || abort "$@"
+file=$(sed -n 's/^file=//p' "$work/file")
+copy_files "$file" </dev/null
+run_remote "file=$(quote "$file") $apply_file" </dev/null >&2 || abort "$@"
+crashes=$(run_remote "$list_crashes" </dev/null) || abort "$@"
 for pair in $ports; do
   forward "${pair%:*}" "${pair#*:}"
 done
@@ -261,5 +288,10 @@ done
 trap : INT
 status=0
 "$@" || status=$?
-[ "$status" -eq 0 ] || copy_logs
+if [ "$(run_remote "$list_crashes" </dev/null || echo unreachable)" != "$crashes" ]; then
+  inform "warning: a daemon in $host crashed or became unreachable during the command"
+  copy_logs
+elif [ "$status" -ne 0 ]; then
+  copy_logs
+fi
 exit "$status"

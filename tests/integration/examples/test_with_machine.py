@@ -176,6 +176,45 @@ def test_current_files_are_applied_first(machine, masters):
     assert (done.returncode, done.stdout) == (125, "")
 
 
+def test_deleted_files_are_not_left_in_the_machine(machine, masters):
+    local, guest = machine.directory, machine.directory / "the guest"
+    guest.mkdir()
+    text = SERVICES.format(directory=local)
+    (guest / "services.ini").write_text(text)
+    (guest / "private.ini").write_text("[lowsuper]\nenv = SECRET=1\n")
+    masters.launch(str(guest / "services.ini"), prefix=machine.network.prefix)
+    assert machine.run("true").returncode == 0  # the project has never had the file
+
+    main = "[lowsuper]\nini = %dweb.ini\nini = %dprivate.ini\n[deamon:db]\ncommand = true\n"
+    (local / "services.ini").write_text(main)
+    for name in ("web.ini", "services.ini"):
+        (local / "web.ini").write_text(text)
+        done = machine.run("true")
+        assert done.returncode == 0, done.stderr
+        assert "deamon:db" in done.stderr
+        (local / name).unlink()
+        for _ in range(2):
+            done = machine.run("echo", "ran")
+            assert (done.returncode, done.stdout) == (125, "")
+    assert (guest / "private.ini").exists()
+
+
+def test_crash_during_the_command_is_reported(machine, start):
+    start("[daemon:a]\ncommand = sleep 1000\n")
+    control = f"{sys.executable} -m lowsuper"
+    done = machine.run("sh", "-c", f"LOWSUPER_RUNTIME_DIR=$PWD/.run {control} restart -q a")
+    logs = machine.directory / "machine-logs"
+    assert (done.returncode, logs.exists()) == (0, False), done.stderr
+
+    logs.mkdir()
+    for name in ("removed.log", "removed.why", "mine.log"):
+        (logs / name).touch()
+    crash = f"{control} signal KILL a && until {control} why a | grep -q SIGKILL; do :; done"
+    done = machine.run("sh", "-c", f"export LOWSUPER_RUNTIME_DIR=$PWD/.run; {crash}")
+    assert done.returncode == 0, done.stderr
+    assert {path.name for path in logs.glob("*.log")} == {"a.log", "mine.log"}
+
+
 def test_invalid_arguments_are_reported(machine):
     assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
     assert "--prot" in machine.run("--prot", "80", "true").stderr
