@@ -9,7 +9,7 @@
 #   setup                Install everything that "run" and "test" need, and run nothing.
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
 #                        /sbin/lowsuper-init, the manual pages and the unit lowsuper@.service.
-#                        Running masters are upgraded. The checkout is not needed afterwards.
+#                        Root's running masters are upgraded. The checkout is not needed afterwards.
 #   examples [NAME...]   Install lowsuper and the examples, with their programs and data.
 #   wheels DIRECTORY     Build wheels of lowsuper and its dependencies for this platform, to
 #                        install without a network or compiler.
