@@ -49,7 +49,7 @@ digest() {
 
 # set_checksum HEX
 set_checksum() {
-  expected=$(printf %s "$1" | tr A-F a-f)
+  expected=$(printf %s "$1" | tr -d '\r' | tr A-F a-f)
   case ${#expected}:$expected in
   *:*[!0-9a-f]*) ;;
   64:*) return ;;

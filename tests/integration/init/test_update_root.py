@@ -58,7 +58,8 @@ def test_installs_and_warns_only_without_checksum(file, options):
 
 
 @pytest.mark.parametrize(
-    ("text", "status"), [(f"{DIGEST}  root\n", 0), (DIGEST, 0), ("0" * 64, 1), ("", 1)]
+    ("text", "status"),
+    [(f"{DIGEST}  root\n", 0), (DIGEST, 0), (f"{DIGEST}\r\n", 0), ("0" * 64, 1), ("", 1)],
 )
 def test_checksum_file_is_the_default(text, status):
     Path("image.sha256").write_text(text)
