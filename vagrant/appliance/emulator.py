@@ -62,10 +62,15 @@ def roots_option(output: Path) -> str:
     return "--roots=" + ",".join(BY_SERIAL + name for name in ROOTS)
 
 
+def escape_path(path: Path) -> str:
+    """Return a path as the value of a QEMU option, in which a comma is a separator."""
+    return str(path).replace(",", ",,")
+
+
 def disk_options(path: Path, serial: str) -> tuple[str, ...]:
     """Return the QEMU options for a virtio disk with a serial number."""
     return (
-        *("-drive", f"file={path},if=none,format=raw,id=disk.{serial}"),
+        *("-drive", f"file={escape_path(path)},if=none,format=raw,id=disk.{serial}"),
         *("-device", f"virtio-blk-pci,drive=disk.{serial},serial={serial}"),
     )
 
@@ -106,7 +111,7 @@ class Machine:
         else:
             words, disks = [], ["-no-reboot"]
             for path in data_disks:
-                disks += ("-drive", f"file={path},if=virtio,format=raw")
+                disks += ("-drive", f"file={escape_path(path)},if=virtio,format=raw")
         # Tie guest time to instructions, or the watchdog would fire when the host is busy.
         clock = () if arguments.accel == "kvm" else ("-icount", "shift=1")
         command = [
