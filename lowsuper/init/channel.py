@@ -15,9 +15,9 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.serialize import to_plain
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
-from lowsuper.core.master import BOOTING, ENDED, STOPPING
 from lowsuper.core.reexec import watchdog_risk
 from lowsuper.core.spec.machine import HALT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.init.startup import StartupMonitor
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.master.shutdown import OrderedShutdown
@@ -46,9 +46,7 @@ KEEPALIVES_PER_TIMEOUT = 4  # keep-alives per watchdog timeout, so that missing 
 
 INIT_NAME = "lowsuper-init"
 TIMER = "(shutdown)"  # no daemon can have this name
-UP_TIMER = "(up)"
 REAP_TIMER = "(boot jobs)"
-STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
 KILL_MARGIN: Ns = 2 * SECOND
 """How long before lowsuper-init's shutdown deadline the master kills remaining daemons."""
 
@@ -96,6 +94,8 @@ class InitChannel:
         self.early: EarlyBootDaemons | None = None  # daemons that lowsuper-init has started
         self.failures: list[str] = []  # boot errors already printed on the console
         self.validate_startup: Callable[[MasterSpec], None] = lambda _spec: None
+        self.has_alternative = False  # see `StartupMonitor`
+        self.startup: StartupMonitor | None = None
         self._master: MasterProcess | None = None
         self._machine: MachineSpec | None = None
         self._supervisor: Supervisor
@@ -235,11 +235,14 @@ class InitChannel:
             # Repeat the errors: the log file was not open earlier, and there may be no console.
             for line in self.failures:
                 master.log_line(line)
-        if not self._is_up:
-            master.loop.set_timer(
-                UP_TIMER, Ns(master.loop.now() + STABLE_UPTIME), self._report_started
-            )
         machine = self._machine or MachineSpec()
+        if not self._is_up:
+            self.startup = StartupMonitor(
+                master,
+                machine.hook_timeout,
+                self._report_started,
+                has_alternative=self.has_alternative,
+            )
         if machine.mounts or machine.fstab or machine.links:
             from lowsuper.init.hotplug import HotplugManager
 
@@ -293,14 +296,13 @@ class InitChannel:
         """Advance a shutdown in progress, and detect the completion of startup."""
         if self._ordered_shutdown is not None:
             self._ordered_shutdown.poll()
-        if not self._is_up and self._supervisor.master.phase not in (BOOTING, STOPPING, ENDED):
-            self._report_started()
+        if self.startup is not None and not self.startup.is_complete:
+            self.startup.poll()
 
     def _report_started(self) -> None:
         """Report once to lowsuper-init that startup is complete, even if a daemon is not ready."""
         if not self._is_up and self._master is not None:
             self._is_up = True
-            self._master.loop.cancel_timer(UP_TIMER)
             self.send(ALIVE)
 
     def receive(self) -> None:

@@ -102,6 +102,7 @@ def boot_system(
     )
     from lowsuper.init.channel import DOWN, SHELL
     from lowsuper.init.fallback import (
+        has_alternative,
         leave_fallback,
         record_failed_start,
         require_daemons,
@@ -137,6 +138,7 @@ def boot_system(
         if not os.path.exists(FALLBACK):
             boot.finish_disks()
         channel.failures, channel.validate_startup = boot.failures, require_daemons
+        channel.has_alternative = has_alternative()
     except RebootRequiredError as error:
         log_line(f"boot: {error}; rebooting")
         stop_early_daemons(channel)  # after DOWN they would have no time to stop

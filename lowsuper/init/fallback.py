@@ -47,15 +47,18 @@ def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
     return (FALLBACK,)
 
 
+def has_alternative() -> bool:
+    """Return whether a failed start leads to the fallback configuration or to the old root."""
+    return not os.path.exists(DEGRADED) and (os.path.exists(FALLBACK) or is_trial_boot())
+
+
 def require_daemons(spec: MasterSpec) -> None:
     """Reject a configuration without daemons if there is a fallback or an old root to boot.
 
     Raises:
         ConfigError: There are no daemons other than the generated DHCP clients.
     """
-    if any(each.origin.key != "link" for each in spec.daemons) or os.path.exists(DEGRADED):
-        return
-    if os.path.exists(FALLBACK) or is_trial_boot():
+    if all(each.origin.key == "link" for each in spec.daemons) and has_alternative():
         origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
         advice = "check whether the file is empty or truncated"
         raise ConfigError([ConfigProblem(origin, "no daemons are defined", advice=advice)])
@@ -72,11 +75,15 @@ def record_failed_start(arguments: Sequence[str], status: int, channel: InitChan
     if not os.path.exists(FALLBACK) or os.path.exists(DEGRADED):
         return
     lines = [f"the master cannot start with {arguments[0]}: exit status {status}"]
+    startup = channel.startup
+    retries = 0 if startup is not None and startup.has_timed_out else RETRIES
     try:
         if status == EXIT_CONFIG:
             lines += _list_errors(arguments, channel)
-        elif any(create_marker(f"failed-start.{count}") for count in range(RETRIES)):
+        elif any(create_marker(f"failed-start.{count}") for count in range(retries)):
             return
+        elif startup is not None:
+            lines += startup.describe_failure()
         retry_failed_steps()  # also allows the steps of the fallback's [machine] section to run
         with open(DEGRADED, "w", encoding="utf-8", errors="backslashreplace") as file:
             os.fchmod(file.fileno(), 0o600)  # the errors quote the configuration

@@ -117,6 +117,23 @@ def test_missing_boot_record_and_a_master_that_cannot_start(images, tmp_path):
 
 
 @on_demand
+def test_update_with_a_blocked_hook_or_without_a_network_is_rolled_back(images, tmp_path):
+    update = "[daemon:update]\ncommand = update-root confirm dhcp-eth0 ssh\ntype = oneshot\n"
+    update += "env = UPDATE_TIMEOUT=5s\nenv = UPDATE_SETTLE=0\n"
+    blocked = "[machine]\nhook_timeout = 2s\n[lowsuper]\nexec-as-root = sleep 9999\n"
+    for name, config in (("hook", CONFIG + blocked), ("link", CONFIG.replace("eth0", "eth1"))):
+        build(tmp_path, config + update.replace("eth0", "eth1"), FALLBACK, "--roots")
+        (tmp_path / "root").rename(tmp_path / name)
+    build(tmp_path, CONFIG + update, FALLBACK, "--roots")
+    for name in ("hook", "link"):
+        shutil.copyfile(tmp_path / "root", tmp_path / "root.a")
+        shutil.copyfile(tmp_path / name, tmp_path / "root.b")
+        (tmp_path / "root.record").write_text("a b new".ljust(4096))
+        run(tmp_path, "test ! -e /run/lowsuper/degraded")
+        assert (tmp_path / "root.record").read_text().split() == ["a", "b", "failed"]
+
+
+@on_demand
 def test_roots_are_found_and_updated_without_the_data_disk(images, tmp_path):
     erase = "[machine]\nfsck = sh -c 'echo erased | tee /dev/vda'\n"
     build(tmp_path, CONFIG + erase, "--roots")

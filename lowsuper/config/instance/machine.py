@@ -148,7 +148,7 @@ def parse_watchdog(text: str) -> units.Ns:
 
 
 def parse_timeout(text: str) -> units.Ns:
-    """Parse the disk timeout or the system shutdown timeout."""
+    """Parse a timeout of the boot or the shutdown."""
     time = units.parse_duration(text)
     if not units.SECOND <= time <= 86_400 * units.SECOND:
         raise ValueError("must be between 1 second and 1 day")
@@ -178,6 +178,7 @@ MACHINE_KEYS = (
         ("power_button",), parse_button, "power_button", "poweroff|reboot|halt|kexec|none"
     ),
     KeyDefinition(("on_crash",), parse_on_crash, "on_crash", "shell|reboot|hold"),
+    KeyDefinition(("hook_timeout",), parse_timeout, "hook_timeout", values.TIME),
     KeyDefinition(("shutdown_timeout",), parse_timeout, "shutdown_timeout", values.TIME),
 )
 """Every key of [machine]."""

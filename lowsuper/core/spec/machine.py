@@ -59,6 +59,7 @@ class MachineSpec(Record):
     shutdown_timeout: Ns | None = None  # None: keep the setting of lowsuper-init
     on_fsck_error: str = "read-only"  # or "read-write": how to mount despite uncorrected errors
     disk_timeout: Ns = 30 * SECOND  # how long the boot waits for each check or mount
+    hook_timeout: Ns | None = None  # for each startup hook; None: see `init.startup`
 
 
 def dhcp_daemon_name(link: NetworkLink) -> str:
