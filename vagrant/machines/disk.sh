@@ -41,7 +41,8 @@ printf "%s\n" "PermitRootLogin prohibit-password" "PasswordAuthentication no" "U
 printf "%s\n" "[Match]" "Name=eth0" "[Network]" "DHCP=ipv4" "LinkLocalAddressing=no" \
   >"$1/etc/systemd/network/eth0.network"
 printf "%s\n" virtio_net virtio_blk virtio_rng button >"$1/etc/modules-load.d/machine.conf"
-echo "127.0.0.1 localhost" >"$1/etc/hosts"
+# Without an entry for the host name, sudo waits for a DNS timeout.
+printf "127.0.0.1 localhost\n127.0.1.1 machine\n" >"$1/etc/hosts"
 echo machine >"$1/etc/hostname"
 : >"$1/etc/machine-id"
 chroot "$1" systemctl --quiet enable systemd-networkd ssh
