@@ -300,10 +300,7 @@ class SmartDaemonManager:
         """
         entry = self._entries[spec.name]
         entry.daemon_run, entry.survives = None, True
-        self._registry.save(
-            entry,
-            DaemonRecord(entry.path, records.boot_id(), leaf=leaf.path, ready_file=ready_file),
-        )
+        self._registry.save(entry, _launch_record(entry, ready_file).replace(leaf=leaf.path))
 
     def after_launch(
         self,
@@ -336,16 +333,8 @@ class SmartDaemonManager:
         if opened is not None:
             os.close(opened[0])
             kind, keeper = launch.rung, opened[1].id
-        self._registry.save(
-            entry,
-            DaemonRecord(
-                entry.path,
-                records.boot_id(),
-                keeper_kind=kind,
-                keeper=keeper,
-                ready_file=ready_file,
-            ),
-        )
+        record = _launch_record(entry, ready_file).replace(keeper_kind=kind, keeper=keeper)
+        self._registry.save(entry, record)
 
     # Process lookup.
 
@@ -375,7 +364,10 @@ class SmartDaemonManager:
             chosen = named if decision.which == "named" else recorded
             if not decision.which or chosen is None:
                 result = self._handle_absent(entry, decision)
+                if isinstance(result, ProcessNotFound) and daemon_run is not None and named is None:
+                    return result.replace(main_exited=_was_rewritten(entry, reading))
                 if entry.daemon_run is None:
+                    entry.stale_pid = reading.pid
                     self._mark_stale(entry, reading)
                 return result
             if not procfs.is_alive(chosen[0]):
@@ -581,7 +573,9 @@ class SmartDaemonManager:
         if daemon_run.launched_pid != process.id.pid:
             self._children[process.id.pid] = daemon_run.on_main_exit
         before = entry.record or DaemonRecord(entry.path, "")
-        record = before.replace(boot_id=records.boot_id(), main=process.id, exe=process.exe)
+        record = before.replace(
+            boot_id=records.boot_id(), main=process.id, exe=process.exe, stale_pid=None
+        )
         if record != entry.record or not (entry.is_saved and entry.survives):
             self._registry.save(entry, record)
         started_at = procfs.monotonic_start_time(process.id.start)
@@ -638,3 +632,16 @@ class SmartDaemonManager:
         else:
             entry.record = before.replace(leaf="", keeper_kind="", keeper=None)
         entry.is_saved = entry.is_saved and entry.record == before
+
+
+def _launch_record(entry: SmartDaemonEntry, ready_file: FileSignature) -> DaemonRecord:
+    """Return the record of a new launch, without its kill domain."""
+    # In a pid namespace, every launch may write the same pid.
+    stale_pid = None if entry.spec.ns_pid or entry.spec.daemonize else entry.stale_pid
+    return DaemonRecord(entry.path, records.boot_id(), ready_file=ready_file, stale_pid=stale_pid)
+
+
+def _was_rewritten(entry: SmartDaemonEntry, reading: PidfileContents) -> bool:
+    """Return whether a launch that has no verified main process has written a new pid."""
+    stale_pid = None if entry.record is None else entry.record.stale_pid
+    return stale_pid is not None and reading.pid not in (0, stale_pid)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 VERSION = "lowsuper-record 1"
 END = "end"
 KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
-READY_FILE = "ready_file "  # begins an optional last line
+READY_FILE, STALE_PID = "ready_file", "stale_pid"  # optional lines, in this order
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
@@ -95,7 +95,9 @@ def render(recorded: DaemonRecord) -> str:
         else:
             lines.append(f"{key} {value.pid} {value.start} {value.inode}")
     if recorded.ready_file:
-        lines.append(READY_FILE + " ".join(map(str, recorded.ready_file)))
+        lines.append(" ".join(map(str, (READY_FILE, *recorded.ready_file))))
+    if recorded.stale_pid is not None:
+        lines.append(f"{STALE_PID} {recorded.stale_pid}")
     return "\n".join((*lines, END, ""))
 
 
@@ -111,12 +113,7 @@ def parse(text: str) -> DaemonRecord:
         raise InvalidRecordError(
             "has an unsupported version" if is_other else "has an invalid format"
         )
-    ready_file = None
-    if len(lines) > len(KEYS) and lines[len(KEYS)].startswith(READY_FILE):
-        try:
-            ready_file = tuple(map(int, lines.pop(len(KEYS)).split(" ")[1:]))
-        except ValueError:
-            raise InvalidRecordError("contains an invalid file signature") from None
+    ready_file, stale_pid = _pop_numbers(lines, READY_FILE), _pop_numbers(lines, STALE_PID)
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
     values = []
@@ -137,7 +134,18 @@ def parse(text: str) -> DaemonRecord:
         keeper_kind=_unescape(kind),
         keeper=_parse_process(keeper),
         ready_file=ready_file,
+        stale_pid=stale_pid[0] if stale_pid else None,
     )
+
+
+def _pop_numbers(lines: list[str], key: str) -> tuple[int, ...] | None:
+    """Remove the optional line that follows the required keys, and return its values."""
+    if len(lines) <= len(KEYS) or not lines[len(KEYS)].startswith(f"{key} "):
+        return None
+    try:
+        return tuple(map(int, lines.pop(len(KEYS)).split(" ")[1:]))
+    except ValueError:
+        raise InvalidRecordError(f"contains an invalid {key} field") from None
 
 
 def _escape(text: str) -> str:

@@ -43,6 +43,7 @@ class SmartDaemonEntry:
         "record",
         "run",
         "spec",
+        "stale_pid",
         "survives",
         "written_pid",
     )
@@ -58,6 +59,7 @@ class SmartDaemonEntry:
         self.is_saved = False  # `record` matches the file on disk
         self.last_error = ""  # the last logged state directory error
         self.program: ExpectedProgram | bool | None = False  # False: not looked up yet
+        self.stale_pid: int | None = None  # in the pidfile when the daemon was last absent
         self.written_pid = 0  # the pid that this or an earlier master wrote to the pidfile
         self.survives = False  # the keeper, if any, will outlive the master
 

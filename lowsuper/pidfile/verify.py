@@ -28,6 +28,7 @@ class DaemonRecord(Record):
     keeper_kind: str = ""  # "pidns" or "shim" if the kill domain has a keeper process
     keeper: ProcessId | None = None
     ready_file: tuple[int, ...] | None = None  # signature of the `ready = file:` before the launch
+    stale_pid: int | None = None  # in the pidfile before the launch, or 0; None once `main` is set
 
 
 class PidfileContents(Record):

@@ -134,7 +134,8 @@ class Life:
             if name not in self.absent:
                 text += DAEMON.replace("{0}", words).replace("{1}", str(self.changed.get(name, 0)))
                 if name in SMART:
-                    text += "pidfile = {T}/pids/NAME.pid\n"
+                    # A launch whose pidfile is lost cannot be told from a slow one.
+                    text += "pidfile = {T}/pids/NAME.pid\nstart_timeout = 15s\n"
                 text = text.replace("NAME", name)
         self.masters.write(text.replace("{P}", self.program))
 

@@ -7,7 +7,8 @@ main pid may change, as in an in-place upgrade, so the daemon counts as exited o
 identifies no successor.
 
 A slow start is not a failure. While a launch has live processes, `freq` only triggers a warning;
-only `start_timeout` stops them.
+only `start_timeout` stops them. The exception is a launch that has evidently crashed, because its
+remaining processes would never write the pidfile.
 """
 
 from __future__ import annotations
@@ -329,6 +330,8 @@ def _step_awaiting(  # noqa: C901, PLR0912
     match event:
         case ProcessFound():
             return _on_valid_pidfile(spec, state, event, now)
+        case ProcessNotFound() if state.expired and _has_launch_crashed(state, event):
+            return _fail_run(spec, state.replace(detail=event.detail), now)
         case ProcessNotFound() | LookupFailed():
             lookup_ok = isinstance(event, ProcessNotFound)
             return _on_invalid_pidfile(
@@ -363,6 +366,15 @@ def _step_awaiting(  # noqa: C901, PLR0912
             return _release(spec, state, "reload", None)
         case _:
             return state, ()
+
+
+def _has_launch_crashed(state: AwaitingPidfile, event: ProcessNotFound) -> bool:
+    """Return whether the start command was killed, or the process in the new pidfile has exited.
+
+    An exit status alone is no evidence: pg_ctl, for example, fails if the server starts slowly.
+    """
+    was_killed = state.status is not None and bool(state.status & 0x7F)
+    return state.exited and not state.main_lost and (was_killed or event.main_exited)
 
 
 def _cancel_wait(

@@ -105,8 +105,8 @@ def test_any_text_goes_through_a_record():
 
 
 def test_record_has_every_field():
-    assert DaemonRecord.__match_args__ == (*records.KEYS, "ready_file")
-    record = RUNNING.replace(ready_file=(1, 2, 0, -4))
+    assert DaemonRecord.__match_args__ == (*records.KEYS, "ready_file", "stale_pid")
+    record = RUNNING.replace(ready_file=(1, 2, 0, -4), stale_pid=0)
     assert records.parse(records.render(record)) == record
 
 

@@ -22,16 +22,19 @@ done
 echo $$ > app.pid
 exec sleep 1000
 """
+# Only the first launch crashes, and it leaves a worker behind.
+CRASH = "if mkdir crashed; then sleep 1000 & {}; echo start >> starts; {}; fi\n" + SCRIPT
+DEAD_PIDFILE = "sh -c 'echo $$' > new; mv new app.pid"
 each_domain = pytest.mark.parametrize("domain", DOMAINS)
 
 
 class SlowDaemon:
     """A master whose daemon `app` writes its pidfile once the file `go` exists."""
 
-    def __init__(self, masters, domain, *lines):
+    def __init__(self, masters, domain, *lines, script=SCRIPT):
         masters.allow_survivors()
         self.masters, self.starts = masters, masters.directory / "starts"
-        replace_file(masters.directory / "app.sh", SCRIPT)
+        replace_file(masters.directory / "app.sh", script)
         domain_type, keys = DOMAINS[domain]
         self.config = domain_type_options(domain_type) + (
             "[daemon:app]\ncommand = /bin/sh app.sh\nchdir = {T}\npidfile = {T}/app.pid\n"
@@ -86,6 +89,36 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
 @pytest.mark.parametrize("freq", ["50ms", "1h"])
 def test_start_timeout_restarts_a_slow_launch(masters, freq):
     SlowDaemon(masters, "shim", f"freq = {freq}", "start_timeout = 300ms").wait_starts(2)
+
+
+@pytest.mark.parametrize("domain", ["cgroup", "shim"])
+@pytest.mark.parametrize("crash", [(DEAD_PIDFILE, "exit 0"), (":", "kill -KILL $$")])
+def test_crashed_launch_with_a_remaining_worker_is_restarted(masters, domain, crash):
+    app = SlowDaemon(masters, domain, "freq = 100ms", script=CRASH.format(*crash))
+    app.wait_starts(2)
+    assert app.finish_start() == 2
+
+
+def test_next_master_restarts_a_crashed_launch(masters):
+    app = SlowDaemon(masters, "cgroup", "freq = 1h", script=CRASH.format(DEAD_PIDFILE, "exit 0"))
+    app.master.signal(signal.SIGKILL)
+    app.master.wait()
+    app.master = masters.start(app.config.replace("1h", "100ms"))
+    app.wait_starts(2)
+    assert app.finish_start() == 2
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_stale_pidfile_and_exit_of_the_launcher_are_no_crash(masters, status):
+    replace_file(masters.directory / "app.pid", "4194000\n")
+    replace_file(masters.directory / "server.sh", SCRIPT)
+    script = f"touch app.pid; sh server.sh & exit {status}"
+    app = SlowDaemon(masters, "cgroup", "freq = 500ms", script=script)
+    app.master.wait_ready()  # after freq
+    app.master.signal(signal.SIGKILL)
+    app.master.wait()
+    app.master = masters.start(app.config)
+    assert app.finish_start() == 1
 
 
 def test_reload_does_not_wait_for_freq(masters):
