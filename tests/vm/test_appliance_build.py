@@ -21,6 +21,8 @@ mount = /dev/vda:/data:ext4
 ini = %dmore.ini
 ini = /opt/app/added.ini
 logto = /data/logs/master
+wait-for-mountpoint = /data
+exec-as-root = grep -q root /etc/passwd || echo >/opt/time
 [daemon:on-disk]
 command = /data/program
 """
@@ -76,7 +78,8 @@ def test_image_is_complete(tmp_path):
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (12, 34, 0o2750)
     assert os.readlink(tree / "opt/app/link") == "/etc/hostname"
     expected = {"/opt/app/main": 42, "script": 43, "/opt/app/python": 0, "id daemon": 0}
-    expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0}
+    expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0, "mountpoint -V": 0}
+    expected |= {"test -L /etc/passwd": 1, "test -L /opt/time": 1}
     enter = ("unshare", "-mpf", f"--root={tree}", "--mount-proc", "/bin/sh", "-c")
     assert {text: subprocess.call((*enter, text)) for text in expected} == expected
 

@@ -96,7 +96,9 @@ class Programs:
             if entry is not None and stat.S_ISREG(entry.mode):
                 self.add_dependencies(path)
                 return True
-        if os.path.basename(word) in self._applets and "/" in word:
+        directory, name = os.path.split(word)
+        # Elsewhere, as in /etc/passwd, the name of an applet is a coincidence.
+        if name in self._applets and os.path.basename(directory) in ("bin", "sbin"):
             self._archive.link(word, "/bin/busybox")
             return True
         if found := self._target.find_program(word):

@@ -66,6 +66,8 @@ def describe_commands(spec: MasterSpec) -> dict[str, object]:
                 program = os.path.join(directory, argv[0]) if "/" in argv[0] else argv[0]
                 programs.append((program, environ.get("PATH") or DEFAULT_PATH))
             if not argv or os.path.basename(argv[0]) in ("sh", "bash", "env"):
+                if any("until mountpoint " in word for word in argv):  # wait-for-mountpoint
+                    programs.append(("mountpoint", environ.get("PATH") or DEFAULT_PATH))
                 argv = re.findall(r"[^\s;|&()<>\"'$`]+", command.text)
                 words += argv
             is_python = any(os.path.basename(word).startswith("python3") for word in argv)
