@@ -197,6 +197,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
         for title, text in _describe_daemons():
             if has_junit and hasattr(report.longrepr, "addsection"):
                 report.longrepr.addsection(title, text)
+            elif has_junit and isinstance(report.longrepr, str):
+                report.longrepr += f"\n{f' {title} ':-^79}\n{text}"
             else:
                 report.sections.append((title, text))
 
@@ -253,7 +255,8 @@ def _report_crashes(item: pytest.Item, report: pytest.TestReport) -> None:
     _crashes.clear()
     action = _crash_action(item)
     if item.nodeid in _excused:
-        report.sections.append(("Daemon crashes", text))
+        # pytest shows the sections of a successful teardown only if their title names that phase.
+        report.sections.append((f"Daemon crashes ({report.when})", text))
         return
     if action == "warn":
         path, line, _ = item.location

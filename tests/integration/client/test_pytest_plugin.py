@@ -197,6 +197,7 @@ def test_only_unrequested_exits_cause_a_warning(project):
 def test_crash_can_fail_the_test(project, tmp_path, option):
     project(CRASHES, option, "--junitxml=junit.xml", code=1)
     assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
+    assert "why b" in (tmp_path / "junit.xml").read_text()
 
 
 def test_crash_is_not_hidden_by_skip_stop_or_custom_fixture(project, tmp_path):
@@ -243,8 +244,8 @@ def test_custom(dependent):
     assert read_failures(tmp_path) == {"test_skip", "test_stop", "test_custom"}
 
 
-@pytest.mark.parametrize("fixture", ["services", "custom"])
-def test_crash_during_the_final_stop_is_reported(project, tmp_path, fixture):
+@pytest.mark.parametrize(("fixture", "passes"), [("services", 1), ("services", 0), ("custom", 1)])
+def test_crash_during_the_final_stop_is_reported(project, tmp_path, fixture, passes):
     (tmp_path / "fault.sh").write_text(
         "ulimit -c 0; trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
     )
@@ -257,7 +258,7 @@ def custom():
         yield master
 
 def test_last({fixture}):
-    pass
+    assert {passes}
 """
     services = "[daemon:a]\ncommand = exec sh fault.sh\nready = log:up\n"
     files = {"services.ini": services, "test_a.py": test}
