@@ -5,8 +5,8 @@
 #
 # Copies and applies the current configuration, starts stopped daemons and waits until all are ready.
 # Then runs COMMAND and exits with its status. If an earlier step fails, prints the reason and exits
-# with 125. After any failure or crash, the daemons' logs and the output of "lowsuper why" are copied
-# to the host.
+# with 125. After any failure, the daemons' logs and the output of "lowsuper why" are copied to the
+# host.
 #
 #   --port GUEST         Forward a free local port, exported as $PORT_<GUEST>, to this guest port.
 #   --port HOST:GUEST    Forward the local port HOST instead.
@@ -113,13 +113,13 @@ apply_file='
   }
   if control apply --quiet --timeout "$timeout" && has_daemons &&
     control start --all --quiet --no-block && control wait --all --timeout "$timeout"; then
-    lowsuper check "$file" 2>&1 | grep ": warning: "
+    (cd "${file%/*}" && lowsuper check --exec "$file") 2>&1 | grep ": warning: "
     return 0
   fi
   control wait --all --timeout 1s >/dev/null 2>&1 || control why
   return 1'
 
-# The output changes when a daemon crashes, but not when a client restarts it.
+# The output changes when a daemon fails or is restarted automatically.
 # shellcheck disable=SC2016
 list_crashes='
   find_master || return
@@ -180,15 +180,17 @@ unpack_files='
   trap "rm -rf \"\$directory\"" EXIT
   cd "$directory"
   tar -xmof -
+  printf "%s\n" "$deleted" | while read -r file; do
+    [ -f "$destination$file" ] || continue
+    rm "$destination$file"
+    (cd "$destination" && rmdir -p -- "${file%/*}" 2>/dev/null) || :
+  done
   find . -type f | while read -r file; do
     target=$destination$file
     ! cmp -s "$file" "$target" || continue
     mkdir -p "${target%/*}"
     [ ! -e "$target" ] || [ -e "$target~" ] || cp -p "$target" "$target~"
     cp "$file" "$target"
-  done
-  printf "%s\n" "$deleted" | while read -r file; do
-    [ -z "$file" ] || rm -f "$destination$file"
   done
   copied=$({
     [ ! -e "$record" ] || grep -vxF -- "$deleted" "$record" || :
@@ -289,7 +291,7 @@ trap : INT
 status=0
 "$@" || status=$?
 if [ "$(run_remote "$list_crashes" </dev/null || echo unreachable)" != "$crashes" ]; then
-  inform "warning: a daemon in $host crashed or became unreachable during the command"
+  inform "warning: a daemon in $host failed, was restarted automatically or became unreachable"
   copy_logs
 elif [ "$status" -ne 0 ]; then
   copy_logs

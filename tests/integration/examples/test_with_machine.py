@@ -199,6 +199,24 @@ def test_deleted_files_are_not_left_in_the_machine(machine, masters):
     assert (guest / "private.ini").exists()
 
 
+def test_deleted_directory_is_removed_and_commands_cause_no_warning(machine, masters):
+    local, guest = machine.directory, machine.directory / "the guest"
+    text = "[daemon:a]\ncommand = sleep 1000\nuid = @(exec://echo root)\n"
+    guest.mkdir()
+    (guest / "services.ini").write_text(text)
+    masters.launch(str(guest / "services.ini"), prefix=machine.network.prefix)
+    optional = "[lowsuper]\nif-dir = %dmore\nini = %dmore/1.ini\nendif =\n"
+    (local / "services.ini").write_text(optional + text)
+    (local / "more").mkdir()
+    (local / "more/1.ini").write_text("[daemon:b]\ncommand = sleep 1000\n")
+    done = machine.run("true")
+    assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr
+    assert (guest / "more/1.ini").exists()
+    shutil.rmtree(local / "more")
+    assert machine.run("true").returncode == 0
+    assert not (guest / "more").exists()
+
+
 def test_crash_during_the_command_is_reported(machine, start):
     start("[daemon:a]\ncommand = sleep 1000\n")
     control = f"{sys.executable} -m lowsuper"
