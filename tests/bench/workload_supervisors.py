@@ -8,11 +8,14 @@ of the supervisor's processes.
 
 Under s6, the daemons signal readiness, because s6 otherwise delays each restart by a second. Only
 the cold start of uWSGI is measured, because it checks for exits once a second and takes a second to
-stop each daemon.
+stop each daemon. The stop is measured two seconds after the last restart, because runsv sleeps if a
+daemon exits within a second of its start; an earlier stop would make runit look much slower.
 
 lowsuper's overhead comes from Python, from one cgroup per daemon, and from an extra execve(2) of a
 helper program for each start. After a daemon's first crash, the cgroup and helper are prepared in
-advance.
+advance. runit stops its daemons on all cores, whereas lowsuper's master uses one. A quarter of the
+master's time in a stop is spent removing cgroups, and a tenth in listing their processes so that
+none is signalled twice.
 """
 
 from __future__ import annotations
