@@ -12,6 +12,8 @@ from tests.integration.combinations.subject import Run, Subject
 from tests.integration.combinations.testbed import Testbed, ViolationError
 
 _LINE = re.compile(r"(?:\S+ *\| )?<(\S+) (\d+) (\d+) abcdefghijklmnopqrstuvwxyz>")
+# In a removed directory, dash prints a warning in three writes, which other output can separate.
+_SHELL_WARNING = re.compile(r"^(?:sh: 0: |getcwd\(\) failed: No such file or directory)+")
 _TRACEBACK = re.compile(r'\.py(:|", line )\d')
 _FRAGMENT = re.compile(r"<d\d|xyz>")
 
@@ -20,7 +22,7 @@ def parse(lines: list[str]) -> dict[tuple[str, int], list[int]]:
     """Return the line numbers for each daemon name and run."""
     numbers = defaultdict(list)
     for line in lines:
-        if match := _LINE.fullmatch(line):
+        if match := _LINE.fullmatch(_SHELL_WARNING.sub("", line)):
             numbers[match[1], int(match[2])].append(int(match[3]))
         elif _FRAGMENT.search(line) and not (line.startswith("{") and line.endswith("}")):
             raise ViolationError(4, f"garbled line: {line[:200]!r}")
