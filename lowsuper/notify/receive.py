@@ -152,7 +152,7 @@ class NotifyServer:
         return tuple(variables)
 
     def prepare(self) -> None:
-        """Try to bind the socket in the runtime directory before privileges are dropped."""
+        """Try to bind the socket in the runtime directory now, as before dropping privileges."""
         if self._path:
             self._try_path()
 
@@ -232,6 +232,8 @@ class NotifyServer:
     ) -> None:
         """Accept notifications from a run, replacing the daemon's previous run."""
         self._remove(spec.name)
+        if adopted:
+            self.prepare()  # the daemon still sends to the path that the previous master gave it
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         if spec.name in self._saved_peers:
