@@ -17,7 +17,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 from tests.integration.combinations.checker import Checker
-from tests.integration.combinations.features import DEPENDENT, SMART, TIMERS
+from tests.integration.combinations.features import DEPENDENT, ON_DEMAND, SMART, TIMERS
 from tests.integration.combinations.output import has_log_file
 from tests.integration.combinations.states import GIVES_UP, recognize
 from tests.integration.combinations.subject import Run, Subject
@@ -95,7 +95,10 @@ def _signal(checker: Checker, subjects: list[Subject], number: int) -> list[Run]
 
 
 def _load(bed: Testbed, verb: str, restarted: list[Subject]) -> None:
-    runs = _runs_to_stop(restarted)
+    # A reload does not interrupt the repetition of a manual job that an earlier reload stopped.
+    jobs = [each for each in restarted if each.has("oneshot") and each.has("manual", *ON_DEMAND)]
+    repeating = [each for each in jobs if verb == "reload" and len(each.runs) > 1]
+    runs = _runs_to_stop([each for each in restarted if each not in repeating])
     bed.write_config()
     response = _complete(bed, bed.send(verb), verb)
     if not response["ok"] and bed.repairs:  # the configuration refers to a missing file
