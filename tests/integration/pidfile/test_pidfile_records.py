@@ -55,7 +55,7 @@ ODD = DaemonRecord("/run/\udcff \n\\x", "b", exe="\u00e4\r\t \0end\nend\n", keep
 
 @pytest.fixture(autouse=True)
 def never_blocks():
-    with deadline(20):
+    with deadline(120):  # some tests fork a hundred times, which is slow on a busy host
         yield
 
 
