@@ -373,7 +373,7 @@ def _has_launch_crashed(state: AwaitingPidfile, event: ProcessNotFound) -> bool:
 
     An exit status alone is no evidence: pg_ctl, for example, fails if the server starts slowly.
     """
-    was_killed = state.status is not None and bool(state.status & 0x7F)
+    was_killed = state.status is not None and bool(state.status & 0x7F)  # the signal number
     return state.exited and not state.main_lost and (was_killed or event.main_exited)
 
 
