@@ -8,7 +8,8 @@
 
 /*
  * The guard sends READY, FULL, EXPIRED and GUARDED, which acknowledges an ADD on request. The
- * master sends the other messages. `id` identifies the kill domain.
+ * master sends the other messages. `id` identifies the kill domain. The guard of release 0.2.0 or
+ * earlier ignores REMOVE.
  */
 enum lowsuper_guard_op {
 	LOWSUPER_GUARD_READY = 1,
@@ -18,7 +19,8 @@ enum lowsuper_guard_op {
 	LOWSUPER_GUARD_RENEW,		/* update the flags and the deadline */
 	LOWSUPER_GUARD_DROP,
 	LOWSUPER_GUARD_QUIT,
-	LOWSUPER_GUARD_GUARDED
+	LOWSUPER_GUARD_GUARDED,
+	LOWSUPER_GUARD_REMOVE		/* followed by the name of an empty cgroup in dumb/ */
 };
 
 enum lowsuper_guard_flag {

@@ -31,6 +31,7 @@ class LeafCgroup:
         "_on_removed",
         "_oom_baseline",
         "_parent_fd",
+        "defer_removal",
         "directory_fd",
         "is_removed",
         "limited",
@@ -66,6 +67,13 @@ class LeafCgroup:
         self.limited = False  # if true, the next run must not reuse this cgroup
         # Sets a deadline at which the cgroup is killed; None if that is unsupported.
         self.set_kill_deadline: Callable[[LeafCgroup, Ns], bool] | None = None
+        # Returns whether the cgroup is empty and another process is going to remove it.
+        self.defer_removal: Callable[[LeafCgroup], bool] | None = None
+
+    @property
+    def name(self) -> str:
+        """The name of the cgroup's directory."""
+        return self.path.rpartition("/")[2]
 
     @property
     def id(self) -> int:
@@ -88,10 +96,12 @@ class LeafCgroup:
 
         For a cgroup that will not be reused, this combines `is_populated` and cleanup in one system
         call. The cgroup is kept if its OOM counters may still be needed or if it has child cgroups.
+        A removal that `defer_removal` accepts counts as done.
         """
         if self._on_removed is None and "memory" not in self._controllers:
             try:
-                self.is_removed = remove_cgroup(self.path.rpartition("/")[2], self._parent_fd)
+                is_deferred = self.defer_removal is not None and self.defer_removal(self)
+                self.is_removed = is_deferred or remove_cgroup(self.name, self._parent_fd)
             except OSError:
                 return False  # `release` reports the error
         return self.is_removed
@@ -177,10 +187,9 @@ class LeafCgroup:
         """
         if self.limited and self.set_kill_deadline is not None and not self.is_populated():
             self.set_kill_deadline(self, 0)
-        name = self.path.rpartition("/")[2]
         try:
             if not self.is_removed:
-                remove_cgroup(name, self._parent_fd, MAX_DEPTH)
+                remove_cgroup(self.name, self._parent_fd, MAX_DEPTH)
             if self._on_removed is not None:
                 self._on_removed(self.path)
         except OSError as error:

@@ -289,8 +289,9 @@ def _make_directory(name: str, dir_fd: int) -> None:
 def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
     """Remove an instance's empty cgroups. The caller must hold the instance's lock."""
     # "smart" may still contain daemons, and "master" this process; the guard retries later. An
-    # empty leaf can remain if a helper process, rather than the cgroup, tracked the daemon.
-    for group, depth in (("dumb", 0), ("smart", 1), (MASTER, 0)):
+    # empty leaf can remain if a helper process, rather than the cgroup, tracked the daemon, or
+    # if the guard did not remove it as requested.
+    for group, depth in (("dumb", MAX_DEPTH + 1), ("smart", 1), (MASTER, 0)):
         remove_cgroup(group, base_fd, depth)
     remove_cgroup(name, parent_fd)
 

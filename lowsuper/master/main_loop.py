@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.master import is_replacing
+from lowsuper.core.master import STOPPING, is_replacing
 from lowsuper.core.pacing import EventPacer
 from lowsuper.master.effects import FatalMasterError
 
@@ -80,6 +80,7 @@ class MainLoop:
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
         phase = self._supervisor.master.phase
+        self._master.domains.is_shutting_down = phase == STOPPING
         if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()

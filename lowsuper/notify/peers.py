@@ -108,7 +108,7 @@ class NotifyPeerTable:
         self._mains = None
         leaf = peer.daemon_run.leaf
         if leaf is not None:
-            self._leaves |= {leaf.id: peer, leaf.path.rpartition("/")[2]: peer}
+            self._leaves |= {leaf.id: peer, leaf.name: peer}
 
     def rename(self, peer: NotifyPeer, new: str) -> None:
         """Rename a peer, freeing its old name for the next run."""

@@ -59,7 +59,7 @@ class CgroupKillDeadline:
             KernelError: cgroup.kill is missing (before Linux 5.14), or no descriptor is available.
         """
         self.id, self.survives = number, survives
-        self.name = leaf.path.rpartition("/")[2]
+        self.name = leaf.name
         self.until: Ns = 0
         self.published = False
         try:

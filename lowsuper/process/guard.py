@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _SIZE = ffi.sizeof("struct lowsuper_guard_msg")
 _passed_fd = ffi.new("int32_t *")
 _CLOSED = ChannelClosed()
+_NAME_MAX = 255
 MAX_DOMAINS = lib.LOWSUPER_GUARD_DOMAINS_MAX
 TIMEOUT_MS = 1000  # for the guard to read or acknowledge a request
 _DEADLINE_XATTR = "trusted.lowsuper.until"  # LOWSUPER_GUARD_XATTR
@@ -138,6 +139,19 @@ class GuardProcess:
     def drop(self, domain: int) -> None:
         """Unregister a domain without killing it. An unknown ID is ignored."""
         self._send(lib.LOWSUPER_GUARD_DROP, domain)
+
+    def remove_leaf(self, name: str) -> bool:
+        """Request the removal of an empty cgroup in dumb/, without waiting for the guard.
+
+        Returns:
+            False if the request was not sent, for example because the guard is busy or dead.
+        """
+        encoded = os.fsencode(name)
+        if len(encoded) > _NAME_MAX:
+            return False
+        self._message.op = lib.LOWSUPER_GUARD_REMOVE
+        packet = bytes(ffi.buffer(self._message)) + encoded
+        return not lib.lowsuper_send(self.channel_fd, packet, len(packet), -1)
 
     def quit(self) -> None:
         """Make the guard exit immediately without killing anything."""

@@ -82,6 +82,7 @@ class KillDomainManager:
         self._tree: CgroupTree | None = None
         self._tried = self._delegated = self._controlled = False
         self.self_write = False
+        self.is_shutting_down = False  # set by the event loop
         self._guard: GuardProcess | None = None
         self._master_cgroup: MasterCgroup | None = None
         self._fences: FenceRegistry | None = None
@@ -149,6 +150,7 @@ class KillDomainManager:
             path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers
         )
         leaf.limited, leaf.set_kill_deadline = limited, self.fence_plain
+        leaf.defer_removal = self._remove_in_guard
         return leaf
 
     def adopt_leaf(self, path: str, directory_fd: int) -> LeafCgroup:
@@ -330,7 +332,19 @@ class KillDomainManager:
             self._start_guard(self._tree)
         leaf = self._tree.create_leaf(name, smart=smart)
         leaf.set_kill_deadline = self.fence_smart if smart else self.fence_plain
+        leaf.defer_removal = None if smart else self._remove_in_guard
         return leaf
+
+    def _remove_in_guard(self, leaf: LeafCgroup) -> bool:
+        """Pass a plain daemon's cgroup to the guard if it is empty; return whether it was passed.
+
+        This moves a quarter of the work of a shutdown to another CPU. It is limited to a shutdown,
+        because only `close` makes up for a request that the guard drops. A guard that enforces kill
+        deadlines gets no extra work.
+        """
+        if not self.is_shutting_down or self._guard is None or self._fences is not None:
+            return False
+        return not leaf.is_populated() and self._guard.remove_leaf(leaf.name)
 
     # Deadlines.
 
@@ -347,7 +361,7 @@ class KillDomainManager:
                 started.
         """
         if until <= clock_gettime_ns(CLOCK_BOOTTIME):
-            raise KernelError("fence", ETIME, leaf.path.rpartition("/")[2])
+            raise KernelError("fence", ETIME, leaf.name)
         self._ensure_fences().set(leaf, until, survives=survives)
 
     def fence_plain(self, leaf: LeafCgroup, until: Ns) -> bool:
@@ -365,7 +379,7 @@ class KillDomainManager:
             elif self._fences is not None:
                 self._fences.remove(leaf)
         except OSError as error:
-            self._log_line(f"{leaf.path.rpartition('/')[2]}: cannot set kill deadline: {error}")
+            self._log_line(f"{leaf.name}: cannot set kill deadline: {error}")
             return False
         return True
 

@@ -13,9 +13,8 @@ daemon exits within a second of its start; an earlier stop would make runit look
 
 lowsuper's overhead comes from Python, from one cgroup per daemon, and from an extra execve(2) of a
 helper program for each start. After a daemon's first crash, the cgroup and helper are prepared in
-advance. runit stops its daemons on all cores, whereas lowsuper's master uses one. A quarter of the
-master's time in a stop is spent removing cgroups, and a tenth in listing their processes so that
-none is signalled twice.
+advance. runit stops its daemons on all cores. lowsuper uses two: the master stops the daemons,
+while the guard removes their cgroups.
 """
 
 from __future__ import annotations

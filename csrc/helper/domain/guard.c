@@ -6,6 +6,9 @@
  * master is alive, since it may be hung. Deadlines use CLOCK_BOOTTIME, so they include time spent
  * in suspend. See cgroups(7) and the kernel's cgroup-v2 document.
  *
+ * During a shutdown, the guard also removes empty cgroups for the master, so that the two can use
+ * different CPUs.
+ *
  * The guard works only with descriptors, so pivot_root and removed paths do not affect it. Its
  * domain table has a fixed size; the master receives FULL when it overflows.
  *
@@ -16,8 +19,10 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <poll.h>
 #include <signal.h>
+#include <string.h>
 #include <sys/prctl.h>
 #include <sys/timerfd.h>
 #include <time.h>
@@ -217,17 +222,35 @@ static void handle_message(struct guard *guard, const struct lowsuper_guard_msg 
 	}
 }
 
+/*
+ * Remove an empty cgroup in dumb/. The master may have fewer privileges than the guard, so the name
+ * must not lead out of that directory. Errors are ignored: the final cleanup tries again.
+ */
+static void remove_leaf(const struct guard *guard, const char *name)
+{
+	char path[sizeof "dumb/" + NAME_MAX] = "dumb/";
+
+	if (*name && !strchr(name, '/'))
+		unlinkat(guard->instance_fd, strcat(path, name), AT_REMOVEDIR);
+}
+
 /* Handle one control message. Returns whether a message was received. */
 static int read_control(struct guard *guard)
 {
-	struct lowsuper_guard_msg message;
+	struct {
+		struct lowsuper_guard_msg head;
+		char name[NAME_MAX + 1];	/* the last byte is never overwritten */
+	} message = { 0 };
 	int passed_fd;
-	const int size = lowsuper_receive(guard->control.fd, &message, sizeof message, &passed_fd);
+	const int size = lowsuper_receive(guard->control.fd, &message,
+					  sizeof message.head + NAME_MAX, &passed_fd);
 
-	if (size == (int)sizeof message)
-		handle_message(guard, &message, passed_fd);
+	if (size == (int)sizeof message.head)
+		handle_message(guard, &message.head, passed_fd);
 	else if (passed_fd >= 0)
 		close(passed_fd);
+	if (message.head.op == LOWSUPER_GUARD_REMOVE)
+		remove_leaf(guard, message.name);
 	/* The socket was closed. The master's exit is detected separately, through its pidfd. */
 	if (size == 0 || (size < 0 && size != -EAGAIN))
 		guard->control.fd = -1;

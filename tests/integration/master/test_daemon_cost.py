@@ -16,7 +16,7 @@ PER_ITERATION = re.compile(
 """The calls of each event loop iteration. The number of iterations depends on the system load."""
 
 CALLS_TO_START = 45  # 14 of them for a pipe of its own
-CALLS_TO_STOP = 15.5  # one of them checks for unwritten output
+CALLS_TO_STOP = 19.5  # one checks for unwritten output; four pass the cgroup to the guard
 BYTES = 7_500  # about 6,200, depending on how much free heap the imports have left
 
 

@@ -20,6 +20,7 @@ from tests.support.masters import (
     send,
     wait_gone,
 )
+from tests.support.smart_daemons import wait_until
 from tests.support.tracing import suspended
 
 BEHAVIOURS = {
@@ -314,6 +315,35 @@ def test_next_master_waits_for_a_guard_that_still_cleans_up(masters):
     assert not is_alive(pid)
     assert is_alive(again.pid_of("web"))
     assert again.stop() == 0
+    assert not masters.cgroups()
+
+
+@pytest.mark.parametrize("guard_dies", [False, True])
+def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard_dies):
+    need(has_cgroups(), "cgroup v2")
+    master = masters.begin(
+        "".join(
+            daemon_line("cgroup", "{D}/ignore_term.sh", name=name, stop_timeout="600")
+            for name in ("first", "last")
+        )
+    )
+    first, last = master.wait_started("first"), master.wait_started("last")
+    (instance,) = masters.cgroups()
+    for _ in range(2):
+        master.wait_output("settled")
+    guard = master.guard()
+    with suspended(guard):
+        master.signal(signal.SIGTERM)
+        master.wait_line("stopping 2 daemons")
+        os.killpg(first, signal.SIGKILL)
+        master.wait_line(f"first: pid {first} .*killed")
+        assert list(instance.glob("dumb/first.*"))
+        if guard_dies:
+            send(guard, signal.SIGKILL)
+    if not guard_dies:
+        wait_until(lambda: not list(instance.glob("dumb/first.*")), "the cgroup remains")
+    os.killpg(last, signal.SIGKILL)
+    assert master.wait() == 0
     assert not masters.cgroups()
 
 

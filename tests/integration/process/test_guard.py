@@ -112,6 +112,30 @@ def harmless(instance: Path):
     os.close(fd)
 
 
+@pytest.mark.parametrize("name", ["job.7", "x" * 255])
+def test_guard_removes_an_empty_leaf_on_request(guard, instance, harmless, name):
+    (instance / "dumb" / name).mkdir()
+    assert guard.remove_leaf(name)
+    synchronize(guard, harmless)
+    assert [path.name for path in (instance / "dumb").iterdir() if path.is_dir()] == ["web.1"]
+
+
+@pytest.mark.parametrize("name", ["", ".", "..", "../master", "../smart/db.1", "missing"])
+def test_guard_removes_nothing_outside_the_plain_leaves(guard, instance, harmless, name):
+    (instance / "dumb/web.1").rmdir()  # an empty dumb/ could be removed
+    before = sorted(instance.glob("**/"))
+    assert guard.remove_leaf(name)
+    synchronize(guard, harmless)
+    assert sorted(instance.glob("**/")) == before
+
+
+def test_removal_is_refused_if_the_guard_cannot_take_it(guard, instance, harmless):
+    assert not guard.remove_leaf("x" * 256)
+    with suspended(guard.pid):
+        assert not all(guard.remove_leaf("missing") for _ in range(100_000))
+    synchronize(guard, harmless)
+
+
 def test_guard_when_master_is_killed_kills_and_removes_all(helper, instance, still):
     for leaf in ("dumb/web.1", "smart/db.1"):
         (instance / leaf / "made/by/daemon").mkdir(parents=True)
