@@ -7,6 +7,7 @@ import json
 import os
 import re
 import select
+import shlex
 import shutil
 import socket
 import subprocess
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 COMMAND_LINE = "quiet panic=-1 no_timer_check"
 """The kernel command line. On a busy host, the timer check fails and the boot hangs."""
 
+SCRIPT = Path(__file__).resolve().parents[1] / "appliance.sh"
 DATA_SIZE = "64M"
 ROOTS = ("root.record", "root.a", "root.b")
 """The disks for A/B updates: the boot record and the two root file systems."""
@@ -201,11 +203,17 @@ def create_data_disk(path: Path) -> None:
         partial.rename(path)
 
 
+def format_command(subcommand: str, output: Path) -> str:
+    """Return an appliance.sh command line for this image that works in any directory."""
+    return shlex.join(("sh", str(SCRIPT), subcommand, "--output", str(output.absolute())))
+
+
 def run(arguments: argparse.Namespace) -> int:
     """Run the appliance with its console on the terminal, or run one command in it."""
     output: Path = arguments.output
     if not (output / "initrd").exists():
-        raise MissingError(f"no image in {output}; run sh vagrant/appliance.sh build")
+        build = format_command("build", output)
+        raise MissingError(f"no image in {output}; select one with --output, or run {build}")
     create_data_disk(arguments.data or output / "data")
     machine = Machine(output, arguments, is_quiet=bool(arguments.command))
     config = output / "ssh_config"
@@ -213,13 +221,13 @@ def run(arguments: argparse.Namespace) -> int:
     # port for as long as this file exists.
     config.write_text(
         f"Host appliance\n  HostName 127.0.0.1\n  Port {machine.port}\n  User root\n"
-        f"  IdentityFile {output}/key.openssh\n  UserKnownHostsFile /dev/null\n"
+        f'  IdentityFile "{output.absolute()}/key.openssh"\n  UserKnownHostsFile /dev/null\n'
         "  StrictHostKeyChecking no\n  LogLevel ERROR\n"
     )
     try:
         if not arguments.command:
-            report(f"SSH port: {machine.port}; to log in: sh vagrant/appliance.sh ssh")
-            report(f"or: ssh -F {config} appliance")
+            report(f"SSH port: {machine.port}; to log in: {format_command('ssh', output)}")
+            report(f"or, with OpenSSH: ssh -F {shlex.quote(str(config.absolute()))} appliance")
             report("to exit, run poweroff in the appliance or press Ctrl-A X")
             return machine.process.wait()
         machine.wait_ssh()
@@ -234,7 +242,10 @@ def ssh(arguments: argparse.Namespace) -> int:
     """Log in to the running appliance, or run a command in it."""
     output: Path = arguments.output
     if not (output / "ssh_config").exists():
-        raise MissingError("the appliance is not running; run sh vagrant/appliance.sh run")
+        raise MissingError(
+            f"the appliance in {output} is not running or is still starting; "
+            f"to start it, run {format_command('run', output)}"
+        )
     command = ssh_command(output, arguments.command)
     os.execvp(command[0], command)  # noqa: S606  # no shell is needed
 
