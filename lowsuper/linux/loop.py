@@ -8,6 +8,10 @@ reporting events under a number that may have been reused.
 A callback may watch, unwatch and close any descriptor. Pending events for a descriptor that was
 unwatched in the same iteration are dropped.
 
+A timer fires only after the descriptors that were ready at its deadline have been handled, even if
+the process was suspended in the meantime. For example, a daemon that has exited must not be counted
+as having reached its minimum uptime.
+
 Descriptors that deliver commands are handled last in each iteration, because the sender may already
 have observed the other events. For example, a stop command must treat a daemon that has just been
 executed as running.
@@ -61,6 +65,9 @@ class EventLoop:
         self._timers: dict[str, tuple[Ns, Callable[[], None]]] = {}
         self._heap: list[tuple[Ns, str]] = []
         self._armed: Ns = 0
+        self._polled_at: Ns = 0  # the last poll took place at or after this time
+        self._is_backlogged = False  # the last poll may have left ready descriptors unreported
+        self._postponed: Ns = 0  # `_polled_at` of an expiry that waits for that backlog, or 0
         self.max_timers: int | None = None  # per iteration, earliest first; None: no limit
         self._may_yield = True  # the loop is nearly idle and has not yielded the CPU yet
         self._timer_fd = native.timerfd_create()
@@ -148,11 +155,13 @@ class EventLoop:
         if self._suspended:
             self._resume_suspended()
         timeout = SUSPEND_TIME / 1e9 if self._suspended else -1
+        self._polled_at = monotonic_ns()
         events = self._epoll.poll(timeout if block else 0, MAX_EVENTS)
+        self._is_backlogged = len(events) == MAX_EVENTS
         self._unwatched.clear()
         self._may_yield = block and len(events) <= MAX_IDLE_EVENTS
         if len(events) > 1:
-            events.sort(key=lambda event: event[0] in self._run_last)
+            events.sort(key=lambda event: (event[0] in self._run_last, event[0] == self._timer_fd))
         for fd, _ in events:
             if fd in self._unwatched:
                 continue
@@ -237,12 +246,20 @@ class EventLoop:
             self._armed = earliest
 
     def _on_timer(self) -> None:
+        """Fire the timers that were already due at the last poll."""
+        due = max(self._polled_at, self._armed)
+        if self._is_backlogged:
+            # epoll(7) serves ready descriptors in rotation, so it reports all the others before it
+            # reports the timerfd again.
+            if not self._postponed:
+                self._postponed = due
+                return
+            due = self._postponed
         native.timerfd_read(self._timer_fd)
-        self._armed = 0
-        now = monotonic_ns()
+        self._armed = self._postponed = 0
         heap, timers = self._heap, self._timers
         fired = 0
-        while heap and heap[0][0] <= now and fired != self.max_timers:
+        while heap and heap[0][0] <= due and fired != self.max_timers:
             at, key = heappop(heap)
             timer = timers.get(key)
             if timer is not None and timer[0] == at:
