@@ -30,6 +30,7 @@ from tests.support.hostile_clients import (
     root_only_directory,
     unshare_mounts,
 )
+from tests.support.masters import DEADLINE
 from tests.support.spawning import in_child
 
 SECRET = "4242\n"
@@ -435,14 +436,15 @@ def test_reading_while_another_writes_sees_one_or_the_other(path):
         for number in itertools.cycle((22, 1111111)):
             write_pidfile(str(path), number)
 
-    seen = set()
+    seen, expected = set(), {(22, "", True), (1111111, "", True)}
     with other(write):
-        end = time.monotonic() + 0.3
-        while time.monotonic() < end:
+        start = time.monotonic()
+        # On a busy host, the reader may not see both values within the minimum time.
+        while time.monotonic() - start < (0.3 if expected <= seen else DEADLINE):
             reading = read_pidfile(str(path))
             seen.add((reading.pid, reading.reason, reading.complete))
     seen.discard((0, "keeps being replaced", False))  # expected in this race
-    assert seen == {(22, "", True), (1111111, "", True)}
+    assert seen == expected
 
 
 # Possible writers of the pidfile.
