@@ -13,7 +13,7 @@ import pytest
 from lowsuper.linux import loop as loops
 from lowsuper.linux.loop import HANGUP, READ, EventLoop
 from tests.support.control import Client, socket_of
-from tests.support.masters import RUNTIME, SUPPORT, Master, needs_root
+from tests.support.masters import DEADLINE, RUNTIME, SUPPORT, Master, needs_root
 
 
 def test_requests_are_handled_after_earlier_events():
@@ -32,6 +32,52 @@ def test_requests_are_handled_after_earlier_events():
         loop.close()
         for fd in (order_fd, orders_end, news_fd):
             os.close(fd)
+
+
+@pytest.mark.parametrize("count", [1, loops.MAX_EVENTS, 3 * loops.MAX_EVENTS])
+def test_timer_fires_after_earlier_events_and_is_not_starved(count):
+    """The timerfd becomes ready first, and the other descriptors stay ready forever."""
+    loop, handled, missed = EventLoop(), set(), []
+    fds = [os.eventfd(0) for _ in range(count)]
+    try:
+        for fd in fds:
+            loop.watch(fd, READ, lambda fd=fd: handled.add(fd))
+        loop.set_timer("test", loop.now(), lambda: missed.append(set(fds) - handled))
+        loop._arm()
+        assert select.select([loop._timer_fd], [], [], DEADLINE)[0]
+        for fd in fds:
+            os.eventfd_write(fd, 1)
+        for _ in range(8):
+            loop.run_once(lambda: None)
+        assert missed == [set()]
+    finally:
+        loop.close()
+        for fd in fds:
+            os.close(fd)
+
+
+def test_timer_that_expires_after_the_poll_waits_for_the_next_one():
+    loop, called = EventLoop(), []
+    slow, exited = os.eventfd(1), os.eventfd(0)
+
+    def stall():
+        loop.unwatch(slow)
+        os.eventfd_write(exited, 1)
+        loop.set_timer("late", loop.now(), lambda: called.append("late"))
+
+    try:
+        loop.watch(slow, READ, stall)
+        loop.watch(exited, READ, lambda: (loop.unwatch(exited), called.append("exit")))
+        loop.set_timer("early", loop.now(), lambda: called.append("early"))
+        loop._arm()
+        assert select.select([loop._timer_fd], [], [], DEADLINE)[0]
+        while "late" not in called:
+            loop.run_once(lambda: None)
+        assert called == ["early", "exit", "late"]
+    finally:
+        loop.close()
+        os.close(slow)
+        os.close(exited)
 
 
 def test_stale_event_is_not_delivered_to_a_reused_descriptor():

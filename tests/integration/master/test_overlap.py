@@ -6,11 +6,14 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.masters import is_alive, send
 from tests.support.smart_daemons import wait_until
+from tests.support.tracing import suspended
 
 RESTARTS = int(os.environ.get("RESTARTS", "12"))
 
@@ -84,6 +87,24 @@ def test_no_request_is_lost_over_many_restarts(masters, web):
     assert count > RESTARTS
     assert set(seen) <= set(pids)
     assert len(seen) > RESTARTS // 2
+    assert master.stop() == 0
+
+
+@pytest.mark.timing  # the master must be suspended within min_uptime
+def test_replacement_that_dies_while_the_master_is_suspended_does_not_count(masters):
+    master = masters.start("[daemon:web]\ncommand = sleep 1000\noverlap = true\nmin_uptime = 2s\n")
+    old = master.pid_of("web")
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "web")
+        new = master.wait_started("web")
+        client.daemon("web")  # the master has armed its timer
+        with suspended(master.pid):
+            time.sleep(2.1)  # epoll then reports the timer before the exit
+            send(new, signal.SIGKILL)
+            wait_until(lambda: not is_alive(new), "the new process survived")
+        master.wait_started("web")
+        assert client.daemon("web~1")["pid"] == old
+    assert is_alive(old)
     assert master.stop() == 0
 
 
