@@ -359,6 +359,12 @@ def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, 
     select.select([], [], [], 0.07 + moment.random() * 0.12)
     master.kill()
     master.wait_family_gone()
+    master.wait_end_of_output()
+    if "started, pid" not in master.text:
+        # The guard starts with the first daemon. Until then, the next master removes the cgroups.
+        again = masters.launch("test.ini")
+        again.wait_ready()
+        assert again.stop() == 0
 
 
 def test_second_master_for_the_same_file_exits_with_an_error(masters):
