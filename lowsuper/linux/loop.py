@@ -8,9 +8,9 @@ reporting events under a number that may have been reused.
 A callback may watch, unwatch and close any descriptor. Pending events for a descriptor that was
 unwatched in the same iteration are dropped.
 
-A timer fires only after the descriptors that were ready at its deadline have been handled, even if
-the process was suspended in the meantime. For example, a daemon that has exited must not be counted
-as having reached its minimum uptime.
+A timer fires only after the descriptors that were ready at its deadline have been handled, except
+those that deliver commands. This holds even if the process was stopped in the meantime. For
+example, a daemon that has exited must not be counted as having reached its minimum uptime.
 
 Descriptors that deliver commands are handled last in each iteration, because the sender may already
 have observed the other events. For example, a stop command must treat a daemon that has just been
