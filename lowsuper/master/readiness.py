@@ -70,13 +70,12 @@ class ReadinessChecks:
                     self._preparer.uid_of(spec),
                 ),
             )
-            instance_lock = self._instance_lock
-            has_runtime_dir = instance_lock is not None and instance_lock.directory
+            lock = self._instance_lock
+            identity = "" if lock is None else f"{lock.directory}/{lock.name}"
             self.monitor = ReadinessMonitor(
                 context,
-                path=f"{instance_lock.directory}/{instance_lock.name}.notify"
-                if instance_lock and has_runtime_dir
-                else "",
+                path=f"{identity}.notify" if lock is not None and lock.directory else "",
+                identity=identity,
                 instance=lambda: self._domains.instance,
                 post=self._post,
                 log_line=self._log_line,

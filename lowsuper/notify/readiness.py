@@ -43,6 +43,7 @@ class ReadinessMonitor:
         context: ProbeContext,
         *,
         path: str,
+        identity: str,
         instance: Callable[[], str],
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
@@ -53,6 +54,7 @@ class ReadinessMonitor:
         self._notifications = NotifyServer(
             context.loop,
             path=path,
+            identity=identity,
             instance=instance,
             post=post,
             log_line=log_line,

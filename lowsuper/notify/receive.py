@@ -4,9 +4,11 @@ A datagram is accepted from a daemon's main process or, with `notify_access = al
 in its kill domain. The kernel identifies the sender with SCM_CREDENTIALS and, since Linux 6.5,
 SCM_PIDFD. Unprivileged processes cannot forge these; see unix(7).
 
-Up to two sockets are created on demand. One has a path in the runtime directory that is stable
-across master restarts. The other is abstract, for daemons with a separate root directory, and is
-only reachable from the master's network namespace.
+Sockets are created on demand. One has a path in the runtime directory. Daemons that cannot see
+that path use an abstract socket, which is only reachable from the master's network namespace.
+
+A smart daemon keeps its NOTIFY_SOCKET when it is adopted, so its address must be the same in the
+next master. Any user can bind an abstract name first, so a random name serves as the fallback.
 
 Any process can send, so reading time is limited per loop iteration and per time window. Excess
 senders block in the kernel.
@@ -17,6 +19,7 @@ from __future__ import annotations
 import _socket
 import os
 from struct import Struct
+from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.units import SECOND
@@ -77,6 +80,14 @@ def uses_notify(spec: DaemonSpec) -> bool:
     return by_ready or spec.watchdog is not None or bool(spec.notify_access)
 
 
+def make_stable_address(identity: str) -> str:
+    """Return the abstract address for an instance's smart daemons.
+
+    Daemons that an earlier release started depend on the result, so it must not change.
+    """
+    return f"@lowsuper/notify/{crc32(os.fsencode(identity)):08x}"
+
+
 class NotifyServer:
     """Owns the sockets and the watchdogs of one master's daemons."""
 
@@ -85,6 +96,7 @@ class NotifyServer:
         loop: EventLoop,
         *,
         path: str,
+        identity: str,
         instance: Callable[[], str],
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
@@ -93,13 +105,15 @@ class NotifyServer:
         """Create a server without opening any socket.
 
         `path` is the socket's path in a directory that only the master can write to, or "" for
-        none. `instance` returns the instance ID in cgroup names, or "". `on_change` is called with
-        the name of a daemon whose status text or phase has changed.
+        none. `identity` identifies the instance across master restarts. `instance` returns the
+        instance ID in cgroup names, or "". `on_change` is called with the name of a daemon whose
+        status text or phase has changed.
         """
         self._loop, self._path = loop, path
         self._post, self._log_line, self._on_change = post, log_line, on_change
         self._sockets: dict[str, _socket.socket] = {}  # by address
-        self._abstract_address = ""
+        self._stable_address = make_stable_address(identity)
+        self._random_address = ""
         self._peers = NotifyPeerTable(instance)
         self._window: Ns = 0  # start of the current rate limit window
         self._spent: Ns = 0  # time spent reading in this window
@@ -116,7 +130,7 @@ class NotifyServer:
         """Return the state for `resume` after a re-exec."""
         peers = [*filter(None, map(self._peers.get, self._peers.names()))]
         return {
-            "private": self._abstract_address,
+            "private": self._random_address,
             "sockets": {key: InheritedFd(sock.fileno()) for key, sock in self._sockets.items()},
             "deadlines": {
                 peer.name: (peer.last_ping if peer.watchdog_armed else 0, peer.extended_deadline)
@@ -130,7 +144,7 @@ class NotifyServer:
 
     def resume(self, saved: SavedNotifications) -> None:
         """Restore the sockets and peer state. Call `register` next for each running daemon."""
-        self._abstract_address, self._saved_peers = saved["private"], saved["peers"]
+        self._random_address, self._saved_peers = saved["private"], saved["peers"]
         self._deadlines = saved["deadlines"]
         for address, fd in saved["sockets"].items():
             self._sockets[address] = _socket.socket(fileno=fd)
@@ -163,16 +177,35 @@ class NotifyServer:
             return error
         return None
 
-    def _address_for(self, spec: DaemonSpec) -> str:
-        is_hidden = spec.root is not None or any(
-            self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts
-        )
+    def _try_stable_address(self, spec: DaemonSpec) -> bool:
+        """Bind the stable abstract socket if a daemon can be adopted; return whether it is open."""
+        if spec.pidfile is None or not spec.survives:
+            return False
+        try:
+            self._open(self._stable_address)
+        except OSError as error:
+            if not self._can_see_path(spec):
+                self._log_line(
+                    f"{spec.name}: {error}; the daemon cannot notify a master that adopts it"
+                )
+            return False
+        return True
+
+    def _can_see_path(self, spec: DaemonSpec) -> bool:
+        """Return whether the socket's path is visible in a daemon's file system."""
+        if not self._path or spec.root is not None:
+            return False
+        if any(self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts):
+            return False
         if has_private_mounts(spec):
             from lowsuper.core.spec.protection import hides
 
-            is_hidden = is_hidden or hides(spec, self._path)
+            return not hides(spec, self._path)
+        return True
+
+    def _address_for(self, spec: DaemonSpec) -> str:
         has_net = "net" in spec.namespaces or spec.netns is not None
-        if self._path and not is_hidden:
+        if self._can_see_path(spec):
             error = self._try_path()
             if error is None:
                 return self._path
@@ -185,9 +218,11 @@ class NotifyServer:
                 "a daemon in a separate network namespace needs access to the runtime directory"
             )
             raise KernelError("bind", 0, "notification socket", advice)
-        if not self._abstract_address:
-            self._abstract_address = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
-        return self._abstract_address
+        if self._try_stable_address(spec):
+            return self._stable_address
+        if not self._random_address:
+            self._random_address = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
+        return self._random_address
 
     def _open(self, address: str) -> str:
         """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
@@ -233,7 +268,9 @@ class NotifyServer:
         """Accept notifications from a run, replacing the daemon's previous run."""
         self._remove(spec.name)
         if adopted:
-            self.prepare()  # the daemon still sends to the path that the previous master gave it
+            # The daemon still sends to whichever address the previous master gave it.
+            self.prepare()
+            self._try_stable_address(spec)
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         if spec.name in self._saved_peers:

@@ -138,6 +138,7 @@ def read_notification(data: bytes) -> None:
     heard = NotifyServer(
         Quiet(),
         path="",
+        identity="",
         instance=str,
         post=lambda *_: None,
         log_line=said.append,

@@ -14,7 +14,7 @@ def test_socket_opened_during_a_pause_is_watched_once(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with closing(EventLoop()) as loop, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         notifications = receive.NotifyServer(
-            loop, path="", instance=str, post=print, log_line=print, on_change=print
+            loop, path="", identity="", instance=str, post=print, log_line=print, on_change=print
         )
         with closing(notifications):
             sender.sendto(b"READY=1", notifications._open("first"))
