@@ -4,12 +4,6 @@ A datagram is accepted from a daemon's main process or, with `notify_access = al
 in its kill domain. The kernel identifies the sender with SCM_CREDENTIALS and, since Linux 6.5,
 SCM_PIDFD. Unprivileged processes cannot forge these; see unix(7).
 
-Sockets are created on demand. One has a path in the runtime directory. Daemons that cannot see
-that path use an abstract socket, which is only reachable from the master's network namespace.
-
-A smart daemon keeps its NOTIFY_SOCKET when it is adopted, so its address must be the same in the
-next master. Any user can bind an abstract name first, so a random name serves as the fallback.
-
 Any process can send, so reading time is limited per loop iteration and per time window. Excess
 senders block in the kernel.
 """
@@ -19,17 +13,15 @@ from __future__ import annotations
 import _socket
 import os
 from struct import Struct
-from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
-from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.linux import procfs
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
 from lowsuper.linux.unix import unpack_fds
+from lowsuper.notify.addresses import NotifySockets
 from lowsuper.notify.peers import NotifyPeer, NotifyPeerTable, find_top_pid, is_main_process
 
 TYPE_CHECKING = False
@@ -44,7 +36,7 @@ if TYPE_CHECKING:
     from lowsuper.notify.peers import TrackedRun
 
 
-SO_PASSPIDFD, SCM_PIDFD = 76, 4  # from linux/socket.h; the same on most architectures
+SCM_PIDFD = 4  # from linux/socket.h
 MAX_DATAGRAM = 4096  # bytes, as in systemd
 MAX_STATUS = 200  # characters that are kept
 MAX_FDS = 8  # received per datagram and closed; the kernel discards the rest
@@ -80,16 +72,8 @@ def uses_notify(spec: DaemonSpec) -> bool:
     return by_ready or spec.watchdog is not None or bool(spec.notify_access)
 
 
-def make_stable_address(identity: str) -> str:
-    """Return the abstract address for an instance's smart daemons.
-
-    Daemons that an earlier release started depend on the result, so it must not change.
-    """
-    return f"@lowsuper/notify/{crc32(os.fsencode(identity)):08x}"
-
-
 class NotifyServer:
-    """Owns the sockets and the watchdogs of one master's daemons."""
+    """Handles the notifications and the watchdogs of one master's daemons."""
 
     def __init__(
         self,
@@ -109,11 +93,9 @@ class NotifyServer:
         instance ID in cgroup names, or "". `on_change` is called with the name of a daemon whose
         status text or phase has changed.
         """
-        self._loop, self._path = loop, path
+        self._loop = loop
         self._post, self._log_line, self._on_change = post, log_line, on_change
-        self._sockets: dict[str, _socket.socket] = {}  # by address
-        self._stable_address = make_stable_address(identity)
-        self._random_address = ""
+        self._sockets = NotifySockets(path, identity, self._watch, log_line)
         self._peers = NotifyPeerTable(instance)
         self._window: Ns = 0  # start of the current rate limit window
         self._spent: Ns = 0  # time spent reading in this window
@@ -130,8 +112,10 @@ class NotifyServer:
         """Return the state for `resume` after a re-exec."""
         peers = [*filter(None, map(self._peers.get, self._peers.names()))]
         return {
-            "private": self._random_address,
-            "sockets": {key: InheritedFd(sock.fileno()) for key, sock in self._sockets.items()},
+            "private": self._sockets.random_address,
+            "sockets": {
+                key: InheritedFd(sock.fileno()) for key, sock in self._sockets.bound.items()
+            },
             "deadlines": {
                 peer.name: (peer.last_ping if peer.watchdog_armed else 0, peer.extended_deadline)
                 for peer in peers
@@ -144,11 +128,8 @@ class NotifyServer:
 
     def resume(self, saved: SavedNotifications) -> None:
         """Restore the sockets and peer state. Call `register` next for each running daemon."""
-        self._random_address, self._saved_peers = saved["private"], saved["peers"]
-        self._deadlines = saved["deadlines"]
-        for address, fd in saved["sockets"].items():
-            self._sockets[address] = _socket.socket(fileno=fd)
-            self._watch(self._sockets[address])
+        self._saved_peers, self._deadlines = saved["peers"], saved["deadlines"]
+        self._sockets.resume(saved["private"], saved["sockets"])
 
     # The sockets.
 
@@ -158,7 +139,7 @@ class NotifyServer:
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._address_for(spec))]
+        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec))]
         if spec.watchdog is not None:
             variables.append(b"WATCHDOG_USEC=%d" % max(1, spec.watchdog // 1000))
             if spec.notify_access != "all":
@@ -167,98 +148,16 @@ class NotifyServer:
 
     def prepare(self) -> None:
         """Try to bind the socket in the runtime directory now, as before dropping privileges."""
-        if self._path:
-            self._try_path()
-
-    def _try_path(self) -> OSError | None:
-        try:
-            self._open(self._path)
-        except OSError as error:
-            return error
-        return None
-
-    def _try_stable_address(self, spec: DaemonSpec) -> bool:
-        """Bind the stable abstract socket if a daemon can be adopted; return whether it is open."""
-        if spec.pidfile is None or not spec.survives:
-            return False
-        try:
-            self._open(self._stable_address)
-        except OSError as error:
-            if not self._can_see_path(spec):
-                self._log_line(
-                    f"{spec.name}: {error}; the daemon cannot notify a master that adopts it"
-                )
-            return False
-        return True
-
-    def _can_see_path(self, spec: DaemonSpec) -> bool:
-        """Return whether the socket's path is visible in a daemon's file system."""
-        if not self._path or spec.root is not None:
-            return False
-        if any(self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts):
-            return False
-        if has_private_mounts(spec):
-            from lowsuper.core.spec.protection import hides
-
-            return not hides(spec, self._path)
-        return True
-
-    def _address_for(self, spec: DaemonSpec) -> str:
-        has_net = "net" in spec.namespaces or spec.netns is not None
-        if self._can_see_path(spec):
-            error = self._try_path()
-            if error is None:
-                return self._path
-            if has_net:
-                raise error
-            self._log_line(f"{error}; an abstract socket is used instead")
-            self._path = ""
-        if has_net:
-            advice = (
-                "a daemon in a separate network namespace needs access to the runtime directory"
-            )
-            raise KernelError("bind", 0, "notification socket", advice)
-        if self._try_stable_address(spec):
-            return self._stable_address
-        if not self._random_address:
-            self._random_address = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
-        return self._random_address
-
-    def _open(self, address: str) -> str:
-        """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
-        if address in self._sockets:
-            return address
-        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
-        try:
-            sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
-            with suppress(OSError):  # Linux before 6.5
-                sock.setsockopt(_socket.SOL_SOCKET, SO_PASSPIDFD, 1)
-            if address.startswith("@"):
-                sock.bind(b"\0" + os.fsencode(address[1:]))
-            else:
-                _unlink(address)  # must be stale, since this master holds the instance lock
-                sock.bind(address)
-                # Daemons can run as any user, and every sender is authenticated.
-                os.chmod(address, 0o666)  # noqa: S103
-        except OSError as error:
-            sock.close()
-            raise KernelError("bind", error.errno or 0, address) from None
-        self._sockets[address] = sock
-        if not self._is_paused:
-            self._watch(sock)
-        return address
+        self._sockets.prepare()
 
     def close(self) -> None:
         """Close everything, and remove the socket's file."""
         for name in self._peers.names():
             self._remove(name)
         self._loop.cancel_timer(TIMER_KEY)
-        for address, sock in self._sockets.items():
+        for sock in self._sockets.bound.values():
             self._loop.unwatch(sock.fileno())
-            sock.close()
-            if not address.startswith("@"):
-                _unlink(address)
-        self._sockets.clear()
+        self._sockets.close()
 
     # The daemons.
 
@@ -268,9 +167,7 @@ class NotifyServer:
         """Accept notifications from a run, replacing the daemon's previous run."""
         self._remove(spec.name)
         if adopted:
-            # The daemon still sends to whichever address the previous master gave it.
-            self.prepare()
-            self._try_stable_address(spec)
+            self._sockets.reopen(spec)
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         if spec.name in self._saved_peers:
@@ -376,7 +273,7 @@ class NotifyServer:
 
     def _on_watchdog_timer(self, peer: NotifyPeer) -> None:
         """Check a watchdog deadline, first reading any pings that are still queued."""
-        for sock in self._sockets.values():
+        for sock in self._sockets.bound.values():
             self._on_readable(sock)
         if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
             return
@@ -412,17 +309,18 @@ class NotifyServer:
         self._spent += now - started
         if self._spent >= WINDOW_BUDGET:
             self._is_paused = True
-            for each in self._sockets.values():
+            for each in self._sockets.bound.values():
                 self._loop.unwatch(each.fileno())
             self._loop.set_timer(TIMER_KEY, self._window + WINDOW, self._on_pause_end)
 
     def _on_pause_end(self) -> None:
         self._is_paused = False
-        for sock in self._sockets.values():
+        for sock in self._sockets.bound.values():
             self._watch(sock)
 
     def _watch(self, sock: _socket.socket) -> None:
-        self._loop.watch(sock.fileno(), READ, lambda: self._on_readable(sock))
+        if not self._is_paused:
+            self._loop.watch(sock.fileno(), READ, lambda: self._on_readable(sock))
 
     def _receive_one(self, sock: _socket.socket) -> bool:
         """Read and handle one datagram; return False if none is pending."""
@@ -597,9 +495,3 @@ def sanitize_status(value: bytes) -> str:
     text = value[: 4 * MAX_STATUS].decode("utf-8", "replace")
     kept = "".join(char if char.isprintable() else "?" for char in text)
     return kept.strip()[:MAX_STATUS]
-
-
-def _unlink(path: str) -> None:
-    # After a privilege drop, the next master removes the file.
-    with suppress(FileNotFoundError, PermissionError):
-        os.unlink(path)

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from lowsuper.notify.receive import make_stable_address
+from lowsuper.notify.addresses import make_stable_address
 from tests.support.masters import needs_root, replace_file, wait_text
 
 DAEMON = """\

@@ -17,9 +17,9 @@ def test_socket_opened_during_a_pause_is_watched_once(tmp_path, monkeypatch):
             loop, path="", identity="", instance=str, post=print, log_line=print, on_change=print
         )
         with closing(notifications):
-            sender.sendto(b"READY=1", notifications._open("first"))
+            sender.sendto(b"READY=1", notifications._sockets._open("first"))
             loop.run_once(lambda: None)
             assert notifications._is_paused
-            notifications._open("second")
+            notifications._sockets._open("second")
             loop.run_once(lambda: None)
             assert not notifications._is_paused

@@ -1,0 +1,164 @@
+"""Choose and bind the sockets on which daemons send sd_notify(3) messages.
+
+Sockets are created on demand. One has a path in the runtime directory. Daemons that cannot see
+that path use an abstract socket, which is only reachable from the master's network namespace.
+
+A smart daemon keeps its NOTIFY_SOCKET when it is adopted, so its address must be the same in the
+next master. Any user can bind an abstract name first, so a random name serves as the fallback.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+from zlib import crc32
+
+from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.spec.model import has_private_mounts
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from lowsuper.core.spec.model import DaemonSpec
+
+
+SO_PASSPIDFD = 76  # from linux/socket.h; the same on most architectures
+
+
+def make_stable_address(identity: str) -> str:
+    """Return the abstract address for an instance's smart daemons.
+
+    Daemons that an earlier release started depend on the result, so it must not change.
+    """
+    return f"@lowsuper/notify/{crc32(os.fsencode(identity)):08x}"
+
+
+class NotifySockets:
+    """Owns the notification sockets of one master."""
+
+    def __init__(
+        self,
+        path: str,
+        identity: str,
+        on_open: Callable[[_socket.socket], None],
+        log_line: Callable[[str], None],
+    ) -> None:
+        """Start without any socket. See `NotifyServer` for `path` and `identity`."""
+        self._path, self._stable_address = path, make_stable_address(identity)
+        self._on_open, self._log_line = on_open, log_line
+        self.bound: dict[str, _socket.socket] = {}  # by address
+        self.random_address = ""
+
+    def resume(self, random_address: str, fds: Mapping[str, int]) -> None:
+        """Take ownership of the sockets that were bound before a re-exec."""
+        self.random_address = random_address
+        for address, fd in fds.items():
+            self.bound[address] = _socket.socket(fileno=fd)
+            self._on_open(self.bound[address])
+
+    def prepare(self) -> None:
+        """Try to bind the socket in the runtime directory."""
+        if self._path:
+            self._try_path()
+
+    def reopen(self, spec: DaemonSpec) -> None:
+        """Try to bind each address that the previous master may have given an adopted daemon."""
+        self.prepare()
+        self._try_stable_address(spec)
+
+    def _try_path(self) -> OSError | None:
+        try:
+            self._open(self._path)
+        except OSError as error:
+            return error
+        return None
+
+    def _try_stable_address(self, spec: DaemonSpec) -> bool:
+        """Bind the stable abstract socket if a daemon can be adopted; return whether it is open."""
+        if spec.pidfile is None or not spec.survives:
+            return False
+        try:
+            self._open(self._stable_address)
+        except OSError as error:
+            if not self._can_see_path(spec):
+                self._log_line(
+                    f"{spec.name}: {error}; the daemon cannot notify a master that adopts it"
+                )
+            return False
+        return True
+
+    def _can_see_path(self, spec: DaemonSpec) -> bool:
+        """Return whether the socket's path is visible in a daemon's file system."""
+        if not self._path or spec.root is not None:
+            return False
+        if any(self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts):
+            return False
+        if has_private_mounts(spec):
+            from lowsuper.core.spec.protection import hides
+
+            return not hides(spec, self._path)
+        return True
+
+    def address_for(self, spec: DaemonSpec) -> str:
+        """Return a daemon's NOTIFY_SOCKET address, binding the socket if necessary.
+
+        Raises:
+            KernelError: No socket that the daemon can reach is available.
+        """
+        has_net = "net" in spec.namespaces or spec.netns is not None
+        if self._can_see_path(spec):
+            error = self._try_path()
+            if error is None:
+                return self._path
+            if has_net:
+                raise error
+            self._log_line(f"{error}; an abstract socket is used instead")
+            self._path = ""
+        if has_net:
+            advice = (
+                "a daemon in a separate network namespace needs access to the runtime directory"
+            )
+            raise KernelError("bind", 0, "notification socket", advice)
+        if self._try_stable_address(spec):
+            return self._stable_address
+        if not self.random_address:
+            self.random_address = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
+        return self.random_address
+
+    def _open(self, address: str) -> str:
+        """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
+        if address in self.bound:
+            return address
+        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
+        try:
+            sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
+            with suppress(OSError):  # Linux before 6.5
+                sock.setsockopt(_socket.SOL_SOCKET, SO_PASSPIDFD, 1)
+            if address.startswith("@"):
+                sock.bind(b"\0" + os.fsencode(address[1:]))
+            else:
+                _unlink(address)  # must be stale, since this master holds the instance lock
+                sock.bind(address)
+                # Daemons can run as any user, and every sender is authenticated.
+                os.chmod(address, 0o666)  # noqa: S103
+        except OSError as error:
+            sock.close()
+            raise KernelError("bind", error.errno or 0, address) from None
+        self.bound[address] = sock
+        self._on_open(sock)
+        return address
+
+    def close(self) -> None:
+        """Close the sockets, and remove the file in the runtime directory."""
+        for address, sock in self.bound.items():
+            sock.close()
+            if not address.startswith("@"):
+                _unlink(address)
+        self.bound.clear()
+
+
+def _unlink(path: str) -> None:
+    # After a privilege drop, the next master removes the file.
+    with suppress(FileNotFoundError, PermissionError):
+        os.unlink(path)
