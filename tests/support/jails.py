@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from lowsuper.linux import mount, native
-from tests.support.masters import Master, children_of, need
+from tests.support.masters import Master, children_of, need, status_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,13 +36,16 @@ def make_root(path: Path) -> Path:
 
 def find_jail_init(master: Master) -> int:
     """Return the host PID of the jail's PID 1."""
-    (pid,) = [
-        pid
-        for pid in children_of(master.pid)
-        if Path(f"/proc/{pid}/status").read_text().split("NSpid:")[1].splitlines()[0].split()[-1]
-        == "1"
-    ]
+    (pid,) = filter(is_namespace_init, children_of(master.pid))
     return pid
+
+
+def is_namespace_init(pid: int) -> bool:
+    """Return whether a process still exists and is PID 1 of its namespace."""
+    try:
+        return status_of(pid)["NSpid"].split()[-1] == "1"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def read_mounts() -> bytes:

@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.support.masters import DEADLINE, Master, Masters, children_of, kill_all, need
+from tests.support.masters import DEADLINE, Master, Masters, children_of, cmdline_of, kill_all, need
 from tests.support.virtual_network import MULTICAST, VirtualNetwork
 
 SOLE = Path(__file__).with_name("sole.py")
@@ -175,7 +175,7 @@ class Legion:
     def agent_of(self, number: int) -> int:
         """Return the pid of a node's agent."""
         for pid in children_of(self.nodes[number].pid):
-            if b"lowsuper.legion.agent" in Path(f"/proc/{pid}/cmdline").read_bytes():
+            if "lowsuper.legion.agent" in cmdline_of(pid):
                 return pid
         raise AssertionError(f"node {number} has no agent")
 

@@ -523,6 +523,14 @@ def name_of(pid: int) -> str:
         return ""
 
 
+def cmdline_of(pid: int) -> str:
+    """Return a process's NUL-terminated arguments, or "" if it has exited."""
+    try:
+        return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
 def describe(pids) -> str:
     """Format the PIDs and command lines of processes for an error message."""
     words = []

@@ -95,11 +95,6 @@ def pid_up(state: str) -> int:
     return int(match[1]) if match else 0
 
 
-def fds_of(pid: int) -> int:
-    """Return how many descriptors a process has."""
-    return len(os.listdir(f"/proc/{pid}/fd"))
-
-
 def cpu_of(pid: int) -> float:
     """Return the seconds of processor time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.descriptors import wait_fds
 from tests.support.jails import make_root
 from tests.support.masters import NOBODY, has_cgroups, is_alive, members_of, need, needs_root
 
@@ -415,10 +416,7 @@ def test_clients_of_a_jail_are_served_inside(masters, jailed):
         runs = client.done("start", "web")["runs"]
         client.wait("running", "web", past=runs)
         client.done("why", name="web")
-    fds = {
-        os.readlink(f"/proc/{jailed.pid}/fd/{fd}") for fd in os.listdir(f"/proc/{jailed.pid}/fd")
-    }
-    assert not any("memfd:client" in fd for fd in fds)
+    wait_fds(jailed.pid, lambda fds: not any("memfd:client" in fd for fd in fds.values()))
 
 
 @needs_root

@@ -23,6 +23,7 @@ from pathlib import Path
 import lowsuper
 from tests.integration.pidfile.test_smart_idle import settle
 from tests.support.control import Client, socket_of
+from tests.support.descriptors import read_idle_fds
 from tests.support.effort import times
 from tests.support.masters import (
     DEADLINE,
@@ -280,7 +281,7 @@ def list_fds(pid: int) -> Counter[str]:
 
     Whether a cgroup is watched for becoming empty depends on how its last process exited.
     """
-    links = [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir()]
+    links = read_idle_fds(pid).values()
     return Counter(re.sub(r"[\d-]+", "", each) for each in links if "cgroup.events" not in each)
 
 

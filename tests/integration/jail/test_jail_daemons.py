@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.descriptors import read_idle_fds
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
@@ -86,7 +87,7 @@ def test_limited_daemon_has_its_own_cgroup(masters, jail, tmp_path, extra):
     init = find_jail_init(master)
     entered = output_of([*Master.program, "enter", str(init), "--", "cat", "/proc/self/cgroup"])
     assert entered.endswith("/master\n")
-    for fd in filter(Path.is_dir, Path(f"/proc/{init}/fd").iterdir()):
+    for fd in filter(Path.is_dir, (Path(f"/proc/{init}/fd/{fd}") for fd in read_idle_fds(init))):
         assert not (fd / ("../" * 20)).samefile("/")
 
     master.signal(signal.SIGHUP)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.effort import times
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
@@ -164,10 +165,6 @@ def list_namespaces(pid: int) -> set[str]:
     return found.union(*map(list_namespaces, children_of(pid)))
 
 
-def count_fds(pid: int) -> int:
-    return len(os.listdir(f"/proc/{pid}/fd"))
-
-
 @pytest.mark.parametrize("users", ["false", "true"])
 def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users):
     """Nine of every ten jails are created by a reload, and one by a new master."""
@@ -178,7 +175,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
     made = 0
     while made < ROUNDS:
         master = masters.start(text, prefix=host.prefix)
-        fds = count_fds(master.pid)
+        before = len(read_idle_fds(master.pid))
         while True:
             first = find_jail_init(master)
             kinds |= read_kinds(first) - own
@@ -187,7 +184,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
                 break
             master.signal(signal.SIGHUP)
             master.wait_ready()
-        assert count_fds(master.pid) == fds
+        wait_fds(master.pid, lambda fds, before=before: len(fds) <= before)
         assert children_of(master.pid) == [first]
         assert master.stop() == 0
         master.wait_family_gone()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.descriptors import read_idle_fds
 from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
 from tests.support.masters import children_of, needs_root, wait_gone
 
@@ -105,16 +106,18 @@ def test_no_descriptor_of_before_the_pivot_is_left_but_the_named(masters, root):
     master = masters.start(jail(root, f"exec-as-root = {show}", "attach-daemon = sleep 1000"))
     master.wait_output("^over$")
     targets = re.findall(r" (\d+) -> (.*)", master.text)
-    doors = [
+    # The master closes the spawn plan of the hook only after the hook has started.
+    anonymous = ("/memfd:lowsuper-output (deleted)", "/memfd:lowsuper-plan (deleted)")
+    host_files = [
         target
         for number, target in targets
         if int(number) > 2
         and target.startswith("/")
-        and target not in ("/dev/null", "/memfd:lowsuper-output (deleted)")
+        and target not in ("/dev/null", *anonymous)
         and not target.endswith("/lowsuper-helper")
     ]
     assert len(targets) > 5
-    assert doors == []
+    assert host_files == []
     assert master.stop() == 0
 
 
@@ -603,7 +606,7 @@ def test_mount_point_is_removed_only_by_its_creator_as_last_user(masters, root):
 def test_root_in_the_jail_cannot_write_to_the_helper_of_the_host(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     first = find_jail_init(master)
-    paths = [f"/proc/{first}/fd/{name}" for name in os.listdir(f"/proc/{first}/fd")]
+    paths = [f"/proc/{first}/fd/{name}" for name in read_idle_fds(first)]
     paths += [f"/proc/{pid}/exe" for pid in children_of(first)]
     found = [path for path in paths if os.readlink(path).endswith("lowsuper-helper")]
     assert len(found) > 1

@@ -15,7 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.masters import DEADLINE, RUNTIME, Master, name_of, needs_root, wait_gone
+from tests.support.masters import (
+    DEADLINE,
+    RUNTIME,
+    Master,
+    children_of,
+    is_alive,
+    name_of,
+    needs_root,
+    wait_gone,
+)
 from tests.support.shell import PROGRAM, Shell, Terminal
 
 pytestmark = needs_root
@@ -52,12 +61,8 @@ def wait_until(condition, what: str):
 
 def find_tee(master: Master) -> int:
     """Return the pid of the master's tee process, or 0 if there is none."""
-    for entry in os.listdir("/proc"):
-        if entry.isdigit() and name_of(int(entry)) == "lowsuper-tee":
-            status = Path(f"/proc/{entry}/status").read_text()
-            if f"\nPPid:\t{master.pid}\n" in status:
-                return int(entry)
-    return 0
+    tees = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-tee")
+    return next(filter(is_alive, tees), 0)
 
 
 def pid_in(out: Path, name: str) -> int:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.integration.pidfile.test_smart_idle import expect_rest
 from tests.support.control import Client, socket_of
+from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.jails import make_root
 from tests.support.masters import (
     domain_type_options,
@@ -176,11 +177,11 @@ def test_descriptor(masters, puppet, rung):
         pytest.skip("needs: root")
     keys = "ready=fd:7" + (",ns_pid" if rung == "pidns" else "")
     master = begin(masters, puppet, keys, domain_type_options(rung))
-    before = count_fds(master)
+    before = len(read_idle_fds(master.pid))
     expect_unready(master)
     puppet.do(master, "line", 7)
     expect_ready(master)
-    assert count_fds(master) == before - 1
+    wait_fds(master.pid, lambda fds: len(fds) == before - 1)
     expect_rest(master)
 
 

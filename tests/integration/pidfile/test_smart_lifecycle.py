@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.descriptors import read_idle_fds
 from tests.support.masters import (
     DOMAIN_TYPES,
     NOBODY,
@@ -34,7 +35,6 @@ from tests.support.smart_daemons import (
     SOLE,
     MarkedDaemon,
     cpu_of,
-    fds_of,
     find_running,
     pid_up,
     query_states,
@@ -289,7 +289,7 @@ def test_descriptors_do_not_grow(masters):
     counts = []
     for turn in range(8):
         pid = case.wait_one(master)
-        counts.append(fds_of(master.pid))
+        counts.append(len(read_idle_fds(master.pid)))
         case.pidfile.write_text("nonsense\n")
         case.masters.start(case.config(), name="second.ini").stop()
         master.signal(signal.SIGHUP)

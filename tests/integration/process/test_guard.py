@@ -26,6 +26,7 @@ from lowsuper.process.guard import (
     start_guard,
 )
 from lowsuper.process.spawn import ChannelClosed, ExecOk
+from tests.support.descriptors import wait_fds
 from tests.support.smart_daemons import wait_until
 from tests.support.spawn_fixtures import wait_until_empty
 from tests.support.spawn_masters import SpawnMaster
@@ -188,7 +189,7 @@ def test_guard_lives_apart_from_its_master(guard):
     adjusted = Path(f"/proc/{guard.pid}/oom_score_adj").read_text()
     assert adjusted in ("-1000\n", Path("/proc/self/oom_score_adj").read_text())
     # Two directories, cgroup.kill, control, pidfd, timer; and 2.
-    assert len(os.listdir(f"/proc/{guard.pid}/fd")) == 7
+    wait_fds(guard.pid, lambda fds: len(fds) == 7)
 
 
 def test_guard_does_not_heed_signals(guard, harmless):
@@ -300,7 +301,7 @@ def test_guard_ignores_invalid_messages(guard, harmless):
     for size in (1, 23):
         assert lib.lowsuper_send(guard.channel_fd, message, size, harmless) == 0
     synchronize(guard, harmless)
-    assert len(os.listdir(f"/proc/{guard.pid}/fd")) == 7
+    wait_fds(guard.pid, lambda fds: len(fds) == 7)
 
 
 def test_guard_kills_nothing_on_quit(guard, domain):

@@ -15,6 +15,7 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, SHIM
 from lowsuper.process.spawn import ChannelClosed, MainExited, StepFailed
+from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.helper_roles import ANSWERING, DEEP, RoleRun
 from tests.support.spawn_masters import SpawnMaster
 from tests.support.spawning import (
@@ -137,9 +138,7 @@ def test_role_keeps_no_descriptors_of_the_daemon(spawner, role):
         run.start()
         run.expect(b"x")
         links = sorted(
-            os.readlink(f"/proc/{run.child.pid}/fd/{fd}").partition(":")[0]
-            for fd in os.listdir(f"/proc/{run.child.pid}/fd")
-            if fd != "2"
+            link.partition(":")[0] for fd, link in read_idle_fds(run.child.pid).items() if fd != 2
         )
         # The master's pidfd, the signalfd, the channel.
         assert links[0] in ("anon_inode", "pidfd")
@@ -273,8 +272,7 @@ def test_role_that_survives_lets_go_of_the_master(spawner, role):
         assert spawn.send_survive(run.child.channel_fd)
         assert spawn.send_survive(run.child.channel_fd)
         run.expect_answer()
-        directory = f"/proc/{run.child.pid}/fd"
-        links = {int(fd): os.readlink(f"{directory}/{fd}") for fd in os.listdir(directory)}
+        links = wait_fds(run.child.pid, lambda fds: len(fds) == 3)
         assert links.pop(2) == "/dev/null"
         # The signalfd and the channel.
         assert sorted(link.partition(":")[0] for link in links.values()) == ["anon_inode", "socket"]

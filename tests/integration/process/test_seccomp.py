@@ -8,14 +8,13 @@ import struct
 import subprocess
 import sys
 from errno import EINVAL, ENOSYS, EPERM
-from pathlib import Path
 
 import pytest
 
 from lowsuper.core.spec import syscalls
 from lowsuper.process.plan import FdSource
 from tests.support.jails import find_jail_init, make_root
-from tests.support.masters import children_of, needs_root, status_of
+from tests.support.masters import children_of, cmdline_of, needs_root, status_of
 from tests.support.spawning import NULL, make_plan, run_helper
 
 pytestmark = [
@@ -126,10 +125,7 @@ def test_master_that_is_not_root_gives_no_new_privs(answers):
 def daemon_of(master, first, name):
     """Return the pid of a daemon, a child of the shim that the master in the jail has."""
     (found,) = [
-        pid
-        for shim in children_of(first)
-        for pid in children_of(shim)
-        if name in Path(f"/proc/{pid}/cmdline").read_text()
+        pid for shim in children_of(first) for pid in children_of(shim) if name in cmdline_of(pid)
     ]
     return found
 

@@ -14,6 +14,7 @@ from tests.support.control import Client, socket_of
 from tests.support.masters import (
     DEADLINE,
     children_of,
+    cmdline_of,
     has_cgroups,
     is_alive,
     name_of,
@@ -37,7 +38,7 @@ def find_spares(master):
     """Return the pids of the spare processes, by daemon."""
     found = {}
     for pid in children_of(master.pid):
-        words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+        words = cmdline_of(pid).split("\0")
         if words[0] == "lowsuper-spare" and name_of(pid) == "lowsuper-spare":
             found[words[2]] = pid
     return found
