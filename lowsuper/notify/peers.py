@@ -171,9 +171,6 @@ class NotifyPeerTable:
             if parent <= 1:
                 return None
             if (peer := keepers.get(parent)) is not None:
-                if not peer.daemon_run.known_pid:
-                    # Race: the keeper has not reported the main pid yet.
-                    self.set_main(peer, pid, 0)
                 return peer
             pid = parent
         return None
@@ -188,6 +185,15 @@ def find_top_pid(daemon_run: TrackedRun) -> int:
         if daemon_run.known_pidfd >= 0 and not has_exited(daemon_run.known_pidfd)
         else 0
     )
+
+
+def is_unreported_main(daemon_run: TrackedRun, pid: int) -> bool:
+    """Return whether a process is the child of a keeper that has not reported its main pid yet.
+
+    Race: a daemon can send its first notification before the master receives that report.
+    """
+    keeper = daemon_run.keeper_pid
+    return not daemon_run.known_pid and keeper != 0 and procfs.parent_of(pid) == keeper
 
 
 def is_main_process(pidfd: int, peer: NotifyPeer, pid: int) -> bool:

@@ -22,7 +22,13 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
 from lowsuper.linux.unix import unpack_fds
 from lowsuper.notify.addresses import NotifySockets
-from lowsuper.notify.peers import NotifyPeer, NotifyPeerTable, find_top_pid, is_main_process
+from lowsuper.notify.peers import (
+    NotifyPeer,
+    NotifyPeerTable,
+    find_top_pid,
+    is_main_process,
+    is_unreported_main,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -391,7 +397,7 @@ class NotifyServer:
                     )
                 self._log_line(f"rejected notification from pid {pid} (uid {uid}): {reason}")
             return None
-        if peer.access_all:
+        if peer.access_all or is_unreported_main(peer.daemon_run, pid):
             return peer
         main = peer.main[0] or peer.daemon_run.known_pid
         self._log_once(

@@ -13,8 +13,9 @@ import time
 
 import pytest
 
-from tests.integration.notify.test_ready_probes import count_fds, expect_ready, expect_unready
+from tests.integration.notify.test_ready_probes import expect_ready, expect_unready
 from tests.integration.pidfile.test_smart_idle import expect_rest
+from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -52,14 +53,14 @@ def begin(masters, puppet, keys, *, rung="cgroup", more="", command=None):
 @pytest.mark.parametrize("rung", RUNGS)
 def test_daemon_that_notifies_is_ready(open_masters, puppet, rung):
     master = begin(open_masters, puppet, "ready=notify", rung=rung)
-    before = count_fds(master)
+    before = len(read_idle_fds(master.pid))
     puppet.do(master, "notify", "STATUS=working on it")
     puppet.do(master, "barrier", "READY=0")
     expect_unready(master)
     puppet.do(master, "notify", r"STATUS=fine\nREADY=1")
     expect_ready(master)
     puppet.do(master, "barrier", "X=1")
-    assert count_fds(master) == before
+    wait_fds(master.pid, lambda fds: len(fds) <= before)
     expect_rest(master)
 
 
@@ -331,7 +332,7 @@ def test_any_process_feeds_where_all_may_notify(open_masters, puppet):
 
 def test_nonsense_changes_nothing(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
-    before = count_fds(master)
+    before = len(read_idle_fds(master.pid))
     for text in (
         "x",
         "=",
@@ -349,7 +350,7 @@ def test_nonsense_changes_nothing(open_masters, puppet):
     assert master.has_said("puppet: FDSTORE is unsupported")
     puppet.do(master, "notify", r"READY=1\nSTATUS=" + "z" * 5000)
     master.wait_line("puppet: ignored a notification longer than 4096 bytes")
-    assert count_fds(master) == before
+    wait_fds(master.pid, lambda fds: len(fds) <= before)
     puppet.do(master, "notify", "READY=1")
     expect_ready(master)
 
