@@ -72,8 +72,11 @@ class KernelError(LowsuperError, OSError):
         self.call, self.subject, self.advice = call, subject, advice
 
     def __str__(self) -> str:
-        """Format the error as `call subject: strerror; advice`."""
-        text = f"{self.call} {self.subject}".rstrip() + f": {self.strerror}"
+        """Format the error as `call subject: strerror; advice`, without strerror for errno 0."""
+        summary = f"{self.call} {self.subject}".rstrip()
+        if self.advice and not self.errno:
+            return f"{summary}: {self.advice}"
+        text = f"{summary}: {self.strerror}"
         return f"{text}; {self.advice}" if self.advice else text
 
 

@@ -250,11 +250,11 @@ def _format_pidfile_failure(event: log_events.PidfileWaitFailed) -> str:
 def _format_start_failure(event: log_events.StartFailed) -> str:
     if not event.step:
         return f"killed before its program could run; {_format_retry(event.retry_delay)}"
-    if event.advice and not (event.errno or event.subject):
-        return f"{event.step}: {event.advice}; {_format_retry(event.retry_delay)}"
+    summary = f"{event.step} {event.subject}".rstrip()
+    if event.advice and not event.errno:
+        return f"{summary}: {event.advice}; {_format_retry(event.retry_delay)}"
     from os import strerror
 
-    summary = f"{event.step} {event.subject}".rstrip()
     advice = event.advice or ERRNO_HINTS.get((event.step, event.errno))
     reason = strerror(event.errno) + (f" ({advice})" if advice else "")
     return f"{summary}: {reason}; {_format_retry(event.retry_delay)}"

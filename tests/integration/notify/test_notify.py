@@ -428,3 +428,15 @@ def test_systemd_notify_of_a_script(masters):
     master = masters.start(text)
     assert is_alive(master.pid_of("web"))
     assert master.stop() == 0
+
+
+@needs_root
+def test_unreachable_socket_is_reported_without_an_error_number(masters):
+    (masters.directory / "empty").mkdir()
+    master = masters.begin(
+        "[daemon:web]\ncommand = sleep 1000\nwatchdog = 1h\nnamespaces = net\n"
+        "mounts = {T}/empty:{T}/.run\n"
+    )
+    line = master.wait_line(r"web: .*notification socket.*")[0]
+    assert os.strerror(0) not in line
+    assert master.stop() == 0
