@@ -49,6 +49,7 @@ class NotifySockets:
         self._on_open, self._log_line = on_open, log_line
         self.bound: dict[str, _socket.socket] = {}  # by address
         self.random_address = ""
+        self._has_warned = False
 
     def resume(self, random_address: str, fds: Mapping[str, int]) -> None:
         """Take ownership of the sockets that were bound before a re-exec."""
@@ -81,9 +82,11 @@ class NotifySockets:
         try:
             self._open(self._stable_address)
         except OSError as error:
-            if not self._can_see_path(spec):
+            if not (self._has_warned or self._can_see_path(spec)):
+                self._has_warned = True
                 self._log_line(
-                    f"{spec.name}: {error}; the daemon cannot notify a master that adopts it"
+                    f"{error}; smart daemons that need this socket have no watchdog after "
+                    "adoption; find the process that holds the name with ss -axp"
                 )
             return False
         return True

@@ -47,17 +47,19 @@ class NotifyPeer:
 
     __slots__ = (
         "access_all",
-        "adopted",
+        "configured_interval",
         "daemon_run",
         "extended_deadline",
         "interval",
         "is_ready",
+        "is_smart",
         "is_starting",
         "is_up",
         "last_ping",
         "logged",
         "main",
         "name",
+        "needs_first_ping",
         "phase",
         "run",
         "status",
@@ -69,10 +71,12 @@ class NotifyPeer:
     ) -> None:
         """Create the initial state. `adopted` means that another master started the run."""
         self.name, self.run, self.daemon_run = spec.name, run, daemon_run
+        self.is_smart = spec.pidfile is not None
         self.access_all = spec.notify_access == "all"
-        self.interval: Ns = spec.watchdog or 0
+        self.configured_interval: Ns = spec.watchdog or 0
+        self.interval = self.configured_interval  # WATCHDOG_USEC= can change it
         self.main: tuple[int, int] = (0, 0)  # pid and pidfd inode from MAINPID=
-        self.adopted = adopted
+        self.needs_first_ping = adopted  # the daemon may be unable to reach this master
         self.extended_deadline: Ns = 0  # start deadline from EXTEND_TIMEOUT_USEC=
         self.is_up = False  # ready, by any readiness method
         self.is_starting = False  # running, but not ready yet
@@ -81,6 +85,13 @@ class NotifyPeer:
         self.last_ping: Ns = 0
         self.status = self.phase = ""
         self.logged: set[str] = set()  # kinds of message that were already logged
+
+    def take_over(self, earlier: NotifyPeer) -> None:
+        """Copy what the same process reported before a reload released it."""
+        self.status, self.phase = earlier.status, earlier.phase
+        # The process still pings at the rate that it was started with.
+        if self.configured_interval == earlier.configured_interval:
+            self.interval, self.needs_first_ping = earlier.interval, earlier.needs_first_ping
 
 
 class NotifyPeerTable:

@@ -111,6 +111,7 @@ class NotifyServer:
         self._unidentified_at: Ns = 0  # when a sender last could not be identified
         self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
         self._saved_peers: dict[str, SavedPeer] = {}  # saved before a re-exec
+        self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
 
     # Re-exec: see `master.reexec`.
 
@@ -174,6 +175,8 @@ class NotifyServer:
         self._remove(spec.name)
         if adopted:
             self._sockets.reopen(spec)
+        else:
+            self._released.pop(spec.name, None)
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         if spec.name in self._saved_peers:
@@ -184,6 +187,7 @@ class NotifyServer:
             last_ping, peer.extended_deadline = self._deadlines.pop(spec.name, (0, 0))
             if last_ping:
                 peer.last_ping, peer.watchdog_armed = last_ping, True
+                peer.needs_first_ping = False
                 # Pings may have been dropped while no program was reading the socket.
                 grace = min(peer.interval, RESUME_GRACE)
                 self._set_watchdog_timer(
@@ -212,6 +216,16 @@ class NotifyServer:
         peer = self._peers.remove(name)
         if peer is not None:
             self._disarm_watchdog(peer)
+            # Unlike `is_running`, this test cannot fail for lack of descriptors.
+            if peer.is_smart and os.path.exists(f"/proc/{peer.daemon_run.known_pid}"):
+                self._released[name] = peer
+
+    def _take_over_released(self, peer: NotifyPeer) -> None:
+        """Restore the state of a process that this master has supervised before."""
+        earlier = self._released.pop(peer.name, None)
+        if earlier is not None and earlier.daemon_run.known_pid == peer.daemon_run.known_pid:
+            peer.take_over(earlier)
+            self._peers.set_main(peer, *earlier.main)
 
     def is_ready(self, name: str, run: RunId) -> bool:
         """Return whether a run has sent READY=1."""
@@ -244,25 +258,27 @@ class NotifyServer:
     def set_readiness(self, name: str, *, ready: bool | None) -> None:
         """Record whether a daemon is ready; None means that it is not running.
 
-        The watchdog starts when the daemon becomes ready. For an adopted daemon it starts with the
-        first ping, because the daemon may be using a socket that no longer exists.
+        The watchdog starts when the daemon becomes ready. For a daemon that another master started,
+        it starts with the first ping, because the daemon's socket may no longer exist.
         """
         peer = self._peers.get(name)
         if peer is None:
             return
+        if ready is not None:
+            self._take_over_released(peer)
         peer.is_starting = ready is False
         if peer.is_up == bool(ready):
             return
         peer.is_up = bool(ready)
         if not ready:
             self._disarm_watchdog(peer)
-        elif not peer.watchdog_armed and not peer.adopted:
+        elif not (peer.watchdog_armed or peer.needs_first_ping or peer.phase == STOPPING):
             self._ping_watchdog(peer)
 
     # Watchdogs.
 
     def _ping_watchdog(self, peer: NotifyPeer) -> None:
-        peer.last_ping = self._loop.now()
+        peer.last_ping, peer.needs_first_ping = self._loop.now(), False
         if not peer.interval:
             self._disarm_watchdog(peer)
         elif not peer.watchdog_armed:

@@ -1,0 +1,61 @@
+"""A reload keeps the watchdog and the reported state of a smart daemon that it adopts again."""
+
+from __future__ import annotations
+
+import select
+import signal
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import is_alive
+from tests.support.puppets import Puppet
+
+SMART = "pidfile={T}/puppet.pid,daemonize,ready=notify,stop_timeout=1s"
+
+
+@pytest.fixture
+def puppet(masters):
+    masters.allow_survivors()
+    puppet = Puppet(masters.directory)
+    yield puppet
+    puppet.close()
+
+
+def start(masters, puppet, watchdog: str):
+    master = masters.begin(puppet.line(f"{SMART},watchdog={watchdog}"))
+    master.wait_output("puppet at work")
+    puppet.do(master, "barrier", "READY=1")
+    return master
+
+
+def reload(master) -> int:
+    """Reload, and return the pid of the adopted daemon."""
+    master.signal(signal.SIGHUP)
+    return master.wait_found("puppet")
+
+
+def test_daemon_that_hangs_before_a_reload_is_restarted(masters, puppet):
+    master = start(masters, puppet, "1h")
+    puppet.do(master, "barrier", "WATCHDOG_USEC=3000000")
+    pid = reload(master)
+    assert master.wait_started("puppet") != pid
+    assert not is_alive(pid)
+
+
+def test_status_text_survives_a_reload(masters, puppet):
+    master = start(masters, puppet, "1h")
+    puppet.do(master, "barrier", "STATUS=serving 3 clients")
+    reload(master)
+    with Client(socket_of(masters)) as client:
+        assert "serving 3 clients" in client.done("status")["daemons"][0].values()
+
+
+def test_shorter_watchdog_does_not_start_before_the_next_ping(masters, puppet):
+    master = start(masters, puppet, "1h")
+    masters.write(puppet.line(f"{SMART},watchdog=100ms"))
+    pid = reload(master)
+    select.select([], [], [], 0.5)  # nothing may happen during this time
+    assert is_alive(pid)
+    puppet.tell("notify WATCHDOG=1")
+    assert master.wait_started("puppet") != pid
