@@ -29,6 +29,10 @@ from lowsuper.legion.etcd.states import (
 from tests.support.etcd import Certificates, Cluster, ContenderGroup, FaultyProxy, now_boot
 from tests.support.masters import need
 
+# On an overloaded host, etcd misses the short lease and the lord resigns before the test expects
+# it. Two daemons at once are detected in the teardown of `arena`, which is never retried.
+pytestmark = pytest.mark.timing
+
 TTL = 3.0
 SECOND = 1_000_000_000
 MARGIN = SECOND

@@ -306,8 +306,9 @@ def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
     os.chown(home, NOBODY, NOBODY)  # that user can now manipulate the directory entries
     bench.logger.close()
     bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
-    path.rename(home / "gone")
-    path.symlink_to(secret)
+    # Replace the file atomically, because the new logger creates a missing file when it starts.
+    (home / "link").symlink_to(secret)
+    (home / "link").rename(path)
     bench.logger.reopen(rotate=False)
     bench.wait(lambda: any("dropping lines" in line for line in bench.lines))
     bench.write("web", b"two\n")
