@@ -290,7 +290,9 @@ done
 trap : INT
 status=0
 "$@" || status=$?
-if [ "$(run_remote "$list_crashes" </dev/null || echo unreachable)" != "$crashes" ]; then
+crashes_after=$(run_remote "$list_crashes" </dev/null || echo unreachable)
+# A daemon can already be down in the first list, if it exited just after it became ready.
+if [ "$crashes_after" != "$crashes" ] || printf %s "$crashes_after" | grep -q '"state"'; then
   inform "warning: a daemon in $host failed, was restarted automatically or became unreachable"
   copy_logs
 elif [ "$status" -ne 0 ]; then

@@ -238,3 +238,23 @@ def test_invalid_arguments_are_reported(machine):
     assert "--prot" in machine.run("--prot", "80", "true").stderr
     assert "no command" in machine.run("--port", "80").stderr
     assert "sh with-machine.sh" in machine.run("--help").stdout
+
+
+def test_crash_just_before_the_command_is_reported(machine, masters, monkeypatch):
+    text = "[daemon:a]\ncommand = sleep 1000\nrestart = never\n"
+    master = masters.start(text, prefix=machine.network.prefix)
+    # Kill the daemon when the script first requests the status, after it has found all ready.
+    wrapper = machine.directory / "bin/ssh"
+    wrapper.parent.mkdir()
+    wrapper.write_text(
+        '#!/bin/sh\ncase "$*" in *restarts*)\n'
+        f"  if mkdir killed 2>/dev/null; then kill -KILL {master.pid_of('a')}; fi\n"
+        f"  while [ -e /proc/{master.pid_of('a')} ]; do :; done\n"
+        'esac\nexec /usr/bin/ssh "$@"\n'
+    )
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
+    done = machine.run("true")
+    assert (machine.directory / "killed").exists()
+    assert (done.returncode, "warning" in done.stderr) == (0, True), done.stderr
+    assert (machine.directory / "machine-logs/a.why").exists()
