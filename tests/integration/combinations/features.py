@@ -13,6 +13,8 @@ IDLE_STOP = 2.0
 MIN_UPTIME = 3.0
 
 _TCP = "127.0.0.1:{port}"
+# If the daemon has just exited, dash prints an error in several writes, which look garbled.
+_CHECK_MAIN = "kill -0 $MAINPID 2>/dev/null"
 _HEALTH = {"health_every": "300ms", "health_fails": "5", "health_grace": "300ms"}
 _SMART = {"pidfile": "{home}/pid", "freq": "1s"}
 
@@ -66,7 +68,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "touch": {"touch": "{base}/touched/{name}"},
     "signals": {"stopsignal": "INT", "reloadsignal": "USR2"},
     "start-stop-commands": {"pre_start": "true", "post_stop": "+true"},
-    "control-commands": {"stop_command": "kill -0 $MAINPID", "reload_command": "kill -0 $MAINPID"},
+    "control-commands": {"stop_command": _CHECK_MAIN, "reload_command": _CHECK_MAIN},
     "alert": {"on_failure": "true"},
     "no-stop-group": {"stop_group": "false"},
     "stdin": {"stdin": "true"},
