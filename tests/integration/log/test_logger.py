@@ -150,9 +150,11 @@ def test_output_survives_the_log_process(masters, tmp_path, done):
         wait_gone(pid)
     master.wait_line("the logger exited")
     wait_done(done)
-    numbers = numbers_of(wait_lines(path, count))
+    # Each killed logger can lose the 64 KiB that it was processing; see lowsuper-log(5).
+    minimum = count - 2 * (65536 // 100 + 2)
+    numbers = numbers_of(wait_lines(path, minimum + 1)[:-1])  # the last line may be incomplete
     assert numbers == sorted(set(numbers)), "a line came twice or out of order"
-    assert len(numbers) == count
+    assert len(numbers) >= minimum - 2  # a loss can begin within a line
     master.expect_silence("web: pid")
 
 
