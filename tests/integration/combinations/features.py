@@ -14,7 +14,8 @@ MIN_UPTIME = 3.0
 
 _TCP = "127.0.0.1:{port}"
 # If the daemon has just exited, dash prints an error in several writes, which look garbled.
-_CHECK_MAIN = "kill -0 $MAINPID 2>/dev/null"
+# The root of a daemon may lack /dev/null, so close the descriptor instead.
+_CHECK_MAIN = "kill -0 $MAINPID 2>&-"
 _HEALTH = {"health_every": "300ms", "health_fails": "5", "health_grace": "300ms"}
 _SMART = {"pidfile": "{home}/pid", "freq": "1s"}
 

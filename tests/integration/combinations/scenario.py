@@ -39,12 +39,14 @@ class Player:
         self.bed = Testbed(base, program, [*self.plans, *dependencies], scenario["options"])
         self.checker = Checker(self.bed)
         self.is_upgrade = scenario["operations"][0] == "upgrade"
+        self.previous = ""  # the program of the release that is upgraded, if any
         self.step = "setup"
         self.observed: list[tuple[str, str, list[str]]] = []  # operation, state, features
 
     def play(self, previous: str) -> None:
         bed = self.bed
         if self.is_upgrade:
+            self.previous = previous
             self.avoid_previous_faults()
             self.checker.since = float("inf")
         else:
@@ -173,7 +175,7 @@ class Player:
         os.close(bed.output_fd)
         bed.reader.join()
         bed.observe()
-        output.check_delivery(bed, is_upgrade=self.is_upgrade)
+        output.check_delivery(bed, previous=self.previous)
 
     def describe(self) -> str:
         """Return the configuration and a timeline, for the analysis of a violation."""
