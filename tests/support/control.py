@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import select
 import socket
+import time
 from pathlib import Path
 
 from lowsuper.control.discovery import connect
@@ -15,6 +17,17 @@ from tests.support.schema import validate
 def socket_of(masters, name: str = "test") -> str:
     """Return the control socket path of a master started by `Masters`."""
     return str(Path(masters.directory) / ".run" / f"{name}.sock")
+
+
+def wait_listening(path: str | Path) -> None:
+    """Wait until a Unix socket accepts connections. Its file exists slightly earlier."""
+    deadline = time.monotonic() + DEADLINE
+    while True:
+        with contextlib.suppress(FileNotFoundError, ConnectionRefusedError):
+            connect(str(path)).close()
+            return
+        assert time.monotonic() < deadline, f"no process listens on {path}"
+        select.select([], [], [], 0.01)
 
 
 RESPONSE_SCHEMAS = {

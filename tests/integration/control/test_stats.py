@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.control import wait_listening
 from tests.support.masters import DEADLINE, NOBODY, needs_root
 from tests.support.terminals import read_until
 
@@ -288,7 +289,7 @@ def test_reload_changes_the_address(masters, tmp_path):
     master = masters.start("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
     masters.write("stats = {T}/t.sock\nattach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)
-    wait_until((tmp_path / "t.sock").exists)
+    wait_listening(tmp_path / "t.sock")
     assert read_json(tmp_path / "t.sock")["pid"] == master.pid
     assert not (tmp_path / "s.sock").exists()
     masters.write("attach-daemon = sleep 1000\n")
@@ -324,7 +325,7 @@ def test_clients_that_never_read_are_in_nobodys_way(masters, tmp_path):
     command = "sleep 1000 " + "x" * 4000
     lines = "".join(f"attach-daemon2 = name=d{n},cmd={command}{n}\n" for n in range(60))
     master = masters.begin(f"stats = {{T}}/s.sock\n{lines}attach-daemon2 = name=z,cmd=sleep 9\n")
-    wait_until((tmp_path / "s.sock").exists)
+    wait_listening(tmp_path / "s.sock")
     with contextlib.ExitStack() as stack:
         slow = [stack.enter_context(connect(tmp_path / "s.sock")) for _ in range(100)]
         assert len(read_json(tmp_path / "s.sock")["daemons"]) == 61

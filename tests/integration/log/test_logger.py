@@ -287,6 +287,7 @@ def test_touch_rotates_and_uwsgi_names_are_kept(masters, tmp_path, done):
     masters.begin(f"state-dir = {{T}}/state\n{text}")
     wait_done(done)
     wait_until(lambda: b"ready:" in path.read_bytes(), "it does not start")
+    wait_until(lambda: len(numbers_of(read_all(path))) == 10, "the output did not reach the log")
     touch.write_text("now")
     wait_until((tmp_path / "old").exists, "it was not rotated")
     assert numbers_of((tmp_path / "old").read_bytes().splitlines()) == list(range(10))

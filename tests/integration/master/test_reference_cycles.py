@@ -9,12 +9,11 @@ import socket
 import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 
 import pytest
 
 from tests.support import cycles
-from tests.support.control import Client, socket_of
+from tests.support.control import Client, socket_of, wait_listening
 from tests.support.masters import DEADLINE, RUNTIME, Master, free_port, wait_file, wait_text
 
 SLEEP = "command = sleep 1000\n"
@@ -33,7 +32,7 @@ class WatchedMaster:
         path, env = masters.write(self.text), {RUNTIME: f"{masters.directory}/.run"}
         self.master = masters.adopt(Watched(str(path), cwd=masters.directory, env=env))
         self.master.wait_line("ready: |d: ")
-        wait_file(Path(self.socket))
+        wait_listening(self.socket)
 
     def ask(self, verb, *names, **fields):
         with Client(self.socket) as client:

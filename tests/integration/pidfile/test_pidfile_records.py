@@ -688,8 +688,9 @@ def test_two_processes_never_have_it_both(store, tmp_path):
 
     taken = refused = 0
     with other(compete), other(compete):
-        end = time.monotonic() + 0.7
-        while time.monotonic() < end:
+        start = time.monotonic()
+        while (elapsed := time.monotonic() - start) < 0.7 or min(taken, refused) <= 20:
+            assert elapsed < 60, f"too little contention: {taken} taken, {refused} refused"
             try:
                 lock = store.lock(PIDFILE, "two")
             except LockHeldError:
@@ -700,5 +701,3 @@ def test_two_processes_never_have_it_both(store, tmp_path):
             lock.release()
             taken += 1
     assert not failed.exists(), failed.read_text()
-    assert taken > 20
-    assert refused > 20

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import signal
 
 import pytest
 
-from tests.support.control import Client, socket_of
+from tests.support.control import Client, socket_of, wait_listening
 from tests.support.masters import DOMAIN_TYPES, domain_type_options, replace_file, wait_text
 from tests.support.smart_daemons import wait_until
 
@@ -44,6 +43,7 @@ class SlowDaemon:
         self.wait_starts(1)
 
     def request(self, verb, *names, **fields):
+        wait_listening(socket_of(self.masters))
         with Client(socket_of(self.masters)) as client:
             return client.done(verb, *names, **fields)
 
@@ -142,7 +142,6 @@ def test_dependent_starts_when_the_overdue_pidfile_appears(masters):
 @pytest.mark.parametrize("freq", ["100ms", "1h"])
 def test_wait_continues_across_a_reexec(masters, domain, freq):
     app = SlowDaemon(masters, domain, f"freq = {freq}")
-    wait_until(lambda: os.path.exists(socket_of(masters)), "no control socket")
     app.request("reexec")
     replace_file(masters.directory / "fail", "")
     app.wait_starts(2)
