@@ -91,7 +91,9 @@ class NotifyPeer:
         self.status, self.phase = earlier.status, earlier.phase
         # The process still pings at the rate that it was started with.
         if self.configured_interval == earlier.configured_interval:
-            self.interval, self.needs_first_ping = earlier.interval, earlier.needs_first_ping
+            self.interval = earlier.interval
+            # After adoption, only the main process is certain to be identified as the sender.
+            self.needs_first_ping = earlier.needs_first_ping or earlier.access_all
 
 
 class NotifyPeerTable:

@@ -59,3 +59,15 @@ def test_shorter_watchdog_does_not_start_before_the_next_ping(masters, puppet):
     assert is_alive(pid)
     puppet.tell("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid
+
+
+@pytest.mark.timing
+def test_watchdog_does_not_start_if_the_sender_may_no_longer_be_accepted(masters, puppet):
+    master = start(masters, puppet, "1h,notify_access=all")
+    puppet.do(master, "barrier", "WATCHDOG_USEC=1500000")
+    masters.write(puppet.line(f"{SMART},watchdog=1h"))
+    pid = reload(master)
+    select.select([], [], [], 2.5)  # the interval must pass without an effect
+    assert is_alive(pid)
+    puppet.tell("notify WATCHDOG=1")
+    assert master.wait_started("puppet") != pid
