@@ -11,7 +11,7 @@ import os
 from lowsuper.cgroup import paths
 from lowsuper.core.base.units import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
 from lowsuper.core.spec.identity import is_same_process
-from lowsuper.linux import procfs
+from lowsuper.linux import proc, procfs
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.native import pid_of
 from lowsuper.linux.pidfd import has_exited, send_signal
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from lowsuper.pidfile.verify import DaemonRecord
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.signals import SignalRecipients
+
+NAMESPACE_INIT_NAME = "lowsuper-nsinit"  # set in csrc/helper/domain/nsinit.c by every release
 
 
 class KillDomainFinder:
@@ -153,6 +155,14 @@ def _leads_session(pid: int) -> bool:
         return False
 
 
+def _is_daemon(init_pid: int) -> bool:
+    """Return whether the init of a pid namespace is the daemon rather than lowsuper's helper."""
+    try:
+        return proc.stat(init_pid).comm != NAMESPACE_INIT_NAME
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def _is_in(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
@@ -234,18 +244,27 @@ class KeeperKillDomain:
         return has_exited(self._pidfd)
 
     def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
-        """Send a stop signal to every process in the domain, except the earlier `recipients`."""
+        """Signal every process in the domain, except the earlier `recipients`."""
         send_signal(self._pidfd, SIGCONT)  # the keeper may be stopped without our knowledge
-        if recipients is None:
-            # A keeper without a master forwards only SIGTERM.
-            send_signal(self._pidfd, SIGKILL if signal == SIGKILL else SIGTERM)
-        else:
+        # Without a master, a shim broadcasts only SIGTERM, and an init only once its child is gone.
+        can_broadcast = self.rung == "shim" and signal == SIGTERM
+        if recipients is not None or (not can_broadcast and self.members()):
             signal_members(self.members, signal, recipients)
+        elif signal == SIGKILL:
+            self.kill()
+        else:  # also the fallback if the kernel does not list children
+            send_signal(self._pidfd, SIGTERM)
 
     def members(self) -> list[int]:
-        """Return the pids of the keeper's visible descendants."""
+        """Return the pids of the daemon's visible processes.
+
+        With `ns_init = false`, the keeper is one of them.
+        """
         pid = pid_of(self._pidfd)
-        return list_descendants(pid) if pid > 0 else []
+        if pid <= 0:
+            return []
+        descendants = list_descendants(pid)
+        return [pid, *descendants] if self.rung == "pidns" and _is_daemon(pid) else descendants
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the domain."""

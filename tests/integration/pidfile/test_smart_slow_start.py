@@ -86,6 +86,22 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
     wait_until(lambda: app.state() == "stopped", "not stopped")
 
 
+@each_domain
+@pytest.mark.parametrize("name", ["TERM", "HUP"])
+@pytest.mark.parametrize("launcher", ["exec sh server.sh", "sh server.sh; exit $?"])
+def test_next_master_stops_a_launch_with_its_stop_signal(masters, domain, name, launcher):
+    trap = f"trap 'echo {name} > received; exit' {name}\n"
+    replace_file(masters.directory / "server.sh", trap + SCRIPT)
+    app = SlowDaemon(masters, domain, "freq = 100ms", f"stopsignal = {name}", script=launcher)
+    app.master.wait_ready()
+    app.master.signal(signal.SIGTERM)
+    app.master.wait()
+    app.master = masters.start(app.config.replace("stop_timeout = 200ms", "stop_timeout = 1h"))
+    app.request("stop", "app")
+    wait_text(masters.directory / "received", f"{name}\n")
+    wait_until(lambda: app.state() == "stopped", "not stopped")
+
+
 @pytest.mark.parametrize("freq", ["50ms", "1h"])
 def test_start_timeout_restarts_a_slow_launch(masters, freq):
     SlowDaemon(masters, "shim", f"freq = {freq}", "start_timeout = 300ms").wait_starts(2)
