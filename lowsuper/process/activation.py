@@ -259,6 +259,8 @@ class SocketActivation:
         except OSError as error:
             has_arrived, is_connected = True, False  # unknown, so assume that it is in use
             self._warn_once(f"{name}: cannot list connections: {error}; idle_stop is delayed")
+        if has_arrived or is_connected:
+            now = self._loop.now()  # the master may have been suspended since `now` was read
         state = idleness.sample(
             self._idle[name],
             now,

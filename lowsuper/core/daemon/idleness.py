@@ -3,6 +3,9 @@
 The master samples the daemon's sockets several times per timeout, and before and after each health
 check. Activity during a check may be the check or a client, so it always delays the stop. To keep
 checks from delaying it forever, they are skipped when they explain all recent activity.
+
+The sockets are briefly unobserved during a sample, a reload and a re-exec. A master that is
+suspended at such a moment misses every connection, so a long-overdue sample counts as activity.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ def sample(
         has_arrived: whether a connection arrived since the last sample.
         is_connected: whether a connection is open now.
     """
-    if has_arrived or is_connected or state.is_busy:
+    is_overdue = now - state.at > timeout // 2
+    if has_arrived or is_connected or state.is_busy or is_overdue:
         state = state.replace(since=now, used=state.used if state.is_checking else now)
     at = min(now + timeout // SAMPLES, state.since + timeout)
     return state.replace(at=at, is_busy=is_connected)

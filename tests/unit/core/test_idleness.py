@@ -34,6 +34,13 @@ def test_timeout_counts_from_the_last_connection():
     assert 141 <= play(arrivals=[61])[0] <= 161
 
 
+def test_overdue_sample_restarts_the_timeout():
+    state = idleness.initial_state(0, TIMEOUT)
+    for now in range(2 * TIMEOUT, 3 * TIMEOUT + 1, TIMEOUT // idleness.SAMPLES):
+        state = idleness.sample(state, now, TIMEOUT, has_arrived=False, is_connected=False)
+        assert idleness.is_idle(state, now, TIMEOUT) == (now == 3 * TIMEOUT)
+
+
 def test_health_checks_do_not_keep_a_daemon_running():
     assert play(checks=range(5, 2000, 5))[0] <= 1.5 * TIMEOUT
 
