@@ -380,6 +380,9 @@ class SmartDaemonRun:
             if group:
                 self._recipients = self._group_recipients(signal)
             signal_non_child(self._pidfd, signal, group=group)
+        elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
+            # A wrapper has outlived the main process, and is now one of the remaining processes.
+            self._launch.signal_remaining(signal, self._recipients if group else None)
         elif self._launch is not None:
             self._launch.signal(signal, group=group, recipients=self._recipients)
         elif self._domain is not None and not self.over:
@@ -398,7 +401,8 @@ class SmartDaemonRun:
         if domain is None or not leads_group(self._pidfd):
             return None
         try:
-            return record_recipients(signal, self.pid, domain.members())
+            pids = domain.members()
+            return record_recipients(signal, self.pid, pids) if pids else None
         except OSError:
             return None  # signalling twice is better than not at all
 

@@ -19,6 +19,7 @@ from lowsuper.core.base.units import SIGCONT, SIGKILL
 from lowsuper.core.events import ExecOk, Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import HANGUP, READ, URGENT
+from lowsuper.linux.native import pid_of
 from lowsuper.linux.pidfd import has_exited, send_signal, signal_non_child
 from lowsuper.process import spawn
 from lowsuper.process.plan import describe_step
@@ -339,7 +340,7 @@ class DaemonRun:
         if self.over:
             return
         if self._main_gone:
-            self._signal_remaining(signal, (self._recipients or recipients) if group else None)
+            self.signal_remaining(signal, (self._recipients or recipients) if group else None)
             return
         if group and self._main_pid:
             self._is_stopping = True
@@ -361,7 +362,8 @@ class DaemonRun:
         elif self._child.channel_fd < 0:
             send_signal(self._child.pidfd, SIGCONT, group=True)
 
-    def _signal_remaining(self, signal: int, recipients: SignalRecipients | None) -> None:
+    def signal_remaining(self, signal: int, recipients: SignalRecipients | None) -> None:
+        """Signal every process in the kill domain, except the earlier `recipients`."""
         if self._child.channel_fd >= 0 and recipients is None:
             spawn.send_signal_all(self._child.channel_fd, signal)
             return
@@ -383,11 +385,15 @@ class DaemonRun:
 
     def members(self) -> list[int]:
         """Return the pids of all visible processes in the kill domain."""
-        if self._child.channel_fd >= 0:
-            from lowsuper.process.signals import list_descendants
+        has_keeper = self._child.channel_fd >= 0
+        if not has_keeper and self._leaf is not None:
+            return self._leaf.members()
+        from lowsuper.process.signals import list_descendants
 
+        if has_keeper:
             return list_descendants(self._child.pid)
-        return [] if self._leaf is None else self._leaf.members()
+        pid = pid_of(self._child.pidfd)  # the init of a pid namespace, with ns_init = false
+        return [pid, *list_descendants(pid)] if pid > 0 else []
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the kill domain."""

@@ -23,6 +23,7 @@ exec sleep 1000
 """
 # Only the first launch crashes, and it leaves a worker behind.
 CRASH = "if mkdir crashed; then sleep 1000 & {}; echo start >> starts; {}; fi\n" + SCRIPT
+WORKER = "trap 'echo TERM > received; exit' TERM; echo ready > worker; while :; do sleep 0.1; done"
 DEAD_PIDFILE = "sh -c 'echo $$' > new; mv new app.pid"
 each_domain = pytest.mark.parametrize("domain", DOMAINS)
 
@@ -30,14 +31,14 @@ each_domain = pytest.mark.parametrize("domain", DOMAINS)
 class SlowDaemon:
     """A master whose daemon `app` writes its pidfile once the file `go` exists."""
 
-    def __init__(self, masters, domain, *lines, script=SCRIPT):
+    def __init__(self, masters, domain, *lines, script=SCRIPT, timeout="200ms"):
         masters.allow_survivors()
         self.masters, self.starts = masters, masters.directory / "starts"
         replace_file(masters.directory / "app.sh", script)
         domain_type, keys = DOMAINS[domain]
         self.config = domain_type_options(domain_type) + (
             "[daemon:app]\ncommand = /bin/sh app.sh\nchdir = {T}\npidfile = {T}/app.pid\n"
-            "max_throttle = 20ms\nstop_timeout = 200ms\n" + "\n".join((keys, *lines, ""))
+            f"max_throttle = 20ms\nstop_timeout = {timeout}\n" + "\n".join((keys, *lines, ""))
         )
         self.master = masters.begin(self.config)
         self.wait_starts(1)
@@ -92,13 +93,30 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
 def test_next_master_stops_a_launch_with_its_stop_signal(masters, domain, name, launcher):
     trap = f"trap 'echo {name} > received; exit' {name}\n"
     replace_file(masters.directory / "server.sh", trap + SCRIPT)
-    app = SlowDaemon(masters, domain, "freq = 100ms", f"stopsignal = {name}", script=launcher)
+    app = SlowDaemon(
+        masters, domain, "freq = 100ms", f"stopsignal = {name}", script=launcher, timeout="1h"
+    )
     app.master.wait_ready()
     app.master.signal(signal.SIGTERM)
     app.master.wait()
-    app.master = masters.start(app.config.replace("stop_timeout = 200ms", "stop_timeout = 1h"))
+    app.master = masters.start(app.config)
     app.request("stop", "app")
     wait_text(masters.directory / "received", f"{name}\n")
+    wait_until(lambda: app.state() == "stopped", "not stopped")
+
+
+@each_domain
+@pytest.mark.parametrize("stop_group", ["true", "false"])
+def test_stop_reaches_a_detached_worker_while_the_launcher_runs(masters, domain, stop_group):
+    replace_file(masters.directory / "worker.sh", WORKER)
+    server = "setsid sh worker.sh &\n" + SCRIPT
+    replace_file(masters.directory / "server.sh", server)
+    launcher = "trap : TERM; sh server.sh; until [ -e received ]; do sleep 0.1; done"
+    app = SlowDaemon(masters, domain, f"stop_group = {stop_group}", script=launcher, timeout="1h")
+    wait_text(masters.directory / "worker", "ready\n")
+    app.finish_start()
+    app.request("stop", "app")
+    wait_text(masters.directory / "received", "TERM\n")
     wait_until(lambda: app.state() == "stopped", "not stopped")
 
 
