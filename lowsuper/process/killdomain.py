@@ -303,7 +303,8 @@ class KillDomainManager:
             raise KernelError("cgroup", EOPNOTSUPP, f"{file} = {spec.cgroup[0].value}", reason)
         if spec.ns_pid:
             return "pidns", NSINIT if spec.ns_init else EXEC
-        if self._tree is None and master.kill_domain == "cgroup":
+        # If every daemon has a pid namespace, no tree was tried, and their commands use a shim.
+        if self._tree is None and self._tried and master.kill_domain == "cgroup":
             raise KernelError("kill-domain", EOPNOTSUPP, "cgroup")
         if self._tree is None or master.kill_domain == "shim":
             return "shim", SHIM

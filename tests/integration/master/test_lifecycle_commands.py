@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.masters import is_alive, need, wait_gone, wait_text
+from tests.support.masters import is_alive, need, needs_root, wait_gone, wait_text
 
 
 @contextmanager
@@ -53,6 +53,21 @@ def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, e
         client.done("stop", "d")
         client.wait("stopped", "d")
     assert trace.read_text() == f"first v\nsecond\nreload v {pid}\nstop v {pid}\npost v\n"
+
+
+@needs_root
+def test_commands_run_if_no_daemon_uses_the_cgroup_kill_domain(masters, trace):
+    keys = """command = sleep 600
+        ns_pid = true
+        pre_start = echo pre >>trace
+        post_stop = echo post >>trace
+        [uwsgi]
+        kill-domain = cgroup"""
+    with start(masters, keys) as (master, client):
+        master.wait_started("d")
+        client.done("stop", "d")
+        client.wait("stopped", "d")
+    assert trace.read_text() == "pre\npost\n"
 
 
 @pytest.mark.parametrize("command", ["false", "/nonexistent", "sleep 600\nstart_timeout = 100ms"])
