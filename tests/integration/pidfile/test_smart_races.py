@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from tests.support.control import Client, socket_of
 from tests.support.masters import (
     DOMAIN_TYPES,
     children_of,
@@ -14,6 +15,7 @@ from tests.support.masters import (
     needs_root,
     send,
     wait_gone,
+    wait_text,
 )
 from tests.support.smart_daemons import wait_until
 
@@ -22,6 +24,17 @@ WAYS = {
     "lowsuper": ("daemonize = true", LEAVES),
     "itself": ("freq = 60", f"echo $$ > {{T}}/web.pid; {LEAVES}"),
 }
+
+# The worker counts its stop signals. Real-time signals are queued, so two cannot merge.
+COUNTER = """
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+if os.fork():
+    print(os.getpid(), file=open("web.pid", "w"), flush=True)
+    time.sleep(1000)
+signal.sigwaitinfo([signal.SIGRTMIN])
+print("twice" if signal.sigtimedwait([signal.SIGRTMIN], 0.5) else "once", file=open("count", "w"))
+"""
 
 FULL = """
 set -e
@@ -113,3 +126,23 @@ def test_daemon_that_ends_before_its_pidfile_is_written_has_its_pid(masters, run
     master = masters.start(domain_type_options(rung) + text)
     wait_until(lambda: master.text.count("web: started, pid ") >= 20, "starts", master=master)
     assert "pid 0" not in master.text
+
+
+@pytest.mark.parametrize("wrapper", ["{} &", "{}; sleep 1000", "{} & exec sleep 1000"])
+@pytest.mark.parametrize("rung", ["cgroup", "shim"])
+def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, rung, wrapper):
+    (masters.directory / "counter.py").write_text(COUNTER)
+    (masters.directory / "web.sh").write_text(wrapper.format("python3 counter.py"))
+    text = "[daemon:web]\ncommand = sh web.sh\nchdir = {T}\npidfile = {T}/web.pid\n"
+    master = masters.start(f"{domain_type_options(rung)}{text}stopsignal = {signal.SIGRTMIN:d}\n")
+    with Client(socket_of(masters)) as client:
+        (daemon,) = client.wait("ready", "web")
+        master.signal(signal.SIGSTOP)
+        send(daemon["pid"], signal.SIGKILL)
+        wait_gone(daemon["pid"])
+        client.send(b'{"do": "stop", "names": ["web"]}\n')
+        master.signal(signal.SIGCONT)
+        assert client.next()["ok"]
+        client.wait("stopped", "web")
+    wait_text(masters.directory / "count", "\\Aonce\n")
+    assert master.stop() == 0
