@@ -10,6 +10,7 @@ the other workloads still run. See workload.py for how to add one.
 from __future__ import annotations
 
 import argparse
+import compileall
 import contextlib
 import importlib
 import os
@@ -101,6 +102,8 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.workloads) - set(names):
         parser.error(f"unknown workload: {', '.join(sorted(unknown))}")
+    # With PYTHONDONTWRITEBYTECODE, every master would otherwise compile the edited modules again.
+    compileall.compile_dir(ROOT / "lowsuper", quiet=2)
     harness.become_subreaper()
     failed = []
     for name in options.workloads:
