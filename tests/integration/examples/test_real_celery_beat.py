@@ -68,8 +68,8 @@ class Machines:
         for number, node in self.nodes.items():
             node.drain()
             for pid in node.family():
-                line = read_line(pid)
-                if b"celery" in line and b"beat" in line:
+                # Setup commands name the test's directory, which contains "celery_beat".
+                if b"celery beat" in read_line(pid).replace(b"\0", b" "):
                     found[number] = pid
         return found
 

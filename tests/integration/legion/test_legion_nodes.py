@@ -167,6 +167,7 @@ def test_stopped_lord_by_etcd_loses_its_daemon_in_time(legion, servers, who):
     legion.journal.check()
 
 
+@pytest.mark.timing  # the successor depends on which node reaches a working etcd member first
 def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, servers):
     begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import zlib
 from pathlib import Path
 
 import pytest
@@ -47,10 +48,11 @@ def file(tmp_path):
     path.write_text("[uwsgi]\nattach-daemon = sleep 1000\n")
     yield path
     # A master that exits this way leaves its daemons' cgroup for the next master to remove.
-    for place in own_cgroup().glob("lowsuper-one-*") if has_cgroups() else ():
-        for directory in (*sorted(place.rglob("*/"), reverse=True), place):
+    if has_cgroups():
+        tree = own_cgroup() / f"lowsuper-one-{zlib.crc32(bytes(path)):08x}"
+        for directory, _, _ in os.walk(tree, topdown=False):
             with contextlib.suppress(OSError):
-                directory.rmdir()
+                Path(directory).rmdir()
 
 
 def test_start_imports_no_heavy_modules(file):
