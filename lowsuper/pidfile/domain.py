@@ -246,7 +246,8 @@ class KeeperKillDomain:
     def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
         """Signal every process in the domain, except the earlier `recipients`."""
         send_signal(self._pidfd, SIGCONT)  # the keeper may be stopped without our knowledge
-        # Without a master, a shim broadcasts only SIGTERM, and an init only once its child is gone.
+        # An orphaned shim relays only SIGTERM to the whole domain. A namespace init relays signals
+        # only to its child while that child runs. So signal directly, unless a shim can relay.
         can_broadcast = self.rung == "shim" and signal == SIGTERM
         if recipients is not None or (not can_broadcast and self.members()):
             signal_members(self.members, signal, recipients)

@@ -381,7 +381,7 @@ class SmartDaemonRun:
                 self._recipients = self._group_recipients(signal)
             signal_non_child(self._pidfd, signal, group=group)
         elif self._exited and not self._exit_posted:
-            pass  # meant for the main process; its exit event will have the remainder signalled
+            pass  # the pending exit event signals the remaining processes; avoid doing it twice
         elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
             self._launch.signal_remaining(signal, self._recipients if group else None)
