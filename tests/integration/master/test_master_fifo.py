@@ -1,5 +1,6 @@
 """Master FIFO commands, invalid input and slots."""
 
+import errno
 import os
 import socket
 import stat
@@ -7,6 +8,7 @@ import stat
 import pytest
 
 from tests.support.masters import is_alive, wait_file, wait_match, wait_text
+from tests.support.smart_daemons import wait_until
 
 
 def start(masters, extra=""):
@@ -22,6 +24,21 @@ def write(path, text):
         os.write(fd, text)
     finally:
         os.close(fd)
+
+
+def write_when_open(path, text):
+    """Write to a FIFO that the master has yet to create and then open."""
+
+    def try_write():
+        try:
+            write(path, text)
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ENXIO):
+                return False
+            raise
+        return True
+
+    wait_until(try_write, f"{path} has no reader")
 
 
 @pytest.fixture
@@ -141,8 +158,7 @@ def test_slots_are_switched(masters, fifo):
     other = masters.directory / "fifo1"
     assert not other.exists()
     write(fifo, b"1")
-    wait_file(other)
-    write(other, b"s")
+    write_when_open(other, b"s")
     master.wait_line("one: up")
     # The first FIFO no longer has a reader.
     with pytest.raises(OSError, match="No such device or address"):
@@ -195,5 +211,5 @@ def test_reload_switches_to_new_fifo(masters, fifo):
     masters.write("master-fifo = {T}/other\nattach-daemon2 = cmd=sleep 1000,name=one\n")
     write(fifo, b"r")
     master.wait_line("reloaded")
-    write(wait_file(masters.directory / "other", 5), b"q")
+    write_when_open(masters.directory / "other", b"q")
     assert master.wait() == 0

@@ -14,7 +14,6 @@ from tests.support.masters import (
     needs_root,
     quote,
     send,
-    wait_file,
     wait_text,
 )
 
@@ -425,6 +424,6 @@ def test_child_that_a_hook_leaves_running_lives_on(masters):
         + ONE
     )
     assert master.has_said("exec-as-root: .*: left background processes")
-    wait_file(pid_file)
+    pid = int(wait_text(pid_file, r"(\d+)\n")[1])
     assert master.stop() == 0
-    assert is_alive(int(pid_file.read_text()))
+    assert is_alive(pid)
