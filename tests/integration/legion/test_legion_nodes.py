@@ -167,13 +167,13 @@ def test_stopped_lord_by_etcd_loses_its_daemon_in_time(legion, servers, who):
     legion.journal.check()
 
 
-@pytest.mark.timing  # the successor depends on which node reaches a working etcd member first
 def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, servers):
     begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)
     legion.wire.isolate(1)
     legion.journal.wait(count + 1, 3 * TAKEOVER)
-    assert legion.lord() == 2
+    # An etcd member is isolated too. Node 2 loses its head start if etcd is slow to recover.
+    assert legion.lord() in (2, 3)
     legion.journal.check()
 
 
