@@ -44,7 +44,11 @@ OF_UWSGI = {
 def connect(path):
     made = socket.socket(socket.AF_UNIX)
     made.settimeout(DEADLINE)
-    made.connect(str(path))
+    try:
+        made.connect(str(path))
+    except OSError:
+        made.close()
+        raise
     return made
 
 

@@ -144,9 +144,11 @@ def test_remaining_processes_that_ignore_sigterm_are_killed(command, place, tmp_
 
 def test_processes_that_are_not_below_it_are_left_alone(command, still):
     with subprocess.Popen([still]) as other:
-        assert subprocess.run([*command, "sh", "-c", "(sleep 99 &)"], check=False).returncode == 0
-        assert other.poll() is None
-        other.kill()
+        try:
+            subprocess.run([*command, "sh", "-c", "(sleep 99 &)"], check=True, timeout=DEADLINE)
+            assert other.poll() is None
+        finally:
+            other.kill()
 
 
 def test_command_gets_the_signals_as_they_were(command):

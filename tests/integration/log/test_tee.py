@@ -270,14 +270,18 @@ def test_output_to_a_journal_socket_is_also_kept_in_memory(masters, shell):
 
 def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_path):
     talk = "test -t 1 && test -t 2 && stty size <&1; echo said; exec sleep 1000"
+    os.mkfifo(go := tmp_path / "go")
     path = masters.write(
         f"attach-daemon2 = name=web,cmd=sh -c '{talk}'\n"
-        "attach-daemon2 = name=slow,cmd=sh -c 'printf begun; exec sleep 1000'\n"
+        f"attach-daemon2 = name=slow,cmd=sh -c 'read x < {go}; printf begun; exec sleep 1000'\n"
         "attach-daemon2 = name=last,cmd=sh -c 'echo done; exec sleep 1000',after=slow\n"
     )
     with shell.terminal(str(path), columns=80) as terminal:
-        all_said = ("ready: 3 ", "web  .*24 73", "web  .*said", "last .*done", "slow .*begun")
+        all_said = ("ready: 3 ", "web  .*24 73", "web  .*said", "last .*done")
         seen = terminal.wait_text("".join(f"(?=[^\0]*{each})" for each in all_said))
+        # A line that the master logs at the same moment could follow the partial line directly.
+        go.write_text("\n")
+        seen += terminal.wait_text("slow .*begun")
         assert shell.pipe("logs", "web").stdout == "24 73\nsaid\n"
         assert shell.pipe("shutdown").returncode == 0
         code, rest = terminal.wait()

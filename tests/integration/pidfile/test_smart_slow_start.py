@@ -111,7 +111,7 @@ def test_stop_reaches_a_detached_worker_while_the_launcher_runs(masters, domain,
     replace_file(masters.directory / "worker.sh", WORKER)
     server = "setsid sh worker.sh &\n" + SCRIPT
     replace_file(masters.directory / "server.sh", server)
-    launcher = "trap : TERM; sh server.sh; until [ -e received ]; do sleep 0.1; done"
+    launcher = "trap : TERM; sh server.sh; until [ -s received ]; do sleep 0.1; done"
     app = SlowDaemon(masters, domain, f"stop_group = {stop_group}", script=launcher, timeout="1h")
     wait_text(masters.directory / "worker", "ready\n")
     app.finish_start()
