@@ -234,7 +234,7 @@ def _format_pidfile_failure(event: log_events.PidfileWaitFailed) -> str:
     if event.launcher_status is not None:
         launcher = f"the start command {format_status(event.launcher_status)}"
     elif event.has_processes:
-        launcher = "the start command is still running"
+        launcher = "the start command or a child process is still running"
         if event.detail.endswith(log_events.PIDFILE_MISSING):
             launcher += " (set daemonize = true to let lowsuper write the pidfile)"
     else:

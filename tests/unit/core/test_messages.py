@@ -319,8 +319,8 @@ LINES = [
     (
         PidfileWaitFailed("web", "the pidfile /x.pid is empty", None, 10 * SECOND, True, None),
         (
-            "web: not ready after 10 s: the pidfile /x.pid is empty; the start command is still"
-            " running; stopping its remaining processes"
+            "web: not ready after 10 s: the pidfile /x.pid is empty; the start command or a"
+            " child process is still running; stopping its remaining processes"
         ),
     ),
     (
