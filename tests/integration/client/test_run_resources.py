@@ -21,6 +21,7 @@ run-env = OWN=%(run-address) %(run-dir)
 [daemon:other]
 command = sh -c "echo $WEB; exec sleep 1000"
 env = WEB=%(port:web)
+ready = log:[0-9]+
 
 [daemon:web]
 command = python3 -c "import socket; s = socket.socket(fileno=3); s.accept(); s.accept()"

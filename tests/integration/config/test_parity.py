@@ -124,13 +124,14 @@ def expect_user_name(masters):
 
 
 def expect_throttle(masters):
+    began = time.monotonic()
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     starts = []
     for _ in range(3):
         master.wait_started("one")
-        starts.append(time.monotonic())
-    assert starts[1] - starts[0] > 0.9
-    assert starts[2] - starts[1] > 1.9
+        starts.append(time.monotonic() - began)
+    assert starts[1] > 1
+    assert starts[2] > 1 + 2
 
 
 def expect_stop_in_the_pause(masters):

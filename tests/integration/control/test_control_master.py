@@ -246,10 +246,11 @@ def test_reload_answers_when_the_files_are_read(masters):
 def test_daemon_that_was_found_running_has_its_cgroup(masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     masters.allow_survivors()
-    masters.start(sleeper("web", pidfile="{T}/web.pid", daemonize="true"))
+    master = masters.start(sleeper("web", pidfile="{T}/web.pid", daemonize="true"))
     with Client(socket_of(masters)) as client:
         before = client.daemon("web")
         client.done("reload")
+        master.wait_line("reloaded")
         web = client.daemon("web")
     assert (web["pid"], web["run"]) == (before["pid"], before["run"] + 1)
     assert web["leaf"] == before["leaf"]

@@ -572,6 +572,7 @@ sys.exit(code)
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.timing
 def test_status_of_a_thousand_daemons_is_quick(runtime):
     # The target is 2.5, measured by `figure_status.py`. Allow for concurrent tests here.
     nothing, status = measure_status(runtime, PROGRAM, rounds=5)

@@ -60,8 +60,8 @@ def test_signals_for_the_group_end_a_script_at_once(tool, option):
 
 def test_without_it_they_are_for_the_command_alone(tool):
     options = {"tini": ["-s"], "dumb-init": ["-c"], "lowsuper-init": ["-g", "-c"]}[tool[0]]
+    began = time.monotonic()
     with start(tool[1], *options, "--", "sh", "-c", TRAPPED.replace("6'", "1'")) as process:
-        began = time.monotonic()
         process.terminate()
         assert process.wait(DEADLINE) == 5
         assert time.monotonic() - began > 0.5

@@ -92,6 +92,7 @@ def test_reload_start_time_and_completion_are_reported(masters, manager):
     master.wait_line("keeping the current one")
 
 
+@pytest.mark.timing
 def test_watchdog_pings_are_sent_at_half_the_interval(masters):
     manager = Manager(masters.directory / "manager", WATCHDOG_USEC="200000")
     try:

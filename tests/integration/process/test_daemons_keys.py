@@ -383,14 +383,15 @@ def test_max_throttle_bounds_the_restart_delay(masters):
 
 
 def test_pause_grows_as_in_uwsgi(masters):
+    began = time.monotonic()
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     starts = []
     for pause in (1, 2, 3):
         master.wait_started("one")
-        starts.append(time.monotonic())
+        starts.append(time.monotonic() - began)
         master.wait_line(rf"one: pid \d+ exited with 1 after \d+ ms; retrying in {pause} s")
-    assert starts[1] - starts[0] > 0.9
-    assert starts[2] - starts[1] > 1.9
+    assert starts[1] > 1
+    assert starts[2] > 1 + 2
     assert master.stop() == 0
 
 

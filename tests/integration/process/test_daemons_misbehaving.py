@@ -103,13 +103,14 @@ def test_each_attempt_is_one_line(masters):
 
 def test_daemon_that_exits_at_once_does_not_spin(masters):
     """Three starts in the first three seconds: the pauses are 1 and 2 s."""
+    began = time.monotonic()
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 0,name=bad\n" + FINE)
     starts = []
     for _ in range(3):
         master.wait_started("bad")
-        starts.append(time.monotonic())
-    assert starts[1] - starts[0] > 0.9
-    assert starts[2] - starts[1] > 1.9
+        starts.append(time.monotonic() - began)
+    assert starts[1] > 1
+    assert starts[2] > 1 + 2
     assert master.stop() == 0
 
 

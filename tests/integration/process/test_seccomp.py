@@ -25,8 +25,8 @@ pytestmark = [
 ]
 
 TRY = (
-    '$| = 1; print "ANSWERS"; for (@ARGV) { $! = 0; syscall($_, 0, 0, 0, 0, -1); print " ", $!+0 }'
-    ' print "\\n"; sleep 1000'
+    'for (@ARGV) { $! = 0; syscall($_, 0, 0, 0, 0, -1); $line .= " " . ($!+0) }'
+    ' $| = 1; print "ANSWERS$line\\n"; sleep 1000'
 )
 """Says, in Perl, what the kernel answers to calls with arguments that are never right."""
 TRIED = ("kexec_load", "clone3", "unshare", "setns", "listns")
