@@ -15,7 +15,15 @@ from time import monotonic_ns
 import lowsuper
 from lowsuper.control import config_reader
 from lowsuper.control.difference import describe_changes
-from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, TIMEOUT, RequestError, success_response
+from lowsuper.control.protocol import (
+    FAILED,
+    NOT_POSSIBLE,
+    READY,
+    RUNNING,
+    TIMEOUT,
+    RequestError,
+    success_response,
+)
 from lowsuper.control.server import FORWARD, LATER, PARK, TIMER_PREFIX, timestamp_fields
 from lowsuper.control.worker import (
     ReloadResult,
@@ -157,7 +165,7 @@ class OuterRequestHandler:
                 return self._apply(connection)
             case "reload" if not request.names:
                 return self._reload(request, connection)
-            case "wait" if self._is_creating:
+            case "wait" if self._must_hold(request):
                 return self._wait(request, connection)
             case "shutdown":
                 return self._shutdown(request, connection)
@@ -234,12 +242,20 @@ class OuterRequestHandler:
     def _is_creating(self) -> bool:
         return not self._outer.is_open and self._outer.phase not in ("stopping", "ended")
 
+    def _must_hold(self, request: ControlRequest) -> bool:
+        """Return whether a `wait` request is for a jail that does not exist yet.
+
+        During a reload, the daemons of the old jail can still stop, but they never start again.
+        """
+        awaits_start = request.goal in (RUNNING, READY)
+        return self._is_creating or (awaits_start and self._outer.phase == "reloading")
+
     def wake_waiters(self) -> None:
         """Resume requests once the jail has been created, or never will be."""
         if self._has_setup_result:
             for connection in self._setup_waiters:
                 connection.wake()
-        if not self._is_creating:
+        if not self._is_creating and self._outer.phase != "reloading":
             for connection in self._waiters:
                 connection.wake()
 
@@ -253,7 +269,7 @@ class OuterRequestHandler:
             self._loop.set_timer(timer, deadline, connection.wake)
         self._waiters.add(connection)
         try:
-            while self._is_creating:
+            while self._must_hold(request):
                 if deadline is not None and monotonic_ns() >= deadline:
                     reason = "timed out waiting for the jail to be created"
                     raise RequestError(TIMEOUT, self._add_setup_failure(reason))

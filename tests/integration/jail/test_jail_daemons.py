@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.control import Client
 from tests.support.descriptors import read_idle_fds
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import (
@@ -72,6 +73,25 @@ def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path
         code = subprocess.call(command("wait", "a", "--timeout", "0.5"), timeout=DEADLINE)
         gate.write_text("")
     assert (code, patient.returncode) == (124, 0)
+
+
+@pytest.mark.parametrize("condition", ["running", "ready"])
+@pytest.mark.parametrize("then", ["recreate", "shut down"])
+def test_wait_during_a_reload_refers_to_the_new_jail(masters, jail, tmp_path, condition, then):
+    trap = 'trap "until [ -e /go ]; do sleep 0.05; done; exit" TERM'
+    script = f"{trap}; echo trapped; while :; do sleep 0.05; done"
+    master = masters.start(f"{jail}[daemon:a]\ncommand = sh -c '{script}'\nstop_timeout = 1h\n")
+    master.wait_output("trapped")
+    path = str(tmp_path / "control")
+    with Client(path) as client, Client(path) as early, Client(path) as patient:
+        client.done("reload")
+        patient.send(b'{"do":"wait","names":["a"],"for":"%s"}\n' % condition.encode())
+        assert early.refused("wait", "a", timeout=0.2, **{"for": condition})[0] == "timeout"
+        if then == "shut down":
+            client.done("shutdown", wait=False)
+        (tmp_path / "root/go").touch()
+        response = patient.next()  # None if the master has exited
+        assert bool(response and response["ok"]) is (then == "recreate"), response
 
 
 @pytest.mark.parametrize("extra", ["", "namespace-user = true", "uid = web", "unshare = cgroup"])
