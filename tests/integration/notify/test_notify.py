@@ -277,6 +277,7 @@ def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, pup
 # Watchdogs.
 
 
+@pytest.mark.timing  # the daemon must start within the watchdog timeout
 def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1500ms,stopsignal=TERM")
     for _ in range(8):
@@ -307,6 +308,7 @@ def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master.wait_line("puppet: pid .* sent no watchdog ping for 1")
 
 
+@pytest.mark.timing  # the daemon must start within the watchdog timeout
 @pytest.mark.parametrize("text", ["STOPPING=1", "WATCHDOG_USEC=0"])
 def test_disabled_watchdog_does_not_expire(open_masters, puppet, text):
     master = begin(open_masters, puppet, "watchdog=1500ms")

@@ -47,8 +47,8 @@ from tests.support.smart_daemons import (
 pytestmark = needs_root
 
 DAEMON = 1  # uid of the user `daemon`, whose processes the user nobody may not signal
-AT_ONCE = 0.5
-"""Seconds within which the plain daemon must be back; it takes some ms, but machines are busy."""
+AT_ONCE = 2.0
+"""Seconds allowed for a restart. A FIFO or a lease would block the master for much longer."""
 
 
 class Scene:
@@ -494,7 +494,7 @@ def test_flood_of_events(scene):
             with contextlib.suppress(AssertionError):
                 scene.master.wait_line("never said", timeout=0.1)
         used = (cpu_of(scene.master.pid) - before) / (time.monotonic() - began)
-    assert slowest < AT_ONCE
+    assert slowest < 0.5
     assert used < 0.3, f"the master uses {used:.0%} of a processor"
     # The last state counts, flood or not.
     scene.put(f"{scene.pid}\n")

@@ -139,10 +139,11 @@ def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
     kill_all([pid])
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)  # we stand in for an init, which reaps
-    # If lowsuper writes the pidfile, it does not wait for the exit status, which may be late.
-    how = r"(?:was killed by SIGKILL \(9\)|ended)" if kind == "smart2" else r"was killed .*\(9\)"
-    master.wait_line(rf"web: pid {pid} {how} after ")
+    # The master waits only briefly for the exit status, and logs a late one separately.
+    master.wait_line(rf"web: pid {pid} (?:was killed by SIGKILL \(9\)|ended) after ")
     assert master.wait_started("web") != pid
+    if kind != "smart2":
+        wait_until(lambda: master.has_said(rf"pid {pid} was killed by SIGKILL"), "no exit status")
     case.wait_ups(2)
 
 
