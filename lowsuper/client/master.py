@@ -256,6 +256,18 @@ class Client:
         with self.open_another() as connection:
             return connection.request(do, patience=timeout, meanwhile=meanwhile)
 
+    def _reconnect_to_jail(self) -> None:
+        """Replace the connection to a jailed master, since it closes when the jail is recreated.
+
+        If the master has no jail or is unreachable, the old connection remains.
+        """
+        try:
+            with self.open_another() as other:
+                if other._connection.pid == self._connection.pid and other.hello().get("jail"):
+                    self._connection, other._connection = other._connection, self._connection
+        except ClientError:
+            return
+
     # Actions.
 
     def start(
@@ -350,6 +362,7 @@ class Client:
             self.request("reload", patience=None, names=_list(names))
         else:
             self._config_request("reload")
+            self._reconnect_to_jail()
 
     def apply(
         self,
@@ -464,6 +477,8 @@ class Client:
             kill: Send SIGKILL immediately instead of stopping gracefully.
             wait: Block until the master has exited.
         """
+        if self.fileno() >= 0 and self._connection.wait_readable(0):
+            self._reconnect_to_jail()  # or end of file would look like a completed shutdown
         if not wait:
             self.request("shutdown", kill=kill)
             return
