@@ -74,6 +74,10 @@ if TYPE_CHECKING:
         def is_open(self) -> bool:
             """Whether a jailed master is available to accept forwarded clients."""
 
+        @property
+        def has_pending_reload(self) -> bool:
+            """Whether a reload has been requested and has not yet removed the current jail."""
+
         def preview(self) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
@@ -143,7 +147,7 @@ class OuterRequestHandler:
     def __init__(self, loop: EventLoop, outer: OuterProcessView, name: str) -> None:
         """Create the handler for the instance `name`."""
         self._loop, self._outer, self._name = loop, outer, name
-        self._waiters: set[ClientConnection] = set()  # waiting for the jail to be created
+        self._waiters: dict[ClientConnection, ControlRequest] = {}  # see `_must_hold`
         self._workers = WorkerPool(loop)
         self._reload_waiters = ReloadWaiters()
         self._setup_waiters: set[ClientConnection] = set()  # waiting for the result of a setup
@@ -248,15 +252,15 @@ class OuterRequestHandler:
         During a reload, the daemons of the old jail can still stop, but they never start again.
         """
         awaits_start = request.goal in (RUNNING, READY)
-        return self._is_creating or (awaits_start and self._outer.phase == "reloading")
+        return self._is_creating or (awaits_start and self._outer.has_pending_reload)
 
     def wake_waiters(self) -> None:
         """Resume requests once the jail has been created, or never will be."""
         if self._has_setup_result:
             for connection in self._setup_waiters:
                 connection.wake()
-        if not self._is_creating and self._outer.phase != "reloading":
-            for connection in self._waiters:
+        for connection, request in self._waiters.items():
+            if not self._must_hold(request):
                 connection.wake()
 
     def _wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -267,7 +271,7 @@ class OuterRequestHandler:
         deadline = None if request.timeout is None else monotonic_ns() + request.timeout
         if deadline is not None:
             self._loop.set_timer(timer, deadline, connection.wake)
-        self._waiters.add(connection)
+        self._waiters[connection] = request
         try:
             while self._must_hold(request):
                 if deadline is not None and monotonic_ns() >= deadline:
@@ -275,7 +279,7 @@ class OuterRequestHandler:
                     raise RequestError(TIMEOUT, self._add_setup_failure(reason))
                 yield PARK
         finally:
-            self._waiters.remove(connection)
+            del self._waiters[connection]
             self._loop.cancel_timer(timer)
         if deadline is not None:
             remaining = max(deadline - monotonic_ns(), 0) / SECOND

@@ -70,6 +70,10 @@ class JailReady(Record):
     """The jailed master has started every daemon once."""
 
 
+class JailReloadable(Record):
+    """The jailed master is only waiting for daemons to become ready, which may take forever."""
+
+
 class JailReloadRequested(Record):
     """A process inside the jail requested a reload."""
 
@@ -164,6 +168,7 @@ class JailState(Record):
     hook: Hook | None = None  # currently running
     master_started: bool = False  # the jailed master was allowed to start
     ready: bool = False  # the jailed master has started every daemon
+    reloadable: bool = False  # a reload would not interrupt the jail's startup
     announced: bool = False
     stops: int = 0  # number of stop requests
     spawns: int = 0  # starts that count towards the restart delay
@@ -182,7 +187,13 @@ if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction, MasterEvent
 
     JailEvent = (
-        JailEntered | JailReady | JailReloadRequested | JailExiting | JailExited | JailTimerExpired
+        JailEntered
+        | JailReady
+        | JailReloadable
+        | JailReloadRequested
+        | JailExiting
+        | JailExited
+        | JailTimerExpired
     )
     Event = MasterEvent | JailEvent | NetworkCreated | NetworkRemoved
     JailAction = (
@@ -270,6 +281,8 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _advance(spec, state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
+        case JailReloadable():
+            return _allow_reloads(spec, state, now)
         case JailExiting(code=code, shared=shared) if state.goal == STOP or (
             state.goal == RUN and _is_final(spec, state, JailExited(0, code, shared=shared))
         ):
@@ -336,6 +349,7 @@ def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     state = state.replace(
         phase=ALIVE,
         ready=False,
+        reloadable=False,
         created_at=now,
         spawns=state.spawns + 1,
         creations=state.creations + 1,
@@ -458,7 +472,7 @@ def _reload(spec: MasterSpec, state: JailState, reason: str, brutal: bool, now: 
     if spec.exit_on_reload:
         return _stop(state, SIGTERM, f"{reason} with exit-on-reload", now)
     busy = state.goal == RELOAD or state.phase == PREPARING or state.deferred_exit is not None
-    if busy or (state.phase == ALIVE and not state.ready):
+    if busy or (state.phase == ALIVE and not state.reloadable):
         return state.replace(deferred_reload=reason, brutal=state.brutal or brutal), ()
     bucket, delay = take_token(state.bucket, now)
     if delay and state.phase == ALIVE:  # in other phases the timer is taken and no daemon runs
@@ -488,11 +502,16 @@ def _loaded(spec: MasterSpec, state: JailState, now: Ns) -> Result:
 
 def _ready(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     actions: tuple[Action, ...] = () if state.announced else (AnnounceReady(),)
-    state = state.replace(ready=True, announced=True)
-    if not state.deferred_reload or state.goal != RUN:
-        return state, actions
-    state, more = _reload(spec, state, state.deferred_reload, state.brutal, now)
+    state, more = _allow_reloads(spec, state.replace(ready=True, announced=True), now)
     return state, (*actions, *more)
+
+
+def _allow_reloads(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    """Stop deferring reloads of this jail, and start the deferred one."""
+    state = state.replace(reloadable=True)
+    if not state.deferred_reload or state.goal != RUN:
+        return state, ()
+    return _reload(spec, state, state.deferred_reload, state.brutal, now)
 
 
 def _network_created(spec: MasterSpec, state: JailState, problem: str, now: Ns) -> Result:

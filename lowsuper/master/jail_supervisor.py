@@ -126,6 +126,7 @@ class JailSupervisor:
         self._interfaces = MasterInterfaces(
             self._runtime, log, self, instance_lock, spec, find_jail=self._find_jail
         )
+        self._is_loading = False
         self._reloader = ConfigReloader(
             self._loop,
             log,
@@ -181,6 +182,8 @@ class JailSupervisor:
             now = self._loop.now()
             if isinstance(event, lifecycle.JailExited) and self._state.goal == lifecycle.RUN:
                 self._record_setup(self._state.failure or event.failure or "jail setup failed")
+            elif isinstance(event, ConfigReloaded | ConfigRejected):
+                self._is_loading = False
             self._state, actions = lifecycle.step(self._spec, self._state, event, now)
             for action in actions:
                 try:
@@ -262,6 +265,8 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailEntered())
             case ["ready"]:
                 self._queue.append(lifecycle.JailReady())
+            case ["reloadable"]:
+                self._queue.append(lifecycle.JailReloadable())
             case ["reload"]:
                 self._queue.append(lifecycle.JailReloadRequested())
             case ["applied"]:  # a restarted jail must use the applied configuration too
@@ -357,7 +362,7 @@ class JailSupervisor:
                     lambda problem: self._queue.append(lifecycle.NetworkRemoved(problem))
                 )
             case LoadConfig():
-                self._reloader.start(self._spec, {each.name: each for each in self._spec.daemons})
+                self._load_config()
             case AnnounceReady():
                 from lowsuper.master.release import finish_startup
 
@@ -491,6 +496,10 @@ class JailSupervisor:
                     "keeps using the old file"
                 )
 
+    def _load_config(self) -> None:
+        self._is_loading = True
+        self._reloader.start(self._spec, {each.name: each for each in self._spec.daemons})
+
     def _prepare_reload(self, spec: MasterSpec) -> None:
         """Check a new configuration against the host, then update the jail's cgroup."""
         from lowsuper.check.jail import validate_replacement
@@ -621,6 +630,13 @@ class JailSupervisor:
     def is_open(self) -> bool:
         """Whether the master in the jail can accept requests."""
         return self._jail_process is not None and self._state.master_started
+
+    @property
+    def has_pending_reload(self) -> bool:
+        """Whether a reload has been requested and has not yet removed the current jail."""
+        state = self._state
+        is_requested = self._is_loading or bool(state.deferred_reload)
+        return state.goal == lifecycle.RELOAD or (state.goal == lifecycle.RUN and is_requested)
 
     def post_master(self, event: Event) -> None:
         """Queue an event for the jail's state machine."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.master import STOPPING, is_replacing
+from lowsuper.core.master import STOPPING, is_replacing, only_awaits_readiness
 from lowsuper.core.pacing import EventPacer
 from lowsuper.master.effects import FatalMasterError
 
@@ -22,6 +22,7 @@ class MainLoop:
     def __init__(self, master: MasterProcess) -> None:
         self._master, self._supervisor = master, master.supervisor
         self._pacer = EventPacer()
+        self._has_allowed_reloads = False
 
     def run(self) -> int:
         """Run the event loop until the master has stopped, and return the exit code.
@@ -79,12 +80,21 @@ class MainLoop:
             attempt(self._master.runs.table.release_batch)
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
+            if self._master.jail_channel is not None and not self._has_allowed_reloads:
+                attempt(self._allow_jail_reloads)
         phase = self._supervisor.master.phase
         self._master.domains.is_shutting_down = phase == STOPPING
         if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
+
+    def _allow_jail_reloads(self) -> None:
+        """Notify the outer process once the startup is only waiting for daemons to become ready."""
+        channel, supervisor = self._master.jail_channel, self._supervisor
+        if channel is not None and only_awaits_readiness(supervisor.master, supervisor.states):
+            channel.send("reloadable")
+            self._has_allowed_reloads = True
 
     def _finish_alerts(self) -> None:
         """Let the pending alerts finish, unless another event, such as a signal, arrives."""

@@ -15,7 +15,7 @@ from lowsuper.core.master.dependencies import (
     is_ready,
 )
 from lowsuper.core.master.phases import SIGNAL_NAMES, awaits_state_changes, has_dispatch, step
-from lowsuper.core.master.reconfigure import is_replacing
+from lowsuper.core.master.reconfigure import is_replacing, only_awaits_readiness
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, MasterState
 
 __all__ = [
@@ -34,5 +34,6 @@ __all__ = [
     "is_inactive",
     "is_ready",
     "is_replacing",
+    "only_awaits_readiness",
     "step",
 ]

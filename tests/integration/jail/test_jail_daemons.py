@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import lowsuper
 from tests.support.control import Client
 from tests.support.descriptors import read_idle_fds
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
@@ -92,6 +93,41 @@ def test_wait_during_a_reload_refers_to_the_new_jail(masters, jail, tmp_path, co
         (tmp_path / "root/go").touch()
         response = patient.next()  # None if the master has exited
         assert bool(response and response["ok"]) is (then == "recreate"), response
+
+
+def test_wait_includes_a_deferred_reload(masters, jail, tmp_path):
+    os.mkfifo(gate := tmp_path / "gate")
+    master = masters.start(jail + DAEMON)
+    masters.write(f"{jail}exec-pre-jail = cat {gate}\n{DAEMON}")
+    with lowsuper.connect(str(tmp_path / "control")) as client:
+        client.reload()
+        with gate.open("w"):  # the second jail is being created
+            masters.write(jail + DAEMON.replace(":a", ":third"))
+            master.signal(signal.SIGHUP)
+        assert list(client.wait("third", timeout=DEADLINE)) == ["third"]
+
+
+def test_daemon_that_never_becomes_ready_does_not_block_a_reload(masters, jail, tmp_path):
+    unready = f"{jail}{DAEMON}ready = notify\n"
+    master = masters.begin(unready)
+    for text in (unready, jail + DAEMON):  # during the startup, and then during a reload
+        master.wait_started("a")
+        masters.write(text)
+        with Client(str(tmp_path / "control")) as client:
+            client.done("reload")
+    assert master.wait_ready().stop() == 0
+
+
+def test_python_client_outlives_the_jail(masters, jail, command, tmp_path):
+    master = masters.start(jail + DAEMON)
+    with lowsuper.connect(str(tmp_path / "control")) as client:
+        for _ in range(2):
+            assert client.status()["a"].pid
+            client.reload()
+            client.wait("a", timeout=DEADLINE)
+        subprocess.run(command("reload"), check=True, timeout=DEADLINE)
+        client.shutdown()
+    assert master.wait() == 0
 
 
 @pytest.mark.parametrize("extra", ["", "namespace-user = true", "uid = web", "unshare = cgroup"])
