@@ -71,7 +71,9 @@ class JailReady(Record):
 
 
 class JailReloadable(Record):
-    """The jailed master is only waiting for daemons to become ready, which may take forever."""
+    """The jailed master began or ceased to wait only for readiness, which may take forever."""
+
+    is_reloadable: bool
 
 
 class JailReloadRequested(Record):
@@ -281,8 +283,10 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _advance(spec, state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
-        case JailReloadable():
+        case JailReloadable(is_reloadable=True):
             return _allow_reloads(spec, state, now)
+        case JailReloadable():
+            return state.replace(reloadable=state.ready), ()
         case JailExiting(code=code, shared=shared) if state.goal == STOP or (
             state.goal == RUN and _is_final(spec, state, JailExited(0, code, shared=shared))
         ):

@@ -265,8 +265,8 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailEntered())
             case ["ready"]:
                 self._queue.append(lifecycle.JailReady())
-            case ["reloadable"]:
-                self._queue.append(lifecycle.JailReloadable())
+            case ["reloadable", flag]:
+                self._queue.append(lifecycle.JailReloadable(flag == "1"))
             case ["reload"]:
                 self._queue.append(lifecycle.JailReloadRequested())
             case ["applied"]:  # a restarted jail must use the applied configuration too

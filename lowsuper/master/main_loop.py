@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.master import STOPPING, is_replacing, only_awaits_readiness
+from lowsuper.core.daemon import Up
+from lowsuper.core.master import BOOTING, STOPPING, is_replacing, only_awaits_readiness
 from lowsuper.core.pacing import EventPacer
 from lowsuper.master.effects import FatalMasterError
 
@@ -22,7 +23,7 @@ class MainLoop:
     def __init__(self, master: MasterProcess) -> None:
         self._master, self._supervisor = master, master.supervisor
         self._pacer = EventPacer()
-        self._has_allowed_reloads = False
+        self._is_reloadable = False  # as last reported to the outer process of the jail
 
     def run(self) -> int:
         """Run the event loop until the master has stopped, and return the exit code.
@@ -80,8 +81,8 @@ class MainLoop:
             attempt(self._master.runs.table.release_batch)
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
-            if self._master.jail_channel is not None and not self._has_allowed_reloads:
-                attempt(self._allow_jail_reloads)
+            if self._master.jail_channel is not None and supervisor.master.phase == BOOTING:
+                attempt(self._report_reloadable)
         phase = self._supervisor.master.phase
         self._master.domains.is_shutting_down = phase == STOPPING
         if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
@@ -89,12 +90,19 @@ class MainLoop:
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
 
-    def _allow_jail_reloads(self) -> None:
-        """Notify the outer process once the startup is only waiting for daemons to become ready."""
+    def _report_reloadable(self) -> None:
+        """Report whether the jail's startup only awaits readiness, so that a reload may begin.
+
+        A oneshot daemon, such as a database migration, is allowed to finish first.
+        """
         channel, supervisor = self._master.jail_channel, self._supervisor
-        if channel is not None and only_awaits_readiness(supervisor.master, supervisor.states):
-            channel.send("reloadable")
-            self._has_allowed_reloads = True
+        is_reloadable = only_awaits_readiness(supervisor.master, supervisor.states) and not any(
+            isinstance(state, Up) and not state.ready and supervisor.specs[name].kind == "oneshot"
+            for name, state in supervisor.states.items()
+        )
+        if channel is not None and is_reloadable != self._is_reloadable:
+            channel.send("reloadable", str(int(is_reloadable)))
+            self._is_reloadable = is_reloadable
 
     def _finish_alerts(self) -> None:
         """Let the pending alerts finish, unless another event, such as a signal, arrives."""

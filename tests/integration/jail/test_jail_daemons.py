@@ -118,6 +118,22 @@ def test_daemon_that_never_becomes_ready_does_not_block_a_reload(masters, jail, 
     assert master.wait_ready().stop() == 0
 
 
+def test_reload_lets_a_oneshot_daemon_finish(masters, jail, tmp_path):
+    script = "echo began; until [ -e /go ]; do sleep 0.05; done; echo finished"
+    job = f"[daemon:job]\ntype = oneshot\ncommand = sh -c '{script}'\nrequires = a\n"
+    master = masters.begin(f"{jail}{DAEMON}ready = exec:/bin/sleep 0.2\n{job}")
+    master.wait_output("began")
+    with Client(str(tmp_path / "control")) as client:
+        client.done("status")  # the jailed master has completed an iteration since the start
+    masters.write(jail + DAEMON.replace(":a", ":new"))
+    master.signal(signal.SIGHUP)
+    with Client(str(tmp_path / "control")) as client:
+        assert client.refused("wait", "new", timeout=0.5)[0] == "timeout"
+    (tmp_path / "root/go").touch()
+    master.wait_output("finished")
+    master.wait_started("new")
+
+
 def test_python_client_outlives_the_jail(masters, jail, command, tmp_path):
     master = masters.start(jail + DAEMON)
     with lowsuper.connect(str(tmp_path / "control")) as client:
