@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 PAGES = sorted(ROOT.glob("docs/*.5.rst"))
 INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
-HELP_FILE = ROOT / "lowsuper/ctl/help.json"
+HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
 INDENT = "    "
 

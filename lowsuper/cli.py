@@ -148,7 +148,7 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
 def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one case each
     match args:
         case ["help", arg, *_] if arg not in ("--help", "-h"):
-            from lowsuper.ctl import entry
+            from lowsuper.commands import help as entry
 
             return entry.main(args[1:])
         case [] if _is_configured_by_environment():
@@ -176,7 +176,7 @@ def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one ca
 
             return boot(rest, _serve)
         case ["run", *rest] if "--" in rest or rest[:1] in (["--help"], ["-h"]):
-            from lowsuper.run.command import main as run
+            from lowsuper.session.command import main as run
 
             return run(rest, _serve)
         case ["convert", *rest] if not _is_shadowed_by_file(args[0]):
@@ -188,7 +188,7 @@ def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one ca
 
             return image(rest)
         case ["example", *rest] if not _is_shadowed_by_file(args[0]):
-            from lowsuper.ctl import example
+            from lowsuper.commands import example
 
             return example.main(rest)
         case ["plot", *_] if _is_shadowed_by_file(args[0]):
@@ -245,9 +245,9 @@ def _control_or_start(args: list[str]) -> int:
             raise
     # File names usually contain a dot or a slash, so a normal start avoids this import.
     if any(arg.replace("-", "").isalpha() and not arg.startswith("-") for arg in args):
-        from lowsuper.ctl import main as ctl
+        from lowsuper.commands.main import main as control
 
-        code = ctl.main(args)
+        code = control(args)
         if code is not None:
             return code
     return _start(args)

@@ -101,7 +101,7 @@ def pytest_configure(config: pytest.Config) -> None:
         # In native TOML tables, pytest 9 requires the value to have the registered type.
         _parser.addini(TIMEOUT, TIMEOUT_HELP, type="float", default=60)
     if any(config.getoption(option, None) is not None for option in (VAGRANT, SSH_CONFIG)):
-        from lowsuper.remote.plugin import MachinePlugin
+        from lowsuper.pytest_remote.plugin import MachinePlugin
 
         config.pluginmanager.register(MachinePlugin(config, _remote_masters), MACHINE_PLUGIN)
 

@@ -15,7 +15,7 @@ from lowsuper.core.base.errors import (
     ConfigError,
     UnsupportedError,
 )
-from lowsuper.core.options import HELP, OptionSpec, split_known
+from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import stdio

@@ -7,7 +7,7 @@ configuration requires and formats the report.
 from __future__ import annotations
 
 from lowsuper.core.base.errors import EXIT_CONFIG
-from lowsuper.core.options import HELP, OptionSpec, split_known
+from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
 from lowsuper.core.spec.model import has_private_mounts, uses_images
 from lowsuper.linux import stdio

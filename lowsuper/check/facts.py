@@ -355,7 +355,7 @@ def read_privileges() -> Privileges:
     import resource
 
     from lowsuper.check.privileges import Privileges
-    from lowsuper.core.base.units import CAPABILITIES
+    from lowsuper.core.base.capabilities import CAPABILITIES
 
     effective_caps = int(proc.status()["CapEff"], 16)
     names = {name for name in dir(resource) if name.startswith("RLIMIT_")}

@@ -5,8 +5,8 @@ A daemon with such a setting would fail at every start and be retried repeatedly
 
 from __future__ import annotations
 
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import CAPABILITIES
 from lowsuper.core.spec.model import PROTECTION_KEYS
 from lowsuper.core.spec.values import ConfigProblem
 

@@ -27,7 +27,7 @@ from functools import partial
 from lowsuper.cgroup import paths
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SIGKILL
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native, proc, unix
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.pidfd import exit_info, open_pidfd

@@ -202,7 +202,7 @@ def _alternatives(target: str) -> str:
     found = list_instances()
     if not found:
         return "; no other master was found"
-    from lowsuper.core.base.units import nearest_name
+    from lowsuper.core.base.suggest import nearest_name
 
     nearest = nearest_name(target, [each.name for each in found])
     hint = f"; did you mean {nearest}?" if nearest else "; running masters:"

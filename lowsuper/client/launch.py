@@ -3,7 +3,7 @@
     with lowsuper.launch("services.ini") as master:
         print(master.status()["web"].pid)
 
-An intermediate process (`run.attached`) is the parent of the master. When the calling process
+An intermediate process (`session.attached`) is the parent of the master. When the calling process
 closes its socket or dies, the intermediate process stops the master and every remaining process.
 """
 

@@ -14,10 +14,8 @@ from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
 from lowsuper.config.read.ini import INI, MACHINE, find_format, may_contain_comment
 from lowsuper.config.validate import SpecValidator
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.base.units import (
-    SIGHUP,
-    parse_bool,
-)
+from lowsuper.core.base.signals import SIGHUP
+from lowsuper.core.base.units import parse_bool
 from lowsuper.core.spec.command import is_interactive
 from lowsuper.core.spec.model import MasterSpec, uses_images
 from lowsuper.core.spec.values import EnvChange

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
-    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
             """Send a signal to a daemon and, with `group`, to its process group."""
 
     class MasterControl(follow.OutputSource, Protocol):
-        """The parts of the master that request handlers use; see `master.process`."""
+        """The parts of the master that request handlers use; see `master.master`."""
 
         @property
         def runs(self) -> DaemonControl:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from lowsuper.control.protocol import EXITED, READY, RUNNING, STOPPED
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, format_duration, signal_name
+from lowsuper.core.base.signals import signal_name
+from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.daemon import (
     AwaitingPidfile,
     Backoff,
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
-    from lowsuper.core.history import DaemonHistory, LastExit
+    from lowsuper.core.report.history import DaemonHistory, LastExit
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec

@@ -1,6 +1,7 @@
 """Find running masters and connect to their control sockets.
 
-This module reads the files that `control.instance` writes. It imports none of the master's code.
+This module reads the files that `control.instance_lock` writes. It imports none of the master's
+code.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.log.tail import LogFollower
 
     class OutputSource(Protocol):
-        """The master's methods for reading daemon output; see `master.process`."""
+        """The master's methods for reading daemon output; see `master.master`."""
 
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
             """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""

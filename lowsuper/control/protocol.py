@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, parse_signal
+from lowsuper.core.base.signals import parse_signal
+from lowsuper.core.base.units import SECOND
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.control import describe
-from lowsuper.control.difference import describe_changes
+from lowsuper.control.describe_changes import describe_changes
 from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     ControlRequest,

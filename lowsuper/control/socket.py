@@ -10,7 +10,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.control.server import ControlServer
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.inotify import FileWatcher

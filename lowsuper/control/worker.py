@@ -14,7 +14,8 @@ from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_resp
 from lowsuper.control.server import LATER, PARK, TIMER_PREFIX
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, SIGKILL
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pidfd
 from lowsuper.linux.fork import CHANNEL_FD, fork_worker
 from lowsuper.linux.loop import READ, EventLoop

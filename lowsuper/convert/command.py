@@ -8,7 +8,7 @@ import sys
 
 from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.convert.model import ConvertError
-from lowsuper.core.options import HELP, OptionError, OptionSpec, split_known
+from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False

@@ -9,7 +9,7 @@ from lowsuper.config.daemon.keys import find_key, sanitize_name
 from lowsuper.convert.compose_project import as_list, as_mapping
 from lowsuper.convert.compose_values import as_text, locate
 from lowsuper.convert.quoting import quote
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 
 TYPE_CHECKING = False

@@ -11,7 +11,7 @@ from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
 from lowsuper.convert.quoting import join, quote, template
 from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

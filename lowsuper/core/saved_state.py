@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     SavedPipe = tuple[RunId, Fd, bool]  # of `ready = fd:N`; the flag: a line has arrived
     SavedPort = tuple[str, str, str, int, int | None]  # the fields of an Endpoint, the file mode
     SavedFence = tuple[int, str, int, Ns, int, Fd]  # see `process.deadlines.CgroupKillDeadline`
-    SavedPeer = tuple[tuple[int, int], Ns, bool, str, str]  # see `notify.peers.Peer`
+    SavedPeer = tuple[tuple[int, int], Ns, bool, str, str]  # see `sdnotify.peers.Peer`
 
     class SavedLog(TypedDict):
         """The master's own log."""
@@ -150,7 +150,7 @@ if TYPE_CHECKING:
         pidfiles: dict[str, SavedPidfile]
 
     class SavedCommands(TypedDict):
-        """The lifecycle commands and alerts in progress: see `core.commands`."""
+        """The lifecycle commands and alerts in progress: see `core.daemon.commands`."""
 
         jobs: list[tuple[Plain, str, SavedRun | None]]  # CommandBatch, error so far, process
         histories: dict[str, Plain]  # FailureHistory by daemon name
@@ -175,7 +175,7 @@ if TYPE_CHECKING:
         checks: dict[str, Ns]  # when the next health check is due
 
     class SavedHistory(TypedDict):
-        """The history of a daemon: see `core.history`."""
+        """The history of a daemon: see `core.report.history`."""
 
         restarts: int
         uid: int

@@ -11,7 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SIGINT, SIGQUIT, SIGTERM
+from lowsuper.core.base.signals import SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,

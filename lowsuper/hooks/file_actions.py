@@ -13,7 +13,7 @@ from errno import ENODEV, ENXIO, EPERM
 from stat import S_IMODE
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
-from lowsuper.core.base.units import SIGKILL
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.spec.hook import (
     ChangeMode,
     ChangeOwner,

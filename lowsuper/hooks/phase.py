@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.core.base.units import SIGCHLD
+from lowsuper.core.base.signals import SIGCHLD
 from lowsuper.core.events import HookFinished
 from lowsuper.core.report.messages import format_log_event, format_status
 from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable

@@ -8,7 +8,7 @@ import os
 from lowsuper.config.daemon.images import parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
-from lowsuper.core.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
+from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
 from lowsuper.image.cache import DEFAULT_DIRECTORY, ImageCache, ImageError, normalize
 from lowsuper.image.pull import print_progress, pull
 from lowsuper.linux import stdio

@@ -6,7 +6,7 @@ import os
 
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import parse_signal
+from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.image.cache import ImageError
 from lowsuper.process.plan import DEFAULT_PATH

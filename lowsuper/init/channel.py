@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.init.hotplug import HotplugManager
     from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 
 VARIABLE = "LOWSUPER_INIT_FD"

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import lowsuper
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.core.early_start import refusal_reason
+from lowsuper.core.daemon.early_start import refusal_reason
 from lowsuper.core.spec.model import EARLY
 from lowsuper.init.boot import HOSTNAME, parse_hostname, read_file
 from lowsuper.init.steps import CGROUPS, FILE_SYSTEMS

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.machine import MachineSpec
     from lowsuper.core.spec.values import NetworkLink
     from lowsuper.init.disk_plan import DiskState
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 TIMER, RETRY_TIMER = "(hotplug)", "(hotplug retry)"  # no daemon can have these names
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
 MEMORY_LOG_BYTES = 512 << 10  # for the file, and again for its one backup

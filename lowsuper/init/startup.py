@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.spec.values import ConfigOrigin
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 UP_TIMER, HOOK_TIMER = "(up)", "(startup hook)"  # no daemon can have these names
 STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop

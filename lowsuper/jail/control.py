@@ -14,7 +14,7 @@ from time import monotonic_ns
 
 import lowsuper
 from lowsuper.control import config_reader
-from lowsuper.control.difference import describe_changes
+from lowsuper.control.describe_changes import describe_changes
 from lowsuper.control.protocol import (
     FAILED,
     NOT_POSSIBLE,
@@ -32,7 +32,8 @@ from lowsuper.control.worker import (
     preview,
     timeout_message,
 )
-from lowsuper.core.base.units import SECOND, SIGHUP, SIGINT
+from lowsuper.core.base.signals import SIGHUP, SIGINT
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names

@@ -456,7 +456,7 @@ def _build_filter(dropped_caps: int) -> bytes:
     The target's own filter cannot be read without stopping it; see PTRACE_SECCOMP_GET_FILTER.
     A target with the default capabilities of an image is assumed to have its strict filter too.
     """
-    from lowsuper.core.base.units import CAPABILITIES
+    from lowsuper.core.base.capabilities import CAPABILITIES
     from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 
     caps = [number for number in range(len(CAPABILITIES)) if not dropped_caps >> number & 1]

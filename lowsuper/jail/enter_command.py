@@ -7,8 +7,8 @@ import sys
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control import discovery
-from lowsuper.core.base.units import SIGKILL
-from lowsuper.core.options import HELP, OptionError, OptionParser, OptionSpec
+from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.jail import enter
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable

@@ -8,17 +8,8 @@ function from a state and an event to a new state and actions.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import (
-    SECOND,
-    SIGHUP,
-    SIGINT,
-    SIGQUIT,
-    SIGTERM,
-    SIGUSR1,
-    Ns,
-    exit_code,
-    format_duration,
-)
+from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
+from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon.backoff import count_spawns, default_restart_delay, take_token
 from lowsuper.core.events import (
     AnnounceReady,

@@ -10,7 +10,8 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.core.base.units import SECOND, SIGKILL, Ns, format_duration
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.publish import OPTION
 from lowsuper.jail.channel import EXIT_FAILED

@@ -12,8 +12,8 @@ from errno import EPERM
 
 import prctl  # slow to import, so the master loads this module only on demand
 
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import CAPABILITIES
 from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 

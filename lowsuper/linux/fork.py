@@ -11,7 +11,7 @@ import os
 from errno import EAGAIN
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import SIGKILL
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
 from lowsuper.linux.loop import format_traceback
 

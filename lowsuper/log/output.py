@@ -2,7 +2,7 @@
 
 For a plain `log = PATH`, the spawn helper opens the file and the daemon writes to it directly;
 `logfile.c` describes the safety checks. Rotated and in-memory logs pass through a FIFO to the
-logger process. Its module, `log.process`, is imported only when needed.
+logger process. Its module, `log.logger`, is imported only when needed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import OutputTarget
-    from lowsuper.log.process import LoggerClient
+    from lowsuper.log.logger import LoggerClient
 
 
 STDOUT, STDERR = 1, 2

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
 
     class RingBufferSource(Protocol):
-        """Access to in-memory daemon output, implemented by `log.process` and `log.tee`."""
+        """Access to in-memory daemon output, implemented by `log.logger` and `log.tee`."""
 
         def has(self, name: str) -> bool:
             """Return whether this source handles the daemon's output."""

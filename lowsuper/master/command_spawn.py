@@ -10,14 +10,14 @@ from lowsuper.core.spec.lifecycle import ON_FAILURE, parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
-from lowsuper.notify.namespaces import NamespaceView, has_own_root
+from lowsuper.process.namespaces import NamespaceView, has_own_root
 from lowsuper.process.plan import MASTER_VARIABLES, NAMESPACES, SHIM, Environment, FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.commands import CommandBatch
+    from lowsuper.core.daemon.commands import CommandBatch
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.logs import LogManager
     from lowsuper.master.prepare import StartPreparer

@@ -1,7 +1,7 @@
 """Runs lifecycle commands and failure alerts without blocking the master.
 
-`core.daemon.lifecycle` and `core.commands` decide what runs. This module tracks the processes and
-enforces their deadlines.
+`core.daemon.lifecycle` and `core.daemon.commands` decide what runs. This module tracks the
+processes and enforces their deadlines.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import os
 from itertools import count
 
 import lowsuper.core.daemon.lifecycle  # noqa: F401  # an import during a step could fail
-from lowsuper.core import commands
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.commands import CommandBatch, FailureHistory
+from lowsuper.core.daemon import commands
+from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
 from lowsuper.core.events import CommandsFinished, Exited, KillDomainEmpty, RunCommands, SpawnFailed
 from lowsuper.core.report.log_events import DaemonCommandFailed
 from lowsuper.core.report.messages import format_status

@@ -91,7 +91,7 @@ class ConfigApplier:
         from lowsuper.log.streams import needs_logger
 
         if needs_logger(spec):
-            from lowsuper.log.process import prepare_state_directory
+            from lowsuper.log.logger import prepare_state_directory
 
             prepare_state_directory(spec, identity)
         from lowsuper.log.reopen import share_pipe

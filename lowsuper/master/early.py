@@ -12,7 +12,7 @@ from struct import Struct
 from time import monotonic_ns
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SIGKILL, SIGTERM
+from lowsuper.core.base.signals import SIGKILL, SIGTERM
 from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import peek_status, send_signal

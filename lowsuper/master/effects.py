@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 KILL_RETRY_DELAY = 100_000_000  # after a failed attempt to kill a daemon
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control import server
     from lowsuper.control.fifo import MasterFifo
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.control.permissions import ControlPermissions
     from lowsuper.control.server import ControlServer
     from lowsuper.core.events import DaemonEvent, MasterEvent
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from lowsuper.linux.listener import ConnectionAcceptor
     from lowsuper.log.master import MasterLog
     from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.notify.send import NotifyClient
     from lowsuper.process.plan import UserIdentity
+    from lowsuper.sdnotify.send import NotifyClient
 
     class ReloadAwareHandler(server.RequestDispatcher, Protocol):
         """A handler of control requests that is also notified of reloads."""
@@ -106,7 +106,7 @@ class MasterInterfaces:
         )
         self._pidfiles: set[str] = set()
         if instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
-            from lowsuper.notify.send import open_notify_client
+            from lowsuper.sdnotify.send import open_notify_client
 
             background = bool(spec.daemonize or spec.daemonize2)
             self._service_manager = open_notify_client(

@@ -10,7 +10,8 @@ import os
 from errno import ECONNRESET, EPIPE
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import SECOND, SIGKILL, Ns
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import (
     AnnounceReady,
     Boot,
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec

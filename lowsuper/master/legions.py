@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Protocol
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.report.log_events import LogEvent

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import DrainTimeout
+    from lowsuper.log.logger import LoggerClient
     from lowsuper.log.master import MasterLog
-    from lowsuper.log.process import LoggerClient
     from lowsuper.log.tail import LogFollower, RingBufferSource
     from lowsuper.master.relays import LogRelays
     from lowsuper.master.runtime import ProcessRuntime
@@ -68,7 +68,7 @@ class LogManager:
 
             if not needs_logger(spec):
                 return
-            from lowsuper.log.process import LoggerClient
+            from lowsuper.log.logger import LoggerClient
 
             runtime = self._runtime
             self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)

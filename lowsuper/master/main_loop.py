@@ -6,12 +6,12 @@ from time import monotonic_ns
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import BOOTING, STOPPING, is_replacing, only_awaits_readiness
-from lowsuper.core.pacing import EventPacer
+from lowsuper.core.master.pacing import EventPacer
 from lowsuper.master.effects import FatalMasterError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
 EXIT_FAILED = 125
 PHASES = {"running": "ready", "ended": "stopping"}  # names reported to the service manager

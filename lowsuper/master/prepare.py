@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.linux.listener import Listener
     from lowsuper.master.logs import LogManager
-    from lowsuper.notify.readiness import ReadinessMonitor
+    from lowsuper.probes.readiness import ReadinessMonitor
     from lowsuper.process.environment import ExecContext
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.listen import ListenSockets

@@ -1,4 +1,4 @@
-"""Connects daemon runs to readiness detection and health checks (the `notify` package)."""
+"""Connects daemon runs to readiness detection and health checks (the `probes` package)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from lowsuper.master.prepare import StartPreparer
     from lowsuper.master.run_table import RunTable
     from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.notify.probes import LaunchContext
-    from lowsuper.notify.readiness import ReadinessMonitor
     from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.probes.readiness import ReadinessMonitor
+    from lowsuper.probes.runner import LaunchContext
     from lowsuper.process.activation import SocketActivation
     from lowsuper.process.killdomain import KillDomainManager
 
 
 class ReadinessChecks:
-    """Schedules readiness and health checks. Imports `notify` only if a daemon needs it."""
+    """Schedules readiness and health checks. Imports `probes` only if a daemon needs it."""
 
     monitor: ReadinessMonitor | None = None
 
@@ -56,8 +56,8 @@ class ReadinessChecks:
     def get_monitor(self) -> ReadinessMonitor:
         """Return the readiness monitor, importing and creating it on first use."""
         if self.monitor is None:
-            from lowsuper.notify.probes import ProbeContext
-            from lowsuper.notify.readiness import ReadinessMonitor
+            from lowsuper.probes.readiness import ReadinessMonitor
+            from lowsuper.probes.runner import ProbeContext
 
             context = ProbeContext(
                 self._loop,
@@ -101,7 +101,7 @@ class ReadinessChecks:
 
     def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, LaunchContext]:
         """Return the PID of a daemon's main process and the settings it was started with."""
-        from lowsuper.notify.readiness import make_launch_context
+        from lowsuper.probes.readiness import make_launch_context
 
         daemon_run = self._table.current.get(spec.name)
         pid = 0 if daemon_run is None or daemon_run.run != run else daemon_run.known_pid

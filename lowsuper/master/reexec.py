@@ -16,7 +16,8 @@ import lowsuper
 from lowsuper.core import reexec
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.serialize import to_plain
-from lowsuper.core.base.units import SECOND, SIGKILL
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import STOPPING
 from lowsuper.core.supervisor import MASTER_TIMER
 from lowsuper.linux import listener, native, passwd
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedInit, SavedState
     from lowsuper.core.supervisor import Supervisor
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from lowsuper.process.killdomain import KillDomainManager
 
     class MasterComponents(Protocol):
-        """The parts of `master.process.MasterProcess` that have state."""
+        """The parts of `master.master.MasterProcess` that have state."""
 
         interfaces: MasterInterfaces
         instance_lock: InstanceLock | None

@@ -11,7 +11,7 @@ from resource import RLIMIT_NOFILE, getrlimit
 from select import poll
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.notify.relay import OutputRelays
+from lowsuper.log.relay import OutputRelays
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

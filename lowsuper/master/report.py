@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedHistory
     from lowsuper.log.master import MasterLog
@@ -32,7 +32,7 @@ class EventReporter:
     @property
     def histories(self) -> dict[str, DaemonHistory]:
         """The history of each daemon, updated lazily to keep its import out of startup."""
-        from lowsuper.core.history import DaemonHistory
+        from lowsuper.core.report.history import DaemonHistory
 
         histories = self._histories
         if histories is None:
@@ -73,9 +73,8 @@ class EventReporter:
         Raises:
             IncompatibleStateError: A history contains a record unknown to this release.
         """
-        from lowsuper.core import history
         from lowsuper.core.base.serialize import find_classes, from_plain
-        from lowsuper.core.report import log_events
+        from lowsuper.core.report import history, log_events
 
         classes = find_classes((history, log_events))
         histories = self.histories

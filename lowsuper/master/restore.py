@@ -18,7 +18,7 @@ import contextlib
 import os
 
 import lowsuper
-from lowsuper.control.instance import InstanceLock
+from lowsuper.control.instance_lock import InstanceLock
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
@@ -27,7 +27,7 @@ from lowsuper.log.master import MasterLog
 from lowsuper.master import background, release
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
-from lowsuper.master.process import MasterProcess
+from lowsuper.master.master import MasterProcess
 from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False

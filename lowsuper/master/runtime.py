@@ -9,7 +9,7 @@ import gc
 import os
 from time import monotonic_ns
 
-from lowsuper.core.base.units import SIGCHLD, SIGINT
+from lowsuper.core.base.signals import SIGCHLD, SIGINT
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop, format_traceback

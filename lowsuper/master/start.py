@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.jail.inside import MasterRunner
     from lowsuper.log.master import MasterLog
     from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
     from lowsuper.process.spawn import Spawner
 
     class ControllerChannel(Protocol):
@@ -70,7 +70,7 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
         ) from error
     files = ConfigLoader(arguments, start_directory, controller)
     spec = files.load()
-    from lowsuper.control.instance import AlreadyRunningError, lock_instance
+    from lowsuper.control.instance_lock import AlreadyRunningError, lock_instance
 
     try:
         instance_lock = lock_instance(spec, os.environ, arguments)
@@ -167,7 +167,7 @@ def _supervise(
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.master.effects import MasterEffects
     from lowsuper.master.main_loop import MainLoop
-    from lowsuper.master.process import MasterProcess
+    from lowsuper.master.master import MasterProcess
 
     master = MasterProcess(
         spec,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import SIGKILL
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.events import (
     Exited,
     KillDomainEmpty,
@@ -187,7 +187,7 @@ class DaemonStarter:
         return daemon_run
 
     def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:
-        """Request a spare process for a daemon's next run, if useful: see `core.spare_policy`."""
+        """Request a spare process for the next run, if useful: see `core.daemon.spare_policy`."""
         if self.spares is None:
             if run == 1 and not self._wants_spares:
                 return  # the common case; avoids the import

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedLegions, SavedSubsystems

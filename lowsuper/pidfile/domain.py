@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.cgroup import paths
-from lowsuper.core.base.units import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
+from lowsuper.core.base.signals import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import proc, procfs
 from lowsuper.linux.loop import READ, URGENT

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.units import SECOND, SIGCONT, SIGKILL
+from lowsuper.core.base.signals import SIGCONT, SIGKILL
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux.loop import HANGUP, READ

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.units import SIGCONT
+from lowsuper.core.base.signals import SIGCONT
 from lowsuper.linux.pidfd import stopped_child
 
 TYPE_CHECKING = False

@@ -15,7 +15,7 @@ import os
 from errno import ECHILD
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import SIGCONT, SIGKILL
+from lowsuper.core.base.signals import SIGCONT, SIGKILL
 from lowsuper.core.events import ExecOk, Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import HANGUP, READ, URGENT

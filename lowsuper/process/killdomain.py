@@ -16,7 +16,8 @@ from lowsuper.cgroup import paths
 from lowsuper.cgroup.leaf import LeafCgroup
 from lowsuper.cgroup.tree import CgroupTree, InstanceLockedError, open_tree, sweep_unlocked
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
-from lowsuper.core.base.units import SECOND, SIGKILL
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal

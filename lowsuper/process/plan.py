@@ -6,8 +6,8 @@ files and starts no processes.
 
 from __future__ import annotations
 
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import CAPABILITIES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

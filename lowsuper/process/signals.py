@@ -12,7 +12,7 @@ from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SIGABRT
+from lowsuper.core.base.signals import SIGABRT
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 

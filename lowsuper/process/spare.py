@@ -13,8 +13,9 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, SIGKILL
-from lowsuper.core.spare_policy import find_dependencies, stays_active, wants_spare
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon.spare_policy import find_dependencies, stays_active, wants_spare
 from lowsuper.linux.pidfd import reap, send_signal
 from lowsuper.process.spawn import ChildProcess, wait_readable
 

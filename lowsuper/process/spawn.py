@@ -17,7 +17,7 @@ from struct import pack as struct_pack
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SIGKILL
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux.native import ffi, lib, pid_of, reap
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
-from lowsuper.core.base.units import nearest_name
+from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
 from lowsuper.process.plan import UserIdentity

@@ -11,7 +11,8 @@ from lowsuper.control.describe import DaemonRuntimeInfo, describe_daemon, second
 from lowsuper.control.protocol import SCHEMA
 from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, exit_code
+from lowsuper.core.base.signals import exit_code
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Up
 
 TYPE_CHECKING = False
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion import messages

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from typing import Protocol
 
-    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.saved_state import SavedPort
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
             """Return the status text that a daemon last reported, if any."""
 
     class StatsSource(Protocol):
-        """The master's state from which statistics are built; see `master.process`."""
+        """The master's state from which statistics are built; see `master.master`."""
 
         @property
         def runs(self) -> DaemonStatusSource:

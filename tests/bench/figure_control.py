@@ -14,8 +14,8 @@ from lowsuper.control.handlers import RequestHandler
 from lowsuper.control.permissions import ClientIdentity, ControlPermissions
 from lowsuper.control.server import ControlServer
 from lowsuper.core.daemon import Up
-from lowsuper.core.history import DaemonHistory
 from lowsuper.core.master import MasterState
+from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonStarted
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin

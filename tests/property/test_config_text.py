@@ -28,7 +28,8 @@ from lowsuper.config.read.requests import (
 )
 from lowsuper.config.values import parse_name
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.base.units import SECOND, parse_duration, parse_signal
+from lowsuper.core.base.signals import parse_signal
+from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from tests.support.effort import times

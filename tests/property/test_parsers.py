@@ -42,10 +42,10 @@ from lowsuper.init.steps import parse_command_line, parse_progress
 from lowsuper.legion import messages
 from lowsuper.legion.udp import packet, promises
 from lowsuper.linux.passwd import UserDatabase
-from lowsuper.notify.peers import NotifyPeer
-from lowsuper.notify.receive import NotifyServer
 from lowsuper.pidfile import records
 from lowsuper.process import envfile, spawn
+from lowsuper.sdnotify.peers import NotifyPeer
+from lowsuper.sdnotify.receive import NotifyServer
 from tests.property.corpus import ODD, SAMPLES
 from tests.property.test_config_text import read_all
 from tests.support.effort import times

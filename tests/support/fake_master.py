@@ -15,7 +15,7 @@ import threading
 import time
 from pathlib import Path
 
-from lowsuper.control import instance
+from lowsuper.control import instance_lock as instance
 
 
 def daemon(name: str, **fields) -> dict:

@@ -70,7 +70,7 @@ class Runtime:
         archive.file(f"{site.strip()}/lowsuper.pth", f"{SITE}\n".encode())
         for program in ("lowsuper-helper", "lowsuper-init"):
             archive.copy(target.compiled / program, f"{SITE}/lowsuper/{program}")
-        archive.copy(PACKAGE / "ctl/help.json", f"{SITE}/lowsuper/ctl/help.json")
+        archive.copy(PACKAGE / "commands/help.json", f"{SITE}/lowsuper/commands/help.json")
         archive.link("sbin/lowsuper-init", f"{SITE}/lowsuper/lowsuper-init")
         archive.link("init", "sbin/lowsuper-init")
         archive.file("usr/bin/lowsuper", LAUNCHER.encode(), 0o755)

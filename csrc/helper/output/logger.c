@@ -3,7 +3,7 @@
  * It outlives the master, and the next master reconnects to it. It receives every directory as a
  * descriptor and resolves no paths.
  *
- * The logger holds a flock on its directory; see log/process.py. It removes that directory and
+ * The logger holds a flock on its directory; see log/logger.py. It removes that directory and
  * exits when no master is connected and no FIFO has a writer.
  *
  * In the plan, fds[0] is the locked FIFO directory, fds[1] its parent and fds[2] a listening

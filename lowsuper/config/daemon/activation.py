@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config.values import parse_choice
 from lowsuper.core.base.units import format_duration
-from lowsuper.core.early_start import unsupported_fields
+from lowsuper.core.daemon.early_start import unsupported_fields
 from lowsuper.core.spec.model import (
     EARLY,
     MANUAL,

@@ -5,7 +5,8 @@ Values are converted to the format of the cgroup v2 interface files; see cgroups
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import nearest_name, parse_bool, parse_int, parse_size
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import parse_bool, parse_int, parse_size
 from lowsuper.core.spec.values import CgroupSetting, ConfigProblem
 
 TYPE_CHECKING = False

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import (
-    CAPABILITIES,
-    SECOND,
-    nearest_name,
-    parse_capability,
-    parse_duration,
-    parse_int,
-    parse_size,
-)
+from lowsuper.core.base.capabilities import CAPABILITIES, parse_capability
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import SECOND, parse_duration, parse_int, parse_size
 from lowsuper.core.spec.model import PROTECTION_KEYS
 from lowsuper.core.spec.values import BindMount, ResourceLimit
 

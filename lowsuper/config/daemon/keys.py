@@ -10,6 +10,7 @@ from lowsuper.config import values
 from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, parse_name
 from lowsuper.core.base import units
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.values import Credential, Endpoint, EnvChange, ListenSocket
 
@@ -187,7 +188,7 @@ def parse_timeout(text: str) -> units.Ns:
 
 def parse_stop_signal(text: str) -> int:
     """Parse a signal, or `none`, which is stored as 0."""
-    return 0 if text.strip().lower() == "none" else units.parse_signal(text)
+    return 0 if text.strip().lower() == "none" else parse_signal(text)
 
 
 def parse_lifecycle(text: str) -> tuple[str, ...]:
@@ -424,9 +425,7 @@ KEYS = (
     KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
     KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]"),
     KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
-    KeyDefinition(
-        ("reloadsignal", "reload_signal"), units.parse_signal, "reload_signal", values.SIGNAL
-    ),
+    KeyDefinition(("reloadsignal", "reload_signal"), parse_signal, "reload_signal", values.SIGNAL),
     KeyDefinition(("pre_start",), parse_lifecycle, "pre_start", values.COMMAND, adds=True),
     KeyDefinition(("post_stop",), parse_lifecycle, "post_stop", values.COMMAND, adds=True),
     KeyDefinition(("stop_command",), parse_lifecycle, "stop_command", values.COMMAND, adds=True),

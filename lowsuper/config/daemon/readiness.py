@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.values import parse_choice, parse_name
-from lowsuper.core.base.units import nearest_name
+from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
 from lowsuper.core.spec.values import ProbeSpec
 

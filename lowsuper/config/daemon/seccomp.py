@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.config.build import build_spec
 from lowsuper.config.read.requests import FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.base.units import nearest_name
+from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 

@@ -7,7 +7,8 @@ errors are reported at load time rather than when the hook runs.
 from __future__ import annotations
 
 from lowsuper.config.instance import options
-from lowsuper.core.base.units import nearest_name, parse_mode
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import parse_mode
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.hook import (
     ChangeDirectory,

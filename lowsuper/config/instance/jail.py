@@ -7,7 +7,8 @@ A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new na
 from __future__ import annotations
 
 from lowsuper.config.instance.options import NETWORK
-from lowsuper.core.base.units import nearest_name, parse_bool, parse_int
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import parse_bool, parse_int
 from lowsuper.core.spec.jail import AUTO_ID_RANGE, CHROOT, NAMESPACE, PIVOT, UNSHARE, JailSpec
 from lowsuper.core.spec.values import BindMount, ConfigProblem
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from ipaddress import ip_address, ip_interface
 
 from lowsuper.config.daemon.isolation import parse_netns
-from lowsuper.core.base.units import nearest_name, parse_int
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import parse_int
 from lowsuper.core.spec.values import ConfigProblem, NetworkLink
 
 TYPE_CHECKING = False

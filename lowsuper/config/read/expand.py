@@ -13,7 +13,7 @@ from lowsuper.config.read.requests import (
     RequestFailure,
     RunCommand,
 )
-from lowsuper.core.base.units import nearest_name
+from lowsuper.core.base.suggest import nearest_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

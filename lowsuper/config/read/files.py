@@ -25,7 +25,7 @@ from lowsuper.config.read.requests import (
     RequestFailure,
     RunCommand,
 )
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
 
 TYPE_CHECKING = False

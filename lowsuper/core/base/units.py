@@ -1,26 +1,9 @@
-"""Parsing and formatting of booleans, numbers, durations, sizes, signals and modes.
+"""Parsing and formatting of booleans, numbers, durations, sizes and modes.
 
 Parsers perform no I/O. They raise ValueError with a message that is printed after "KEY=VALUE: ".
 """
 
 from __future__ import annotations
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import signal as _signal
-    from collections.abc import Iterable
-else:
-    import _signal  # avoids the cost of building the enums of `signal`
-
-SIGABRT: int = _signal.SIGABRT
-SIGCHLD: int = _signal.SIGCHLD
-SIGCONT: int = _signal.SIGCONT
-SIGHUP: int = _signal.SIGHUP
-SIGINT: int = _signal.SIGINT
-SIGKILL: int = _signal.SIGKILL
-SIGQUIT: int = _signal.SIGQUIT
-SIGTERM: int = _signal.SIGTERM
-SIGUSR1: int = _signal.SIGUSR1
 
 Ns = int
 """A duration or a CLOCK_MONOTONIC timestamp, in nanoseconds.
@@ -48,25 +31,6 @@ _DURATION_UNITS = {
 }
 _SIZE_UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _MAX_DURATION = 100 * 365 * 86_400 * SECOND
-
-
-def nearest_name(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str:
-    """Return the candidate most similar to `name`, or "" if none is close.
-
-    `cutoff` is the minimum similarity, from 0 to 1.
-    """
-    try:
-        import difflib  # only needed for error messages
-    except ImportError:
-        return ""  # the standard library may be unavailable inside a jail
-
-    # Filter by shared letters first, which is a hundred times faster than difflib.
-    letters = set(name)
-    likely = [
-        each for each in candidates if len(letters.intersection(each)) >= cutoff * len(letters)
-    ]
-    found = difflib.get_close_matches(name, likely, n=1, cutoff=cutoff)
-    return found[0] if found else ""
 
 
 def parse_bool(text: str) -> bool:
@@ -174,32 +138,6 @@ def parse_size(text: str) -> int:
     return int(number) * _SIZE_UNITS[unit]
 
 
-_CAPABILITY_NAMES = (
-    "chown dac_override dac_read_search fowner fsetid kill setgid setuid setpcap"
-    " linux_immutable net_bind_service net_broadcast net_admin net_raw ipc_lock ipc_owner"
-    " sys_module sys_rawio sys_chroot sys_ptrace sys_pacct sys_admin sys_boot sys_nice"
-    " sys_resource sys_time sys_tty_config mknod lease audit_write audit_control setfcap"
-    " mac_override mac_admin syslog wake_alarm block_suspend audit_read perfmon bpf"
-    " checkpoint_restore"
-)
-CAPABILITIES = tuple(_CAPABILITY_NAMES.split())
-"""Capability names without the CAP_ prefix, indexed by number; see capabilities(7)."""
-
-
-def parse_capability(text: str) -> int:
-    """Return the number of a capability given by name: `net_raw`, `CAP_NET_RAW`.
-
-    Raises:
-        ValueError: The capability is unknown; the message suggests a similar name.
-    """
-    name = text.strip().lower().removeprefix("cap_")
-    if name in CAPABILITIES:
-        return CAPABILITIES.index(name)
-    suggestion = nearest_name(name, CAPABILITIES)
-    hint = f"; did you mean {suggestion}?" if suggestion else ""
-    raise ValueError(f"unknown capability {name}{hint}")
-
-
 def parse_mode(text: str) -> int:
     """Parse an octal file mode or umask.
 
@@ -210,67 +148,3 @@ def parse_mode(text: str) -> int:
     if not digits or len(digits) > 5 or digits.strip("01234567") or int(digits, 8) > 0o7777:
         raise ValueError("invalid mode; expected an octal number such as 022")
     return int(digits, 8)
-
-
-def signal_numbers() -> dict[str, int]:
-    """Return the numbers of all signals that have a name, keyed by the name without SIG."""
-    return {
-        name[3:]: int(value)
-        for name, value in vars(_signal).items()
-        if name.startswith("SIG") and name[3:].isalnum() and isinstance(value, int)
-    }
-
-
-def _realtime_signal(word: str) -> int:
-    """Return the number of `RTMIN+3` or `RTMAX-1`, or 0."""
-    for base, sign, low in (("RTMIN", "+", True), ("RTMAX", "-", False)):
-        offset = word.removeprefix(base)
-        if offset == word or offset[:1] != sign or not offset[1:].isdigit():
-            continue
-        first, last = int(_signal.SIGRTMIN), int(_signal.SIGRTMAX)
-        number = first + int(offset[1:]) if low else last - int(offset[1:])
-        return number if first <= number <= last else 0
-    return 0
-
-
-def parse_signal(text: str) -> int:
-    """Parse a signal number or name: `15`, `TERM`, `SIGTERM`, `RTMIN+3`.
-
-    Raises:
-        ValueError: The signal is unknown; the message suggests a similar name.
-    """
-    word = text.strip().upper()
-    if word.isascii() and word.isdigit():
-        number = int(word) if len(word) < 4 else 0
-        if not 1 <= number <= int(_signal.SIGRTMAX):
-            raise ValueError(f"invalid signal number; expected 1 to {int(_signal.SIGRTMAX)}")
-        return number
-    word = word.removeprefix("SIG")
-    numbers = signal_numbers()
-    found = numbers.get(word, 0) or _realtime_signal(word)
-    if found:
-        return found
-    suggestion = nearest_name(word, numbers)
-    raise ValueError("unknown signal" + (f"; did you mean {suggestion}?" if suggestion else ""))
-
-
-def signal_name(number: int) -> str:
-    """Return a signal's canonical name, such as `SIGTERM`, or "" if it has none."""
-    first = int(_signal.SIGRTMIN)
-    if first <= number <= int(_signal.SIGRTMAX):
-        return f"SIGRTMIN+{number - first}" if number > first else "SIGRTMIN"
-    if not _signal_names:
-        for name, value in signal_numbers().items():
-            if name not in _SIGNAL_ALIASES:
-                _signal_names.setdefault(value, f"SIG{name}")
-    return _signal_names.get(number, "")
-
-
-_SIGNAL_ALIASES = frozenset(("CLD", "POLL", "IOT"))
-_signal_names: dict[int, str] = {}  # filled on first use
-
-
-def exit_code(status: int) -> int:
-    """Convert a wait status to a shell-style exit code, with 128 + N for signal N."""
-    signal = status & 0x7F
-    return 128 + signal if signal else (status >> 8) & 0xFF

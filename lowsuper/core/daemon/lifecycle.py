@@ -7,9 +7,9 @@ key. Every RunCommands action is answered by CommandsFinished, at the latest at 
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import SIGTERM
-from lowsuper.core.commands import start_timeout
+from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.daemon import plain
+from lowsuper.core.daemon.commands import start_timeout
 from lowsuper.core.daemon.states import Finished, Starting, Stopping
 from lowsuper.core.daemon.transitions import (
     enter_post_stop,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import SIGABRT
+from lowsuper.core.base.signals import SIGABRT
 from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, AwaitingPidfile, Up
 from lowsuper.core.daemon.transitions import (
     DEFAULT_HEALTH_FAILS,

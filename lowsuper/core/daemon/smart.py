@@ -14,7 +14,8 @@ remaining processes would never write the pidfile.
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.units import SECOND, SIGHUP, Ns
+from lowsuper.core.base.signals import SIGHUP
+from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.daemon import running
 from lowsuper.core.daemon.backoff import count_spawns, restart_delay
 from lowsuper.core.daemon.states import (

@@ -8,7 +8,7 @@ concurrently.
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import exit_code
+from lowsuper.core.base.signals import exit_code
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Stopping, Up
 from lowsuper.core.daemon.states import DOWN, FAILED
 from lowsuper.core.events import (

@@ -9,7 +9,7 @@ continues when the awaited event arrives. Like `core.daemon`, this module perfor
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.units import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
+from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
 from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import (
     AnnounceReady,

@@ -7,7 +7,8 @@ Each log event becomes one line of the form `DAEMON: EVENT[: CAUSE][; NEXT ACTIO
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.units import SIGKILL, Ns, format_duration, signal_name
+from lowsuper.core.base.signals import SIGKILL, signal_name
+from lowsuper.core.base.units import Ns, format_duration
 from lowsuper.core.daemon import (
     AwaitingPidfile,
     Backoff,

@@ -94,7 +94,7 @@ class DaemonSpec(Record):
     max_restarts: tuple[int, Ns] | None = None  # restart limit as (count, interval)
     on_give_up: str = "stop"  # "exit": a permanent failure shuts the master down
     success_codes: tuple[int, ...] = (0,)
-    quick_restart: bool | None = None  # keep a spare process; None: see `core.spare_policy`
+    quick_restart: bool | None = None  # keep a spare process; None: see `core.daemon.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error
     log_stderr: OutputTarget | None = None  # None: standard error follows `log`
     log_maxsize: int | None = None  # rotate the log file at this size in bytes

@@ -10,7 +10,7 @@ of the capabilities that it lacks. The strict policy follows Docker's default pr
 from __future__ import annotations
 
 from lowsuper.core.base import bpf
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED, SECCOMP_STRICT
 from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
 

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 import lowsuper
-from lowsuper.control import discovery, instance
+from lowsuper.control import discovery
+from lowsuper.control import instance_lock as instance
 from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
 from tests.support.hostile_clients import mount

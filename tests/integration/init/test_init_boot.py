@@ -387,7 +387,7 @@ def test_command_line_names_the_configuration_and_asks_for_each_step(start, tmp_
 def test_master_of_no_machine_loads_nothing_of_all_this(masters):
     master = masters.start("attach-daemon = sleep 1000\n", env={"PYTHONPROFILEIMPORTTIME": "1"})
     loaded = {line.rpartition("|")[2].strip() for line in master.lines if "import time:" in line}
-    assert "lowsuper.master.process" in loaded
+    assert "lowsuper.master.master" in loaded
     ours = {
         "lowsuper.init.steps",
         "lowsuper.init",

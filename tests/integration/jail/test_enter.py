@@ -16,7 +16,7 @@ import time
 
 import pytest
 
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (

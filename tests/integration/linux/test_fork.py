@@ -44,7 +44,7 @@ except OSError:
 
 def test_stopped_worker_dies_with_its_parent_after_dropping_privileges():
     script = """
-from lowsuper.notify.worker import drop_to_nobody
+from lowsuper.probes.worker import drop_to_nobody
 fd = os.pipe()[1]
 pid, _ = fork_worker(lambda: drop_to_nobody() or os.kill(os.getpid(), signal.SIGSTOP), fd)
 print(pid, os.waitpid(pid, os.WUNTRACED)[1])

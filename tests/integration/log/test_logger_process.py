@@ -22,8 +22,8 @@ from lowsuper.linux import native
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop
 from lowsuper.log.drain import count_unread
+from lowsuper.log.logger import LoggerClient
 from lowsuper.log.master import MasterLog
-from lowsuper.log.process import LoggerClient
 from lowsuper.log.tail import LogFollower, NoOutputError, tail
 from lowsuper.process.plan import UserIdentity
 from tests.support.effort import times

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from tests.support.masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
 
 

@@ -38,7 +38,7 @@ from lowsuper.core.daemon import (
     Stopping,
     Up,
 )
-from lowsuper.core.history import DaemonHistory
+from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonDied, DaemonStarted
 from lowsuper.core.spec.model import ControlRule, DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.commands.act import format_changes
 from lowsuper.config.daemon import keys
 from lowsuper.config.values import TIME
-from lowsuper.control.difference import describe_changes
+from lowsuper.control.describe_changes import describe_changes
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import ConfigDiff, FieldChange, compare
-from lowsuper.ctl.act import format_changes
 from tests.support.config_world import load_text
 
 BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"

@@ -9,7 +9,7 @@ import pytest
 from lowsuper.config.instance.stats import parse_endpoint, parse_socket_mode
 from lowsuper.control.describe import DaemonRuntimeInfo
 from lowsuper.core.daemon import Backoff, Down, Up
-from lowsuper.core.history import DaemonHistory
+from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonDied
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint

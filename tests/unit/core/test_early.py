@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.early_start import SUPPORTED_FIELDS, refusal_reason, unsupported_fields
+from lowsuper.core.daemon.early_start import SUPPORTED_FIELDS, refusal_reason, unsupported_fields
 from lowsuper.core.spec.model import DaemonSpec
 from tests.support.config_world import load_text
 

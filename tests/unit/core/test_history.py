@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.history import MAX_RECENT_EVENTS, DaemonHistory, LastExit
+from lowsuper.core.report.history import MAX_RECENT_EVENTS, DaemonHistory, LastExit
 from lowsuper.core.report.log_events import (
     DaemonAdopted,
     DaemonDied,

@@ -8,8 +8,8 @@ import pytest
 
 from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.commands import FailureHistory, decide_alert
 from lowsuper.core.daemon import Down, Up, step
+from lowsuper.core.daemon.commands import FailureHistory, decide_alert
 from lowsuper.core.report.log_events import DaemonDied, HealthCheckFailed
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command

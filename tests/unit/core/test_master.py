@@ -7,7 +7,8 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events, master
-from lowsuper.core.base.units import SECOND, exit_code
+from lowsuper.core.base.signals import exit_code
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.events import (
     AnnounceReady,

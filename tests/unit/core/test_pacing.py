@@ -2,7 +2,7 @@
 
 import pytest
 
-from lowsuper.core.pacing import RECOVERY, SLICE, EventPacer
+from lowsuper.core.master.pacing import RECOVERY, SLICE, EventPacer
 
 
 def play(pacer, turns, settled=lambda _: False):

@@ -11,7 +11,7 @@ from struct import unpack
 import pytest
 
 from lowsuper.config.daemon.seccomp import parse_calls
-from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec import syscalls
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
 from lowsuper.core.spec.model import apply_defaults

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.core.daemon.spare_policy import (
+    MAX_SPARES,
+    find_dependencies,
+    stays_active,
+    wants_spare,
+)
 from lowsuper.core.daemon.states import DOWN, UNREADY, Down, Starting, Stopping, Up
-from lowsuper.core.spare_policy import MAX_SPARES, find_dependencies, stays_active, wants_spare
 from tests.support.config_world import load_text
 
 

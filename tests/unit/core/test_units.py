@@ -4,14 +4,14 @@ import signal
 
 import pytest
 
+from lowsuper.core.base.signals import parse_signal
+from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import (
     SECOND,
-    nearest_name,
     parse_bool,
     parse_duration,
     parse_int,
     parse_mode,
-    parse_signal,
     parse_size,
     strip_comment,
 )

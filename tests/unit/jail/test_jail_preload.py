@@ -11,7 +11,7 @@ import pytest
 from lowsuper.jail import preload
 from tests.unit.project.test_layers import EXTENSIONS, MODULES, foreign, own, read_imports
 
-ROOTS = ("master.process", "master.main_loop", "core.supervisor")
+ROOTS = ("master.master", "master.main_loop", "core.supervisor")
 NEVER_IN_A_JAIL = {
     "core.reexec": "the new program is out of reach",
     "core.base.serialize": "the same",
@@ -23,7 +23,7 @@ NEVER_IN_A_JAIL = {
     "image": "images are resolved outside, and a jailed daemon cannot have its own",
     "check.jail": "files are read outside",
     "control.config_reader": "files are read outside",
-    "notify.send": "the process outside tells who has started it",
+    "sdnotify.send": "the process outside tells who has started it",
     "control.permissions": "who asks is looked at outside",
     "jail.control": "it is the process outside",
     "control.socket": "it is the process outside",
@@ -36,13 +36,13 @@ NEVER_IN_A_JAIL = {
     "master.legions": "the same",
     "process.credentials": "a configuration with a jail and credentials is refused",
     "log.tail": "control clients are served outside",
-    "log.process": "a configuration with a jail and such a log is refused",
+    "log.logger": "a configuration with a jail and such a log is refused",
     "stats.server": "a configuration with a jail and statistics is refused",
     "linux.statedir": "the runtime directory is found outside",
     "jail.setns": "the process outside shares the namespaces",
 }
 COMES_ALONG = {
-    "notify.probes": "with the attendance, for which it is wanted",
+    "probes.runner": "with the attendance, for which it is wanted",
     "linux.procfs": "for cgroups, which a jail with another root does not have",
 }
 BUILT_IN = {*sys.builtin_module_names, "_frozen_importlib"}
@@ -135,7 +135,7 @@ def test_deferred_modules_load_without_opening_files(finder, is_eager):
 MATCH_WITHOUT_IMPORTS = """
 import _socket, marshal, sys
 from lowsuper.jail import preload
-from lowsuper.notify import matcher
+from lowsuper.probes import matcher
 sys.modules.pop("warnings", None)  # a .pth file may have imported the module
 matcher.drop_to_nobody = preload.disable_imports
 if sys.argv[1] == "jail":

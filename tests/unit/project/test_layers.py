@@ -16,11 +16,12 @@ ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 LAYERS = (
     *("core", "config"),  # pure decisions, no system calls
     "linux",  # makes system calls but no decisions
-    *("cgroup", "process", "pidfile", "log", "hooks", "notify", "timers", "network"),
+    *("cgroup", "process", "pidfile", "log", "hooks", "sdnotify", "probes"),
+    *("timers", "network"),
     *("legion", "control"),
     *("stats", "image", "jail", "check", "convert"),
-    *("master", "run", "init"),  # may use all subsystems
-    *("client", "remote", "ctl"),  # speak to a running master
+    *("master", "session", "init"),  # may use all subsystems
+    *("client", "pytest_remote", "commands"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the only `config` module that reads files
@@ -30,7 +31,13 @@ OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._na
 
 PURE = {
     *("core", "config"),
-    *("control.protocol", "control.describe", "jail.lifecycle", "init.steps", "run.state_machine"),
+    *(
+        "control.protocol",
+        "control.describe",
+        "jail.lifecycle",
+        "init.steps",
+        "session.state_machine",
+    ),
     *("pidfile.verify", "process.plan", "process.script", "stats.pages", "timers.decide"),
     *(
         "legion.step",

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.core import commands, history
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names, find_classes, from_plain, to_plain
-from lowsuper.core.report import log_events
+from lowsuper.core.daemon import commands
+from lowsuper.core.report import history, log_events
 from lowsuper.legion import messages, reexec_state
 from lowsuper.master import resume
 

@@ -1,0 +1,70 @@
+"""Select and format the mounts and links of a status response."""
+
+from __future__ import annotations
+
+from lowsuper.commands import screen
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from typing import Any
+
+    from lowsuper.client import Client
+
+PREFIXES = ("mount:", "link:")
+
+
+def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
+    """Return a status response with the named daemons and all devices.
+
+    Raises:
+        ClientError: The request failed, or a name matches neither a daemon nor a device.
+    """
+    from fnmatch import fnmatchcase
+
+    from lowsuper.client import ClientError
+
+    response = master.request("status")
+    patterns = []
+    for name in names:
+        is_daemon = any(fnmatchcase(each["name"], name) for each in response["daemons"])
+        if is_daemon or not name.startswith(PREFIXES):
+            patterns.append(name)
+        elif not select_devices(response, [name]):
+            known = ", ".join(each["name"] for each in response.get("devices", ())) or "no devices"
+            message = f"unknown device {name}; the active configuration uses {known}"
+            raise ClientError("unknown-name", message)
+    return master.request("status", names=patterns) if patterns else {**response, "daemons": []}
+
+
+def select_devices(response: dict[str, Any], names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the devices that match names or patterns. A daemon's name takes precedence."""
+    from fnmatch import fnmatchcase
+    from os.path import normpath
+
+    daemons = {each["name"] for each in response["daemons"]}
+    patterns = [normpath(x) for x in names if x.startswith(PREFIXES) and x not in daemons]
+    return [
+        each
+        for each in response.get("devices", ())
+        if any(fnmatchcase(normpath(each["name"]), pattern) for pattern in patterns)
+    ]
+
+
+def is_faulty(device: dict[str, Any]) -> bool:
+    """Return whether `lowsuper why` should report a device."""
+    return device["state"] not in ("mounted", "up")
+
+
+def format_devices(devices: Iterable[dict[str, Any]]) -> str:
+    """Return one line per device."""
+    return "".join(f"{screen.escape(_format_device(each))}\n" for each in devices)
+
+
+def _format_device(device: dict[str, Any]) -> str:
+    line = f"{device['name']}: {device['state']}"
+    if device["detail"]:
+        line += f" ({device['detail']})"
+    if device["required_by"] and not device["available"]:
+        line += f"; required by {', '.join(device['required_by'])}"
+    return line

@@ -1,0 +1,65 @@
+"""`lowsuper example [NAME]`: list or print the bundled example configurations."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.commands import screen
+from lowsuper.commands.subcommands import FAILED, USAGE, print_error
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_SUFFIX = ".ini"
+_HELP = """\
+usage: lowsuper example [NAME]
+
+Print the example configuration NAME, or list all examples:
+  lowsuper example celery > celery.ini
+"""
+
+
+def main(args: Sequence[str]) -> int:
+    """Print an example or list all examples; return 1 if the name is unknown."""
+    import lowsuper
+
+    directory = os.path.join(lowsuper.__path__[0], "examples")
+    names = sorted(
+        file.removesuffix(_SUFFIX) for file in os.listdir(directory) if file.endswith(_SUFFIX)
+    )
+    texts = {name: _read(os.path.join(directory, name + _SUFFIX)) for name in names}
+    if any(arg.startswith("-") for arg in args) or len(args) > 1:
+        wants_help = args[0] in ("-h", "--help")
+        screen.write(_HELP, 1 if wants_help else 2)
+        return 0 if wants_help else USAGE
+    if not args:
+        width = max(map(len, names))
+        lines = (f"{name.ljust(width)}  {_summarize(text)}\n" for name, text in texts.items())
+        screen.write("".join(lines))
+        return 0
+    name = args[0].removesuffix(_SUFFIX)
+    if name not in texts:
+        from lowsuper.core.base.suggest import nearest_name
+
+        nearest = nearest_name(name, names)
+        hint = f"did you mean {nearest}?" if nearest else "run lowsuper example for a list"
+        print_error(f"example: unknown example {name}; {hint}")
+        return FAILED
+    screen.write(texts[name])
+    return 0
+
+
+def _read(path: str) -> str:
+    with open(path, encoding="utf-8") as file:
+        return file.read()
+
+
+def _summarize(text: str) -> str:
+    """Return the first sentence of the file's leading comment."""
+    lines: list[str] = []
+    for line in text.splitlines():
+        if not line.startswith("; "):
+            break
+        lines.append(line[2:])
+    return f"{' '.join(lines)} ".partition(". ")[0].partition(": ")[0]

@@ -1,0 +1,113 @@
+"""`lowsuper help NAME`: print the manual entry for a setting, or the help for a command."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import re
+
+from lowsuper.commands import screen
+from lowsuper.commands.subcommands import (
+    FAILED,
+    LOCAL_SUBCOMMANDS,
+    SEE_ALSO,
+    SUBCOMMANDS,
+    print_error,
+)
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+_MAX_SUGGESTIONS = 12
+
+
+class HelpEntry(Record):
+    """The manual entry for a setting, as plain text."""
+
+    names: list[str]
+    lines: list[str]
+
+
+@functools.cache
+def load_entries() -> list[HelpEntry]:
+    """Read the entries that docs/generate.py extracted from the manual."""
+    import lowsuper
+
+    with open(os.path.join(lowsuper.__path__[0], "ctl", "help.json"), encoding="utf-8") as file:
+        return [HelpEntry(**fields) for fields in json.load(file)["entries"]]
+
+
+def main(words: Sequence[str]) -> int:
+    """Print the help for each word; return 1 if any word is unknown."""
+    status, separator = 0, ""
+    for word in words:
+        found = list(describe(word))
+        if found:
+            screen.write(separator + "\n".join(found))
+            separator = "\n"
+        else:
+            status = FAILED
+            print_error(f"help: unknown key, option or command {word}; {_suggest(word)}")
+    return status
+
+
+def describe(word: str) -> Iterator[str]:
+    """Yield the help for each meaning of a word, which can be a key, an option and a command."""
+    name = options.normalize(word)
+    entries = [entry for entry in load_entries() if name in map(options.normalize, entry.names)]
+    yield from ("\n".join(entry.lines) + "\n" for entry in entries)
+    if not options.find_row(word) and not options.find_reader_option(word):
+        yield from _describe_uwsgi_option(word)
+    if word in SUBCOMMANDS:
+        from lowsuper.commands.main import format_help
+
+        yield format_help(word).removesuffix(SEE_ALSO).rstrip() + "\n"
+    elif word in LOCAL_SUBCOMMANDS:
+        from lowsuper.commands.completion import LOCAL_DESCRIPTIONS
+
+        yield f"lowsuper {word}: {LOCAL_DESCRIPTIONS[word]}; see lowsuper --help\n"
+
+
+def _describe_uwsgi_option(word: str) -> Iterator[str]:
+    """Yield an explanation if the word is a uWSGI option that lowsuper rejects or ignores."""
+    if (refusal := options.explain_unsupported(word)) is not None:
+        yield f"{word} (uWSGI option)\n    {'; '.join(filter(None, refusal))}\n"
+    elif category := options.ignored_category(word):
+        from lowsuper.convert.uwsgi import IGNORED_REASONS
+
+        yield f"{word} (uWSGI option)\n    Ignored: {IGNORED_REASONS[category]}.\n"
+
+
+def _suggest(word: str) -> str:
+    """Suggest similar names, and settings whose description mentions the word."""
+    from lowsuper.config.advice.hints import find_advice
+    from lowsuper.core.base.suggest import nearest_name
+
+    if advice := find_advice(word, keys.NAMES):  # a setting of another supervisor
+        return advice
+    entries = load_entries()
+    known = [name for entry in entries for name in entry.names]
+    names = [
+        nearest_name(keys.normalize(word), known),
+        nearest_name(options.normalize(word), (*known, *SUBCOMMANDS, *LOCAL_SUBCOMMANDS)),
+    ]
+    # A match in a name ranks above a match in a description.
+    keywords = [(entry, _split_words(entry.names)) for entry in entries]
+    keywords += [(entry, _split_words(entry.lines)) for entry in entries]
+    vocabulary = {each for _, words in keywords for each in words}
+    if wanted := {nearest_name(each, vocabulary, 0.8) for each in _split_words([word])}:
+        names += [entry.names[0] for entry, words in keywords if wanted <= words]
+    found = list(dict.fromkeys(filter(None, names)))
+    if not found:
+        return "see the index in lowsuper.conf(5)"
+    shown = ", ".join(found[:_MAX_SUGGESTIONS]) + ", ..." * (len(found) > _MAX_SUGGESTIONS)
+    return f"did you mean {shown}?"
+
+
+def _split_words(lines: Sequence[str]) -> set[str]:
+    return set(re.findall(r"[a-z0-9]+", " ".join(lines).lower()))

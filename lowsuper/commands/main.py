@@ -1,0 +1,306 @@
+"""Parse a control command line, run its subcommand and map errors to exit codes."""
+
+from __future__ import annotations
+
+from lowsuper.commands.subcommands import (
+    ANY,
+    BROKEN_PIPE,
+    COMMON_OPTIONS,
+    FAILED,
+    FOREIGN_SUBCOMMANDS,
+    INTERRUPTED,
+    LOCAL_SUBCOMMANDS,
+    NONE,
+    ONE,
+    ONE_OR_MORE,
+    SEE_ALSO,
+    SPECIFIC_OPTIONS,
+    SUBCOMMANDS,
+    USAGE,
+    Invocation,
+    UsageError,
+    exit_code,
+    print_error,
+)
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.options import OPERAND, OptionError, OptionParser, OptionSpec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from types import ModuleType
+
+    from lowsuper.client import ClientError
+
+
+def find_subcommand(args: Sequence[str]) -> int:
+    """Return the index of the control subcommand in the arguments, or -1 if there is none.
+
+    Only common options may precede a subcommand. Any other leading argument is a configuration file
+    or a configuration option.
+    """
+    index = 0
+    while index < len(args):
+        arg = args[index]
+        if not arg.startswith("-"):
+            return index if arg in SUBCOMMANDS else -1
+        name, equals, _ = arg.removeprefix("--").partition("=")
+        option = next((s for s in COMMON_OPTIONS if arg.startswith("--") and s.name == name), None)
+        if option is None:
+            option = next(
+                (s for s in COMMON_OPTIONS if s.letter and arg.startswith(f"-{s.letter}")), None
+            )
+            equals = arg[2:]
+        if option is None or option.name == "help":
+            return -1
+        index += 2 if option.metavar and not equals else 1
+    return -1
+
+
+def main(args: Sequence[str]) -> int | None:
+    """Run a control subcommand and return its exit code, or None if none was given."""
+    if find_subcommand(args) < 0:
+        text = explain_unknown(args[0])
+        if text:
+            print_error(text)
+        return USAGE if text else None
+    try:
+        call = parse(args)
+        return _run(call)
+    except UsageError as error:
+        print_error(str(error))
+        return USAGE
+    except BrokenPipeError:
+        return BROKEN_PIPE  # the reader, such as head(1), has exited
+    except KeyboardInterrupt:
+        return INTERRUPTED
+
+
+def explain_unknown(arg: str) -> str:
+    """Return an error message for a mistyped subcommand, or "" for a file or an option."""
+    from os.path import lexists
+
+    if not arg.replace("-", "").isalpha() or arg.startswith("-") or lexists(arg):
+        return ""
+    from lowsuper.core.base.suggest import nearest_name
+
+    nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
+        arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
+    )
+    hint = f"did you mean {nearest}?" if nearest else _explain_key(arg) or "see lowsuper --help"
+    return f"{arg}: no such subcommand or file; {hint}"
+
+
+def _explain_key(arg: str) -> str:
+    """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
+    from lowsuper.config.advice.hints import find_name
+    from lowsuper.config.daemon.keys import NAMES
+
+    key = arg if arg in NAMES else find_name(arg, NAMES)
+    return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
+
+
+def _run(call: Invocation) -> int:
+    if call.has("help"):
+        from lowsuper.commands.screen import write
+
+        write(format_help(call.subcommand))
+        return 0
+    try:
+        return load_handler(call.subcommand)(call)
+    except UsageError:
+        raise
+    except LowsuperError as error:
+        return _report_error(call, error)
+
+
+def _report_error(call: Invocation, error: LowsuperError) -> int:
+    """Report an error and return its exit code."""
+    from lowsuper.client import ClientError
+
+    if not isinstance(error, ClientError):
+        print_error(str(error))
+        return FAILED
+    if call.has("json"):
+        from lowsuper.commands.screen import write
+        from lowsuper.core.base import jsonline
+
+        failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
+        write(jsonline.encode(error.answer or failed) + "\n")
+    else:
+        problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
+        print_error("\n".join(problems) or error.message + _suggest(call, error))
+    return exit_code(call, error)
+
+
+def _suggest(call: Invocation, error: ClientError) -> str:
+    """Return a "did you mean" suffix for an unknown daemon name, or ""."""
+    if error.code != "unknown-name":
+        return ""
+    from lowsuper.commands.status import query_masters
+    from lowsuper.core.base.suggest import nearest_name
+
+    responses, _ = query_masters(call.replace(names=()))
+    daemon_names = [
+        fields["name"] for _, response, _ in responses for fields in response["daemons"]
+    ]
+    if "all" in call.names:
+        return f"; did you mean {_command_for_all(call.subcommand)}?"
+    nearest = [nearest_name(name, daemon_names) for name in call.names if name not in daemon_names]
+    suggestions = " or ".join(name for name in nearest if name)
+    return f"; did you mean {suggestions}?" if suggestions else ""
+
+
+def _command_for_all(subcommand: str) -> str:
+    """Return the command line that applies a subcommand to all daemons."""
+    if "all" in SUBCOMMANDS[subcommand].options:
+        return f"{subcommand} --all"
+    return subcommand if SUBCOMMANDS[subcommand].names == ANY else f"{subcommand} '*'"
+
+
+def load_handler(subcommand: str) -> Callable[[Invocation], int]:
+    """Import and return the function that implements a subcommand."""
+    module, _, name = SUBCOMMANDS[subcommand].handler.partition(".")
+    return getattr(_load(module), name)  # type: ignore[no-any-return]
+
+
+def _load(module: str) -> ModuleType:  # noqa: PLR0911  # one lazy import per module
+    if module == "status":
+        from lowsuper.commands import status
+
+        return status
+    if module == "show":
+        from lowsuper.commands import show
+
+        return show
+    if module == "act":
+        from lowsuper.commands import act
+
+        return act
+    if module == "completion":
+        from lowsuper.commands import completion
+
+        return completion
+    if module == "plot":
+        from lowsuper.commands import plot
+
+        return plot
+    if module == "power":
+        from lowsuper.commands import power
+
+        return power
+    if module == "legion":
+        from lowsuper.commands import legion
+
+        return legion
+    from lowsuper.commands import tree
+
+    return tree
+
+
+# Argument parsing.
+
+
+def parse(args: Sequence[str]) -> Invocation:
+    """Parse a control command line. Options may appear before or after the names.
+
+    Raises:
+        UsageError: An option is invalid, or the number of names is wrong.
+    """
+    index = find_subcommand(args)
+    subcommand = args[index]
+    options, _ = _parse_arguments(args[:index], subcommand, COMMON_OPTIONS)
+    specific = tuple(
+        each for each in SPECIFIC_OPTIONS if each.name in SUBCOMMANDS[subcommand].options
+    )
+    later_options, names = _parse_arguments(
+        args[index + 1 :], subcommand, specific + COMMON_OPTIONS
+    )
+    options |= later_options
+    if "timeout" in options:
+        options["timeout"] = _parse_timeout(options["timeout"])
+    call = Invocation(subcommand, tuple(names), options)
+    if "help" not in options:
+        _require_names(call)
+    return call.replace(names=("*",)) if "all" in options and subcommand != "signal" else call
+
+
+def _parse_arguments(
+    args: Sequence[str], subcommand: str, specs: Sequence[OptionSpec]
+) -> tuple[dict[str, str], list[str]]:
+    """Return the options and the operands of a subcommand."""
+    options: dict[str, str] = {}
+    operands: list[str] = []
+    parser = OptionParser(args, specs)
+    try:
+        for name, value in parser.parse(lambda arg: _expand_alias(subcommand, arg)):
+            if name == OPERAND:
+                operands.append(value)
+            elif parser.flag == "-n" and not value.isdigit():
+                options["instance"] = value  # `logs -n` means --lines only with a number
+            else:
+                options[name] = value
+    except OptionError as error:
+        raise UsageError(f"{subcommand}: {error}; see lowsuper {subcommand} --help") from None
+    return options, operands
+
+
+def _expand_alias(subcommand: str, arg: str) -> str:
+    if arg.partition("=")[0] == "--no-color":
+        return "--color=never"
+    letters = arg[1:] if arg.startswith("-") else ""
+    if subcommand == "signal" and (letters.isdigit() or letters[:1].isupper()):
+        return f"--signal={letters}"  # -HUP, as in kill(1)
+    if subcommand == "logs" and letters.isdigit():
+        return f"--lines={letters}"  # -20, as in tail(1)
+    return arg
+
+
+def _parse_timeout(text: str) -> str:
+    from lowsuper.core.base.units import SECOND, parse_duration
+
+    try:
+        return str(parse_duration(text) / SECOND)
+    except ValueError as error:
+        raise UsageError(f"--timeout {text}: {error}") from None
+
+
+def _require_names(call: Invocation) -> None:
+    subcommand, count = SUBCOMMANDS[call.subcommand], len(call.names)
+    synopsis = _synopsis(call.subcommand)
+    if subcommand.names == NONE and count:
+        raise UsageError(f"{call.subcommand}: unexpected argument; usage: {synopsis}")
+    if subcommand.names == ONE and count != 1:
+        raise UsageError(f"{call.subcommand}: expected exactly one argument; usage: {synopsis}")
+    if subcommand.names == ONE_OR_MORE and not count and not call.has("all"):
+        hint = "; use --all for all daemons" if "all" in subcommand.options else ""
+        raise UsageError(f"{call.subcommand}: missing daemon name; usage: {synopsis}{hint}")
+    if call.has("all") and count and call.subcommand != "signal":
+        raise UsageError(f"{call.subcommand}: --all cannot be combined with daemon names")
+
+
+# Help.
+
+
+def _synopsis(name: str) -> str:
+    subcommand = SUBCOMMANDS[name]
+    operands = (
+        subcommand.synopsis
+        or {NONE: "", ANY: "[NAME]...", ONE_OR_MORE: "NAME...", ONE: "NAME"}[subcommand.names]
+    )
+    return f"lowsuper {name} {operands}".rstrip()
+
+
+def format_help(name: str) -> str:
+    """Return the --help text of a subcommand."""
+    subcommand = SUBCOMMANDS[name]
+    specific = [each for each in SPECIFIC_OPTIONS if each.name in subcommand.options]
+    taken = {each.letter for each in specific}
+    lines = [f"usage: {_synopsis(name)} [OPTION]...", "", f"  {subcommand.description}", ""]
+    for option in (*specific, *COMMON_OPTIONS):
+        letter = option.letter
+        if option not in specific and letter in taken:
+            letter = ""
+        short = f"-{letter}, " if letter else "    "
+        lines.append(f"  {short}{f'--{option.name} {option.metavar}':<18}  {option.help}")
+    return "\n".join(lines) + "\n\n" + SEE_ALSO

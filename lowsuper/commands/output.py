@@ -1,0 +1,134 @@
+"""Print daemon status as text or JSON."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.commands import screen
+from lowsuper.commands.subcommands import STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
+    from lowsuper.client import Client, Daemon
+    from lowsuper.commands.procs import MemoryUsageReader
+    from lowsuper.commands.subcommands import Invocation
+
+
+MAX_MEMORY_READS = 200
+"""Above this number of daemons, reading their memory usage dominates the run time of `status`."""
+
+
+def may_name_device(call: Invocation) -> bool:
+    """Return whether an argument has the form of a device name."""
+    return any(name.startswith(("mount:", "link:")) for name in call.names)
+
+
+def fetch_status(call: Invocation, master: Client) -> dict[str, Any]:
+    """Request the status of the named daemons and devices, or of all."""
+    if not may_name_device(call):
+        return master.request("status", names=call.names or None)
+    from lowsuper.commands.devices import request_status
+
+    return request_status(master, call.names)
+
+
+def named_devices(call: Invocation, response: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the devices of a status response that the arguments name."""
+    if not may_name_device(call):
+        return []
+    from lowsuper.commands.devices import select_devices
+
+    return select_devices(response, call.names)
+
+
+def render_status(
+    call: Invocation, response: dict[str, Any], memory: MemoryUsageReader
+) -> tuple[str, list[Daemon]]:
+    """Format a status response; return the text and the daemons that it lists."""
+    from lowsuper.client import Daemon
+
+    if named := named_devices(call, response):
+        response = {**response, "devices": named}
+    if call.has("json"):
+        daemons = [Daemon(dict(fields)) for fields in response["daemons"]]
+        for fields, size in zip(response["daemons"], memory.read(daemons), strict=True):
+            fields["memory"] = size
+        from lowsuper.core.base import jsonline
+
+        return jsonline.encode(response) + "\n", daemons
+    from lowsuper.commands import table
+
+    daemons = [Daemon(fields) for fields in response["daemons"]]
+    show_memory = len(daemons) <= MAX_MEMORY_READS or screen.is_terminal() or call.has("memory")
+    sizes = memory.read(daemons) if show_memory else [None] * len(daemons)
+    rows = table.build_rows(daemons, response["monotonic"], sizes)
+    color = screen.wants_color(call.options.get("color", "auto"))
+    text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
+    if response.get("devices") and (named or not call.names):
+        from lowsuper.commands.devices import format_devices
+
+        text = "" if named and not daemons else f"{text}\n"
+        text += format_devices(response["devices"])
+    if response.get("legions") and not call.names:
+        from lowsuper.commands.table import format_legion_state
+
+        text += "".join(f"legion {format_legion_state(legion)}" for legion in response["legions"])
+    return text + ("" if call.names else format_degraded_boot(response)), daemons
+
+
+def format_degraded_boot(response: dict[str, Any]) -> str:
+    """Return a notice if a status response comes from init's fallback master, or else ""."""
+    files = response.get("instance", {}).get("files")
+    if not files or "fallback" not in files[0]:
+        return ""  # avoids the import
+    from lowsuper.core.spec.machine import DEGRADED, FALLBACK
+
+    if files[0] != FALLBACK or not os.path.exists(DEGRADED):
+        return ""
+    return f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason\n"
+
+
+def status_exit_code(daemons: Iterable[Daemon]) -> int:
+    """Return the LSB status code of the first inactive daemon, or 0 if there is none."""
+    from os.path import lexists
+
+    for daemon in daemons:
+        if daemon.is_active or daemon.state == "done":
+            continue
+        if daemon.state in ("stopped", "failed") and daemon.pidfile and lexists(daemon.pidfile):
+            return STATUS_DEAD_WITH_PIDFILE
+        return STATUS_NOT_RUNNING
+    return 0
+
+
+def print_daemons(call: Invocation, daemons: Iterable[Daemon]) -> None:
+    """Print one line per daemon, or a single object with --json."""
+    if call.has("quiet"):
+        return
+    if call.has("json"):
+        print_json({"daemons": [daemon_to_json(daemon) for daemon in daemons]})
+        return
+    screen.write("".join(f"{screen.escape(_format_daemon(each))}\n" for each in daemons))
+
+
+def _format_daemon(daemon: Daemon) -> str:
+    pid_text = f", pid {daemon.pid}" if daemon.pid else ""
+    return f"{daemon.name}: {daemon.words}{pid_text}"
+
+
+def daemon_to_json(daemon: Daemon) -> dict[str, object]:
+    """Convert a Daemon back to a JSON-serializable dictionary."""
+    fields = dict(vars(daemon))
+    if daemon.exit is not None:
+        fields["exit"] = vars(daemon.exit)
+    return fields
+
+
+def print_json(fields: dict[str, object]) -> None:
+    """Print a successful result as a JSON object."""
+    from lowsuper.core.base import jsonline
+
+    screen.write(jsonline.encode({"schema": 1, "ok": True, **fields}) + "\n")

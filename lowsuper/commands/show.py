@@ -1,0 +1,300 @@
+"""Read-only subcommands: why, logs, events, wait, instances and the is-* tests."""
+
+from __future__ import annotations
+
+from lowsuper.commands import screen
+from lowsuper.commands.output import (
+    fetch_status,
+    format_degraded_boot,
+    named_devices,
+    print_daemons,
+    print_json,
+)
+from lowsuper.commands.progress import ProgressLine
+from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError, print_error
+from lowsuper.core.base.errors import LowsuperError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from typing import Any
+
+    from lowsuper.client import Daemon, Reasons
+    from lowsuper.client.master import TargetState
+    from lowsuper.commands.subcommands import Invocation
+
+
+MASTER_START_TIMEOUT = 10.0
+"""Seconds that `lowsuper wait` allows for the master itself to start."""
+
+
+# is-active, is-ready, is-failed
+
+
+def is_active(call: Invocation) -> int:
+    """Print the daemons' states; return 0 if all are running."""
+    return _test_states(call, lambda daemon: daemon.is_active, all)
+
+
+def is_ready(call: Invocation) -> int:
+    """Print the daemons' states; return 0 if all are ready."""
+    return _test_states(call, lambda daemon: bool(daemon.ready), all)
+
+
+def is_failed(call: Invocation) -> int:
+    """Print the daemons' states; return 0 if at least one has failed."""
+    return _test_states(call, lambda daemon: daemon.state == "failed", any)
+
+
+def _test_states(
+    call: Invocation, predicate: Callable[[Daemon], bool], combine: Callable[[Iterable[bool]], bool]
+) -> int:
+    with call.connect() as master:
+        daemons = master.status(call.names).values()
+    if call.has("json"):
+        print_json({"states": {daemon.name: daemon.state for daemon in daemons}})
+    elif not call.has("quiet"):
+        screen.write("".join(f"{screen.escape(daemon.state)}\n" for daemon in daemons))
+    return 0 if combine(map(predicate, daemons)) else STATUS_NOT_RUNNING
+
+
+# why
+
+
+def why(call: Invocation) -> int:
+    """Report faulty devices, and each named daemon or by default each unhealthy daemon."""
+    from time import CLOCK_MONOTONIC, clock_gettime
+
+    from lowsuper.client import Daemon
+    from lowsuper.commands.devices import format_devices, is_faulty
+
+    with call.connect() as master:
+        status = fetch_status(call, master)
+        named = named_devices(call, status)
+        devices = [x for x in status.get("devices", ()) if x in named or is_faulty(x)]
+        daemons = list(map(Daemon, status["daemons"]))
+        names = [each.name for each in daemons if call.names or not _is_healthy(each)]
+        if call.has("json"):
+            if devices and not names:
+                print_json({"devices": devices})
+            for name in names:
+                line = master.request_line("why", name=name)
+                master.parse(line)
+                screen.write(line + "\n")
+            return 0
+        reports = [master.why(name) for name in names]
+    now = clock_gettime(CLOCK_MONOTONIC)
+    color = screen.wants_color(call.options.get("color", "auto"))
+    sections = [text for text in (format_degraded_boot(status), format_devices(devices)) if text]
+    sections += (format_why(each, now, color=color, width=screen.width()) for each in reports)
+    screen.write("\n".join(sections))
+    if not sections:
+        count = len(daemons)
+        screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
+    return 0
+
+
+def _is_healthy(daemon: Daemon) -> bool:
+    """Return whether a daemon is intentionally inactive, or ready and not in a restart loop."""
+    from time import CLOCK_MONOTONIC, clock_gettime
+
+    from lowsuper.commands.table import UNREADY, display_state, is_flapping
+
+    is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
+    is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
+    now = clock_gettime(CLOCK_MONOTONIC)
+    return is_inactive or (is_up and not is_flapping(daemon, now))
+
+
+def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
+    """Format the `lowsuper why` report of one daemon, wrapped to `width` unless it is 0."""
+    from lowsuper.commands.table import COLORS
+
+    state = screen.escape(reasons.state)
+    if color:
+        state = screen.colorize(state, COLORS.get(reasons.state, screen.YELLOW))
+    heading = f"{screen.escape(reasons.name)}: {screen.escape(reasons.state)} "
+    summary = _wrap(heading, f"({screen.escape(reasons.words)})", width).removeprefix(heading)
+    lines = [f"{screen.escape(reasons.name)}: {state} {summary}"]
+    lines += [
+        _wrap(f"  {label:<12} ", text, width) for label, text in _why_rows(reasons, now) if text
+    ]
+    if reasons.history:
+        lines += ["", "Recent events"]
+        lines += [
+            _wrap(
+                f"  {_ago(note.get('monotonic'), now):>16}  ",
+                screen.escape(str(note.get("line", ""))),
+                width,
+            )
+            for note in reasons.history
+        ]
+    if reasons.lines:
+        lines += ["", "Recent output"]
+        lines += [_wrap("  ", screen.escape_line(line), width) for line in reasons.lines]
+    return "\n".join(lines) + "\n"
+
+
+def _wrap(prefix: str, text: str, width: int) -> str:
+    """Return `prefix` and `text`, wrapped at spaces with a hanging indent."""
+    if not 0 < width - len(prefix) < len(text):
+        return prefix + text
+    from textwrap import wrap
+
+    lines = wrap(text, width - len(prefix), break_long_words=False, break_on_hyphens=False)
+    return prefix + f"\n{' ' * len(prefix)}".join(lines)
+
+
+def _ago(timestamp: float | None, now: float) -> str:
+    from lowsuper.commands.table import format_uptime
+
+    if timestamp is None:
+        return ""
+    return f"{format_uptime(now - timestamp)} ago" if now - timestamp >= 1 else "just now"
+
+
+def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
+    from lowsuper.commands.table import format_seconds
+
+    last, next_try = "", ""
+    if (last_exit := reasons.exit) is not None:
+        last = last_exit.status
+        if last_exit.after is not None:
+            last += f" after {format_seconds(last_exit.after)}"
+        last += ", killed by the OOM killer" if last_exit.oom else ""
+        last += ", core dumped" if last_exit.core and "core" not in last_exit.status else ""
+        ago = _ago(last_exit.monotonic, now)
+        last += f", {ago}" if ago else ""
+    if reasons.next_try is not None:
+        next_try = f"in {format_seconds(reasons.next_try - now)}"
+    process = "" if not reasons.pid else f"pid {reasons.pid}, uid {reasons.uid}, gid {reasons.gid}"
+    domain = reasons.kill_domain or ""
+    rows = [
+        ("command", reasons.command),
+        ("process", process),
+        ("kill domain", f"{domain}, {reasons.leaf}" if reasons.leaf else domain),
+        ("pidfile", reasons.pidfile or ""),
+        ("status", reasons.status_text or ""),
+        ("restarts", str(reasons.restarts)),
+        ("last exit", last),
+        ("failure", reasons.failure or ""),
+        ("next try", next_try),
+        ("decision", reasons.decision),
+        ("output", "" if reasons.lines else reasons.no_lines or ""),
+    ]
+    return [(label, screen.escape(text)) for label, text in rows]
+
+
+# logs, events
+
+
+def logs(call: Invocation) -> int:
+    """Print the daemons' recent output and, with --follow, new output as it arrives."""
+    count = call.options.get("lines")
+    if count is not None and not (count.isascii() and count.isdigit()):
+        raise UsageError(f"--lines {count}: must be a non-negative integer")
+    lines = None if count is None else int(count)
+    with call.connect() as master:
+        names, stderr = list(master.status(call.names)), call.has("stderr") or None
+        is_single = len(call.names) == len(names) == 1 and "*" not in call.names[0]
+        if call.has("follow"):
+            if not is_single:
+                from lowsuper.commands.follow import follow
+
+                return follow(call, master, lines)
+            name = call.names[0]
+            for line in master.stream_lines(
+                "logs", end=call.deadline, name=name, lines=lines, follow=True, stderr=stderr
+            ):
+                _print_lines(call, line, master.parse(line))
+            return 0
+        if is_single:
+            line = master.request_line("logs", name=call.names[0], lines=lines, stderr=stderr)
+            _print_lines(call, line, master.parse(line))
+            return 0
+        for name in names:
+            line = master.request_line("logs", name=name, lines=lines, stderr=stderr)
+            if not call.has("json"):
+                screen.write(f"==> {screen.escape(name)} <==\n")
+            try:
+                _print_lines(call, line, master.parse(line))
+            except LowsuperError as error:
+                print_error(str(error))  # continue with the other daemons
+    return 0
+
+
+def _print_lines(call: Invocation, line: str, response: dict[str, Any]) -> None:
+    if call.has("json"):
+        screen.write(line + "\n")
+        return
+    lines = response.get("lines")
+    if lines is None:
+        lines = [response["line"]] if "line" in response else []
+    # Escape control characters only on a terminal; pipes get the output unchanged.
+    sanitize = screen.escape_line if screen.is_terminal() else str
+    screen.write("".join(f"{sanitize(each)}\n" for each in lines))
+
+
+def events(call: Invocation) -> int:
+    """Print events as JSON lines until the master exits."""
+    with call.connect() as master:
+        for line in master.listen(call.names, end=call.deadline):
+            screen.write(line + "\n")
+    return 0
+
+
+# wait
+
+
+def wait(call: Invocation) -> int:
+    """Wait until the daemons reach the requested state."""
+    target_states: tuple[TargetState, ...] = ("running", "ready", "stopped", "exited")
+    states = [each for each in target_states if call.has(each)]
+    if len(states) > 1:
+        raise UsageError(f"--{states[0]} and --{states[1]} are mutually exclusive")
+    timeout = (
+        MASTER_START_TIMEOUT if call.timeout is None else min(MASTER_START_TIMEOUT, call.timeout)
+    )
+    target_state = states[0] if states else "ready"
+    with ProgressLine(call) as progress, call.connect(timeout=timeout) as master:
+        daemons = master.wait(
+            call.names, target_state, timeout=call.timeout, tell=progress.show_daemons
+        )
+    print_daemons(call, daemons.values())
+    return 0
+
+
+# instances
+
+
+def instances(call: Invocation) -> int:
+    """List the running masters."""
+    from lowsuper.client import ClientError, list_instances
+
+    masters = list_instances()
+    if call.has("json"):
+        keys = ("name", "pid", "file", "socket")
+        print_json({"instances": [{key: getattr(each, key) for key in keys} for each in masters]})
+        return 0
+    from lowsuper.commands.table import format_table
+
+    rows = []
+    for each in masters:
+        try:
+            phase = _query_phase(each.socket, each.name, call.response_deadline)
+        except ClientError as error:
+            phase = error.code
+        cells = (each.name, str(each.pid or "-"), phase, each.file or "-")
+        rows.append(tuple(map(screen.escape, cells)))
+    if rows:
+        screen.write(format_table(rows, ("NAME", "PID", "PHASE", "FILE")))
+    return 0
+
+
+def _query_phase(socket: str, name: str, deadline: float | None) -> str:
+    from lowsuper.client import Client
+
+    if not socket:
+        return "no socket"
+    with Client(socket, name, end=deadline) as master:
+        return str(master.hello().get("phase", "-"))

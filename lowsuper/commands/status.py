@@ -1,0 +1,94 @@
+"""`lowsuper status` and `lowsuper list`: show the daemons of all matching masters."""
+
+from __future__ import annotations
+
+from lowsuper.commands import screen
+from lowsuper.commands.output import (
+    fetch_status,
+    named_devices,
+    print_json,
+    render_status,
+    status_exit_code,
+)
+from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, exit_code, print_error
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from lowsuper.client import ClientError, Daemon
+    from lowsuper.commands.procs import MemoryUsageReader
+    from lowsuper.commands.subcommands import Invocation
+
+
+def status(call: Invocation) -> int:
+    """Print each master's status table. With names, the exit code reflects their state."""
+    import gc
+
+    gc.disable()  # a collection would scan thousands of live objects and free nothing
+    if call.has("watch"):
+        from lowsuper.commands.watch import watch
+
+        return watch(call)
+    results, code = query_masters(call)
+    daemons: list[Daemon] = []
+    for number, (heading, response, memory) in enumerate(results):
+        text, listed = render_status(call, response, memory)
+        daemons += listed
+        if not all(each["available"] for each in named_devices(call, response)):
+            code = code or STATUS_NOT_RUNNING
+        if len(results) > 1 and not call.has("json"):
+            text = "\n" * (number > 0) + f"{heading}\n{text}"
+        if not call.has("quiet"):
+            screen.write(text)
+    return code or (status_exit_code(daemons) if call.names else 0)
+
+
+def query_masters(
+    call: Invocation,
+) -> tuple[list[tuple[str, dict[str, Any], MemoryUsageReader]], int]:
+    """Request the daemon status from every matching master, and report failed requests.
+
+    Returns:
+        A (heading, response, memory reader) tuple for each master that responded, and the exit code
+        for the first failure, or 0.
+
+    Raises:
+        ClientError: All requests failed.
+    """
+    from lowsuper.client import ClientError, discovery
+    from lowsuper.commands.procs import MemoryUsageReader
+
+    masters = discovery.find_masters(call.options.get("instance"))
+    results: list[tuple[str, dict[str, Any], MemoryUsageReader]] = []
+    problems: list[ClientError] = []
+    for each in masters:
+        try:
+            with discovery.connect_instance(each, call.response_deadline) as master:
+                response = fetch_status(call, master)
+                instance = response.get("instance")
+                memory = MemoryUsageReader(
+                    pids_visible=master.sees(instance), jail=master.find_jail(instance)
+                )
+        except ClientError as error:
+            problems.append(error)
+        else:
+            results.append((f"{each.name}  {each.file}".rstrip(), response, memory))
+    if not results:
+        raise problems[0]
+    # With several masters, it is normal that some lack the daemon or deny access.
+    problems = [each for each in problems if each.code not in ("unknown-name", "not-permitted")]
+    for problem in problems:
+        print_error(problem.message)
+    return results, exit_code(call, problems[0]) if problems else 0
+
+
+def names(call: Invocation) -> int:
+    """Print the daemon names, one per line."""
+    responses, code = query_masters(call)
+    results = [fields["name"] for _, response, _ in responses for fields in response["daemons"]]
+    if call.has("json"):
+        print_json({"names": results})
+    else:
+        screen.write("".join(f"{screen.escape(name)}\n" for name in results))
+    return code

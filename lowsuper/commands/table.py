@@ -1,0 +1,283 @@
+"""Format the status table and fit it to the terminal width."""
+
+from __future__ import annotations
+
+from time import time
+
+from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import Any
+
+    from lowsuper.client import Daemon, Exit
+
+
+HEADERS = ("NAME", "STATE", "PID", "UPTIME", "RESTARTS", "LAST EXIT", "DOMAIN", "MEMORY", "NOTE")
+RIGHT_ALIGNED = frozenset(("PID", "UPTIME", "RESTARTS", "MEMORY"))
+OPTIONAL_COLUMNS = ("DOMAIN", "MEMORY", "UPTIME")
+"""The columns to drop on a narrow terminal, in order. None of them shows a failure."""
+LAST_COLUMN_WIDTH = 24  # width reserved for the last column before others are dropped
+MIN_NAME_WIDTH = 16  # names are never truncated below this width
+COLORS = {
+    "running": GREEN,
+    "ready": GREEN,
+    "done": GREEN,
+    "stopped": DIM,
+    "scheduled": DIM,
+    "listening": DIM,
+    "failed": RED,
+}
+EMPTY_CELL = "-"
+UNREADY = "not ready"
+FLAPPING_RESTARTS, FLAPPING_UPTIME = 3, 60
+"""A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
+_STATE = HEADERS.index("STATE")
+
+
+def format_seconds(seconds: float) -> str:
+    """Format a duration given in seconds."""
+    from lowsuper.core.base.units import SECOND, format_duration  # `status` avoids this import
+
+    return format_duration(int(max(0.0, seconds) * SECOND))
+
+
+def format_uptime(seconds: float) -> str:
+    """Format an uptime, rounded down to whole seconds."""
+    return format_seconds(int(seconds)) if seconds >= 1 else "0 s"
+
+
+def format_short(seconds: float) -> str:
+    """Format a duration compactly: `45s`, `3m20s`, `5h2m`, `3d4h`."""
+    rest = int(max(0.0, seconds))
+    if rest < 60:
+        return f"{rest}s"
+    if rest < 3600:
+        return f"{rest // 60}m{rest % 60}s"
+    if rest < 86400:
+        return f"{rest // 3600}h{rest % 3600 // 60}m"
+    return f"{rest // 86400}d{rest % 86400 // 3600}h"
+
+
+def format_size(size: int | None) -> str:
+    """Format a byte count with a binary unit: `812K`, `3.4M`, `12G`."""
+    if size is None:
+        return EMPTY_CELL
+    amount, unit = size / 1024, "K"
+    for larger in "MGT":
+        if amount < 999.5:
+            break
+        amount, unit = amount / 1024, larger
+    return f"{amount:.1f}{unit}" if amount < 9.95 and unit != "K" else f"{amount:.0f}{unit}"
+
+
+def format_exit(last: Exit | None, now: float) -> str:
+    """Format the LAST EXIT column, such as `exit 3, 5s ago`."""
+    if last is None:
+        return EMPTY_CELL
+    if last.signal:
+        text = str(last.signal) if isinstance(last.signal, str) else f"signal {last.signal}"
+    elif last.code is not None:
+        text = f"exit {last.code}"
+    else:
+        text = "unknown"
+    if last.oom:
+        text += " (out of memory)"
+    elif last.core:
+        text += " (core)"
+    return text if last.monotonic is None else f"{text}, {format_short(now - last.monotonic)} ago"
+
+
+def is_flapping(daemon: Daemon, now: float) -> bool:
+    """Return whether a running daemon appears to be in a restart loop."""
+    return (
+        daemon.restarts >= FLAPPING_RESTARTS
+        and daemon.is_active
+        and now - (daemon.since or now) < FLAPPING_UPTIME
+    )
+
+
+def describe_note(daemon: Daemon, now: float) -> str:
+    """Return the NOTE column: the next start, the sd_notify status or details of the state."""
+    if daemon.next_try is not None:
+        return f"next try in {format_short(daemon.next_try - now + 0.999)}"
+    if daemon.next_run is not None and not daemon.pid:
+        return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
+    health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
+    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
+    if note := health or rollout or daemon.status_text:
+        return escape(note)
+    if is_flapping(daemon, now):
+        return f"restarted {daemon.restarts} times"
+    if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:
+        return ""
+    # The STATE column already shows "not ready".
+    text = daemon.words.removeprefix("up, not ready: ")
+    return escape(text) if text != daemon.state else ""
+
+
+def display_state(daemon: Daemon) -> str:
+    """Return the state to display, which is "not ready" for a running but unready daemon."""
+    has_ready_field = "ready" in vars(daemon)
+    is_unready = (
+        daemon.state == "running"
+        and has_ready_field
+        and not daemon.ready
+        and daemon.type != "oneshot"
+    )
+    return UNREADY if is_unready else daemon.state
+
+
+_STATES_WITHOUT_NOTE = frozenset(("running", "ready", "stopped", "done", "scheduled", "listening"))
+
+
+def build_rows(
+    daemons: Sequence[Daemon], now: float, memory: Sequence[int | None]
+) -> list[tuple[str, ...]]:
+    """Return one row of cells per daemon, in the order of `HEADERS`.
+
+    Args:
+        now: CLOCK_MONOTONIC in seconds.
+        memory: Each daemon's memory usage in bytes.
+    """
+    rows: list[tuple[str, ...]] = []
+    for daemon, size in zip(daemons, memory, strict=True):
+        since = daemon.since if daemon.state in ("running", "ready", "stopping") else None
+        rows.append(
+            (
+                escape(daemon.name),
+                escape(display_state(daemon)),
+                str(daemon.pid) if daemon.pid else EMPTY_CELL,
+                EMPTY_CELL if since is None else format_short(now - since),
+                str(daemon.restarts),
+                EMPTY_CELL if daemon.exit is None else format_exit(daemon.exit, now),
+                daemon.kill_domain or EMPTY_CELL,
+                format_size(size),
+                describe_note(daemon, now),
+            )
+        )
+    return rows
+
+
+def format_table(
+    rows: Sequence[tuple[str, ...]],
+    headers: tuple[str, ...] = HEADERS,
+    *,
+    color: bool = False,
+    width: int = 0,
+    wrap: bool = False,
+) -> str:
+    """Format a table with a header line, omitting empty trailing columns.
+
+    Args:
+        color: Colorize the header and the states.
+        width: The terminal width, or 0 for no limit. To fit, `OPTIONAL_COLUMNS` are dropped first,
+            and then lines are truncated.
+        wrap: Wrap the last column instead of truncating it.
+    """
+    columns = list(zip(*rows, strict=True)) if rows else [()] * len(headers)
+    while len(columns) > 1 and not any(columns[-1]):
+        columns.pop()
+    sizes = {
+        header: max(len(header), max(map(len, column), default=0))
+        for header, column in zip(headers, columns, strict=False)
+    }
+    if width:
+        _drop_columns(sizes, width)
+        rows = _shorten_names(rows, sizes, width)
+    parts = [
+        f"{{{headers.index(header)}:{'>' if header in RIGHT_ALIGNED else '<'}{size}}}"
+        for header, size in sizes.items()
+    ]
+    format_row = "  ".join(parts).format
+    lines = [format_row(*row).rstrip() for row in rows]  # the format skips dropped columns
+    first = format_row(*headers).rstrip()
+    if width:
+        if wrap:
+            start = sum([*sizes.values()][:-1]) + 2 * (len(sizes) - 1)
+            lines = [_wrap_last_cell(line, start, width) for line in lines]
+        else:
+            lines = [line if len(line) <= width else f"{line[: width - 1]}~" for line in lines]
+        first = first[:width]
+    if color:
+        first = colorize(first, "1")
+        lines = [_colorize_state(line, row) for line, row in zip(lines, rows, strict=True)]
+    return "\n".join((first, *lines)) + "\n"
+
+
+def _wrap_last_cell(line: str, start: int, width: int) -> str:
+    """Wrap the last cell of a line, which begins at column `start`."""
+    size, text = width - start, line[start:]
+    if len(line) <= width:
+        return line
+    if size < MIN_NAME_WIDTH:
+        return f"{line[: width - 1]}~"
+    folded = line[:start]
+    while len(text) > size:
+        end = text.rfind(" ", 0, size + 1)
+        end = size if end <= 0 else end
+        folded += f"{text[:end]}\n{' ' * start}"
+        text = text[end:].lstrip()
+    return folded + text
+
+
+def _drop_columns(sizes: dict[str, int], width: int) -> None:
+    """Remove optional columns from `sizes` until the table fits the width."""
+    for header in OPTIONAL_COLUMNS:
+        total = sum(sizes.values()) + 2 * (len(sizes) - 1)
+        last = sizes[next(reversed(sizes))]
+        if total - max(0, last - LAST_COLUMN_WIDTH) <= width:
+            return
+        sizes.pop(header, None)
+
+
+def _shorten_names(
+    rows: Sequence[tuple[str, ...]], sizes: dict[str, int], width: int
+) -> Sequence[tuple[str, ...]]:
+    """Truncate long names, down to MIN_NAME_WIDTH, to make space for the last column."""
+    first, *_, last = sizes
+    total = sum(sizes.values()) + 2 * (len(sizes) - 1) - max(0, sizes[last] - LAST_COLUMN_WIDTH)
+    size = max(sizes[first] - (total - width), MIN_NAME_WIDTH)
+    if total <= width or size >= sizes[first]:
+        return rows
+    sizes[first] = size
+    return [(name if len(name) <= size else f"{name[: size - 1]}~", *rest) for name, *rest in rows]
+
+
+def _colorize_state(line: str, row: tuple[str, ...]) -> str:
+    """Colorize the state cell in a formatted row."""
+    state = row[_STATE]
+    start = line.find(f" {state}", len(row[0])) + 1
+    end = start + len(state)
+    if not start or line[start:end] != state:
+        return line
+    return f"{line[:start]}{colorize(state, COLORS.get(state, YELLOW))}{line[end:]}"
+
+
+def summarize(daemons: Sequence[Daemon]) -> str:
+    """Return the number of daemons per state: `5 daemons: 4 running, 1 backoff`."""
+    counts: dict[str, int] = {}
+    for daemon in daemons:
+        state = display_state(daemon)
+        counts[state] = counts.get(state, 0) + 1
+    text = ", ".join(f"{count} {escape(state)}" for state, count in counts.items())
+    total = f"{len(daemons)} daemon{'' if len(daemons) == 1 else 's'}"
+    return f"{total}: {text}" if text else total
+
+
+def format_legion_state(legion: dict[str, Any]) -> str:
+    """Return a line that names a legion's lord or explains why it has none."""
+    if legion["lord"] is None:
+        state = f"no lord: {legion['note']}" if legion["note"] else "no lord"
+    elif legion["lease"] is not None:
+        role = "is resigning as lord" if legion["state"] == "resigning" else "is the lord"
+        state = f"this node {role}; its lease expires in {legion['lease']:.1f} s"
+    else:
+        state = f"{legion['lord']} is the lord"
+    if legion["state"] == "suspended":
+        state = f"this node is suspended: {legion['note']}"
+    quorum = f", {legion['quorum']} needed" if legion["quorum"] else ""
+    # Elections through etcd have no votes.
+    votes = f" (votes: {legion['votes']}{quorum})" if legion["votes"] or quorum else ""
+    return f"{legion['name']}: {state}{votes}\n"

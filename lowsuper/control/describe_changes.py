@@ -1,0 +1,134 @@
+"""Pure functions that describe configuration changes for `diff` and `apply`.
+
+Values of environment variables are omitted, because they may be secrets and output is often logged.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config import values
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.base.capabilities import CAPABILITIES
+from lowsuper.core.base.signals import signal_name
+from lowsuper.core.base.units import format_duration
+from lowsuper.core.spec.values import (
+    BindMount,
+    CgroupSetting,
+    Command,
+    Credential,
+    Endpoint,
+    EnvChange,
+    ListenSocket,
+    OutputTarget,
+    ProbeSpec,
+    ResourceLimit,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.reload.changes import ConfigDiff, FieldChange
+
+KEYS = {
+    "user": "uid",
+    "group": "gid",
+    "kind": "type",
+    "name": "instance",
+    "credentials": "credential",
+}
+"""The configuration key of each specification field whose name differs from its key."""
+
+_DAEMON_TYPES = {key.field: key.value_type for key in keys.KEYS}
+_MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
+# Version 1 of the protocol sends this duration in nanoseconds; the client formats it for display.
+_DAEMON_TYPES["idle_stop"] = values.INTEGER
+
+
+def describe_changes(changes: ConfigDiff) -> dict[str, object]:
+    """Return the differences between two configurations as a JSON object."""
+    return {
+        "added": list(changes.added),
+        "removed": list(changes.removed),
+        "changed": {name: [_key(each) for each in fields] for name, fields in changes.changed},
+        "master": [_key(field) for field in changes.master],
+        "values": [row for value in changes.values for row in _describe_value(value)],
+        **({"uncached": list(changes.uncached)} if changes.uncached else {}),
+    }
+
+
+def _key(field: str) -> str:
+    return KEYS.get(field, field)
+
+
+def _describe_value(value: FieldChange) -> Iterator[dict[str, object]]:
+    """Yield one row for a changed field, or one per changed environment variable."""
+    fields: dict[str, object] = {"daemon": value.daemon or None, "key": _key(value.field)}
+    if value.field == "env":
+        old, new = _by_name(value.old), _by_name(value.new)
+        for name in dict.fromkeys((*old, *new)):
+            if old.get(name) != new.get(name):
+                yield {**fields, "variable": name, "old": None, "new": None}
+        return
+    value_type = (_DAEMON_TYPES if value.daemon else _MASTER_TYPES).get(value.field, "")
+    yield {
+        **fields,
+        "old": format_value(value.field, value_type, value.old),
+        "new": format_value(value.field, value_type, value.new),
+    }
+
+
+def _by_name(env: object) -> dict[str, list[EnvChange]]:
+    """Group environment changes by variable name."""
+    grouped: dict[str, list[EnvChange]] = {}
+    for each in env if isinstance(env, tuple) else ():
+        grouped.setdefault(each.name, []).append(each)
+    return grouped
+
+
+def format_value(field: str, value_type: str, value: object) -> str | None:  # noqa: C901, PLR0911, PLR0912
+    """Format a field's value for display; return None if it is unset or has no one-line form."""
+    match value:
+        case () if field == "caps":
+            return "none"
+        case None | () | "":
+            return None
+        case (int(count), int(time)) if field == "max_restarts":
+            return f"{count} in {format_duration(time)}"
+        case bool():
+            return "true" if value else "false"
+        case str():
+            return value
+        case int() if value_type in (values.TIME, values.TIME_RANGE):
+            return format_duration(value)
+        case int() if value_type == values.SIGNAL:
+            return signal_name(value) or str(value or "none")
+        case int() if value_type == values.MODE:
+            return f"{value:03o}"
+        case int() if field == "caps":
+            return CAPABILITIES[value] if value < len(CAPABILITIES) else str(value)
+        case int():
+            return str(value)
+        case Command(text=text) | Endpoint(text=text):
+            return text
+        case ProbeSpec(kind=kind, target=text):
+            return f"{kind}:{text}" if text else kind
+        case OutputTarget(kind=kind, path=path):
+            return path or kind
+        case ListenSocket(endpoint=endpoint, name=name):
+            return f"{endpoint.text} {name}".rstrip()
+        case ResourceLimit(resource=name, soft=soft, hard=hard):
+            return f"{name}={soft}:{hard}"
+        case CgroupSetting(file=name, value=text):
+            return f"{name}={text}"
+        case BindMount(source=source, target=target):
+            return f"{source}:{target}"
+        case EnvChange(name=name):
+            return name
+        case Credential(name=name, path=path):
+            return f"{name}:{path}"
+        case tuple() if type(value) is tuple:
+            parts = [format_value(field, value_type, each) for each in value]
+            return None if None in parts else ", ".join(map(str, parts))
+        case _:
+            return None

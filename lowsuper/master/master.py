@@ -1,0 +1,319 @@
+"""Creates the master's components and routes notifications between them.
+
+`master.effects` performs the state machines' actions, and `master.main_loop` runs the event loop.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.events import (
+    HookFinished,
+    SignalReceived,
+)
+from lowsuper.linux import native
+from lowsuper.linux.loop import READ, EventLoop
+from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
+from lowsuper.master.configure import ConfigApplier
+from lowsuper.master.daemons import DaemonRunner
+from lowsuper.master.interfaces import MasterInterfaces
+from lowsuper.master.logs import LogManager
+from lowsuper.master.report import EventReporter
+from lowsuper.master.runtime import ProcessRuntime, raise_file_limit, raise_priority
+from lowsuper.master.subsystems import OptionalSubsystems
+from lowsuper.process.killdomain import KillDomainManager
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from lowsuper.control.handlers import RequestHandler
+    from lowsuper.control.instance_lock import InstanceLock
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
+    from lowsuper.core.events import DaemonEvent, MasterEvent
+    from lowsuper.core.report.history import DaemonHistory
+    from lowsuper.core.spec.devices import DeviceStatus
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.supervisor import Supervisor
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.legion.messages import LegionStatus
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.early import EarlyBootDaemons
+    from lowsuper.master.reexec import ReexecCoordinator, ResumableChannel
+    from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.plan import SpawnLimit
+    from lowsuper.process.spawn import Spawner
+
+
+class MasterProcess:
+    """Owns the master's components. Call `bind` before running the main loop."""
+
+    # Created on first use.
+    request_handler: RequestHandler | None = None
+    reexec: ReexecCoordinator | None = None
+    init_channel: ResumableChannel | None = None  # to lowsuper-init; survives a re-exec
+
+    def __init__(
+        self,
+        spec: MasterSpec,
+        log: MasterLog,
+        config_source: ConfigLoader | InnerChannel,
+        on_started: Callable[[], None],
+        *,
+        spawner: Spawner | None = None,
+        null_fd: int = -1,
+        instance_lock: InstanceLock | None = None,
+        limits: tuple[SpawnLimit, ...] | None = None,
+    ) -> None:
+        """Create the components. `initialize` or `master.restore` configures them.
+
+        Args:
+            log: Closed by the main loop.
+            config_source: The configuration loader or, in a jail, the channel to the outer process,
+                which also passes in client connections.
+            on_started: Called once, after all daemons have been started.
+            spawner: Required if the helper program is no longer reachable, as in a jail.
+            null_fd: A descriptor for /dev/null, which a jail may lack; -1 opens it here.
+            instance_lock: None if another process holds the lock.
+            limits: The original resource limits, if they were raised before a re-exec.
+
+        Raises:
+            LowsuperError: A required kernel feature or resource is unavailable.
+        """
+        self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
+        self.on_started, self.log, self.instance_lock = on_started, log, instance_lock
+        self.supervisor: Supervisor
+        # called after an iteration that handled all events
+        self.observer: Callable[[], None] | None = None
+        self.exit_code: int | None = None
+        self.config_source = config_source
+        self.recoveries: list[Ns] = []  # times of re-execs caused by internal errors
+        native.set_child_subreaper()
+        raise_priority()
+        limits = raise_file_limit() if limits is None else limits
+        self.runtime = runtime = ProcessRuntime(
+            log,
+            self,
+            lambda signal: self.supervisor.post(SignalReceived(signal)),
+            spawner=spawner,
+            null_fd=null_fd,
+            limits=limits,
+        )
+        self.report = EventReporter(log)
+        self.log_event = self.report.log_event
+        self.domains = self._create_domains()
+        runtime.wake_guard = self.domains.wake_guard
+        self.interfaces = MasterInterfaces(runtime, log, self, instance_lock, spec)
+        self.subsystems = OptionalSubsystems(self, runtime, instance_lock)
+        self.logs = LogManager(
+            runtime,
+            log,
+            lambda daemon: self.runs.preparer.uid_of(daemon),  # noqa: PLW0108
+        )
+        self.runs: DaemonRunner = DaemonRunner(
+            runtime,
+            self.domains,
+            self.logs,
+            instance_lock,
+            get_spec=lambda: self.spec,
+            legion_deadline=self.subsystems.legion_deadline,
+            legion_environment=self.subsystems.legion_environment,
+            post=self.post_daemon,
+            log_line=log.put,
+            log_event=self.report.log_event,
+            on_status=self.on_status_text,
+        )
+        self.config = ConfigApplier(
+            runtime,
+            self.domains,
+            self.runs,
+            self.subsystems,
+            log=log,
+            logs=self.logs,
+            post_master=self.post_master,
+            post_daemon=self.post_daemon,
+        )
+        self.reloader = ConfigReloader(
+            runtime.loop,
+            log,
+            self.interfaces,
+            config_source,
+            prepare=self.config.prepare_reload,
+            on_loaded=lambda spec, applies: self.supervisor.post_config(spec, incremental=applies),
+        )
+        self.preview = self.reloader.preview
+        self.tail, self.follow = self.logs.tail, self.logs.follow
+
+    def _create_domains(self) -> KillDomainManager:
+        runtime, channel = self.runtime, self.jail_channel
+        if channel is None or channel.cgroup_fd is None:
+            return KillDomainManager(runtime.loop, runtime.spawner, runtime.children, self.log.put)
+        from lowsuper.jail.cgroups import InnerCgroups
+
+        domains = InnerCgroups(runtime.loop, runtime.spawner, runtime.children, self.log.put)
+        domains.attach(channel.cgroup_fd)
+        return domains
+
+    def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
+        """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.
+
+        Raises:
+            LowsuperError: A resource is unavailable, or another master runs this configuration.
+        """
+        runtime, log, jail_channel = self.runtime, self.log, self.jail_channel
+        if early is not None:
+            early.attach(self.domains, self.logs, runtime.children, log.put)
+            self.runs.starter.early = early
+        self.config.apply(spec)
+        self.domains.start(spec, None if early is None else early.tree)
+        try:
+            if self.config.has_final_user(spec):
+                self.runs.smart.open_records(spec)
+                self.config.configure_logs(spec)
+            self.interfaces.open(spec)
+            self.subsystems.serve_stats(spec)
+        except Exception:
+            runtime.attempt(self.domains.close)
+            self.interfaces.remove_files()
+            raise
+        if jail_channel is not None:
+            jail_channel.on_redirect = log.after_redirect
+            jail_channel.server = self.interfaces.get_server
+            runtime.loop.watch(jail_channel.fd, READ, jail_channel.handle_message, run_last=True)
+
+    def bind(self, supervisor: Supervisor) -> None:
+        """Set the supervisor that receives the components' events."""
+        self.supervisor = supervisor
+        self.subsystems.bind(supervisor)
+
+    # Queries.
+
+    @property
+    def spec(self) -> MasterSpec:
+        """The current configuration."""
+        return self.supervisor.spec
+
+    @property
+    def loop(self) -> EventLoop:
+        """The event loop."""
+        return self.runtime.loop
+
+    @property
+    def histories(self) -> dict[str, DaemonHistory]:
+        """The history of each daemon, by name."""
+        return self.report.histories
+
+    @property
+    def instance_name(self) -> str:
+        """The instance name by which clients address this master."""
+        return self.supervisor.spec.name if self.instance_lock is None else self.instance_lock.name
+
+    def create_request_handler(self) -> RequestHandler:
+        """Create the handler for control requests."""
+        from lowsuper.control.handlers import RequestHandler
+
+        owner = self.jail_channel or self.instance_lock
+        assert owner is not None, "a client requires a control socket or a jail channel"
+        outer_pid = 0 if self.jail_channel is None else self.jail_channel.pid
+        self.request_handler = RequestHandler(
+            self.loop, self.supervisor, self, name=owner.name, front_pid=outer_pid
+        )
+        self.report.listener = self.request_handler.on_log_event
+        return self.request_handler
+
+    # Re-exec: see `master.reexec`.
+
+    def request_reexec(self, on_failure: Callable[[str], None]) -> None:
+        """Request a re-exec into the installed release, which then responds to the client.
+
+        The callback receives the reason if the re-exec is cancelled later.
+
+        Raises:
+            LowsuperError: This master does not support re-exec.
+        """
+        self._get_reexec().request(on_failure)
+
+    def _get_reexec(self) -> ReexecCoordinator:
+        if self.reexec is None:
+            if self.jail_channel is not None:  # `master.reexec` cannot be imported in a jail
+                raise LowsuperError("cannot re-execute a master in a jail")
+            from lowsuper.master.reexec import ReexecCoordinator
+
+            self.reexec = ReexecCoordinator(self, self.supervisor)
+        return self.reexec
+
+    def recover(self) -> None:
+        """Re-execute after a failure of the event loop. Returns only if that is impossible."""
+        self.supervisor.process_events()
+        try:
+            self._get_reexec().recover(self.recoveries)
+        except (LowsuperError, OSError) as error:
+            self.log_line(f"cannot recover by re-executing: {error}")
+
+    # Logging.
+
+    def hold_lines(self, *, is_held: bool) -> None:
+        """Start holding back log lines, or write the lines held so far."""
+        self.log.hold(is_held=is_held)
+
+    def log_line(self, line: str) -> None:
+        """Write a line to the log."""
+        self.log.put(line)
+
+    # Daemons.
+
+    def post_daemon(self, name: str, event: DaemonEvent) -> None:
+        """Queue an event for a daemon's state machine."""
+        self.supervisor.post_daemon(name, event)
+
+    def on_status_text(self, name: str) -> None:
+        """Notify observers that a daemon has sent a new status text."""
+        state = self.supervisor.states.get(name)
+        if state is not None:
+            self.on_state_changed(name, state)
+
+    def on_state_changed(self, name: str, state: State) -> None:
+        """Notify the master's components that a daemon has changed state."""
+        if self.request_handler is not None:
+            self.request_handler.on_state_change(name, state)
+        self.runs.on_state_change(name, state)
+        self.subsystems.on_state_change(name, state)
+
+    def post_master(self, event: MasterEvent) -> None:
+        """Queue an event for the master state machine."""
+        self.supervisor.post(event)
+
+    # Optional features: see `master.subsystems`.
+
+    def next_run(self, name: str) -> Ns | None:
+        """Return the CLOCK_REALTIME time of a daemon's next scheduled run, or None."""
+        return self.subsystems.next_run(name)
+
+    @property
+    def legions(self) -> Mapping[str, LegionStatus]:
+        """This node's view of each legion, by name."""
+        legions = self.subsystems.legions
+        return {} if legions is None else legions.views
+
+    @property
+    def devices(self) -> Mapping[str, DeviceStatus]:
+        """The state of each mount and link, by name."""
+        devices = self.subsystems.devices
+        return {} if devices is None else devices.states
+
+    # Hooks.
+
+    def hook_ended(self, event: HookFinished) -> None:
+        """Queue the result of a finished hook."""
+        self.supervisor.post(event)
+
+    def defer_release(self, daemon_run: DaemonRun) -> None:
+        """Release a run's resources after this event loop iteration."""
+        self.runs.table.defer_release(daemon_run)
+
+    # The configuration.
+
+    @property
+    def has_pending_daemons(self) -> bool:
+        """Whether the process outside the jail has sent a configuration to apply."""
+        return self.jail_channel is not None and self.jail_channel.has_pending_daemons

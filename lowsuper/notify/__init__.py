@@ -1,1 +1,0 @@
-"""Readiness and health of daemons: probes, watchdogs and the sd_notify(3) protocol."""

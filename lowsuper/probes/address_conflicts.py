@@ -1,0 +1,276 @@
+"""Detect another program that was already listening on a daemon's readiness address.
+
+A socket that starts listening after the daemon's start is attributed to the daemon, since it may
+belong to a proxy or a service acting for it. An older socket is attributed to the daemon only if
+lowsuper passed it, a process in the kill domain has it open, or it was created in the daemon's
+cgroup. For an adopted daemon, any holder that is newer than the main process is accepted.
+
+Without sock_diag(7), every listener is accepted.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+import stat
+from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT
+from time import monotonic_ns
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.linux import procfs, sockdiag
+from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.process.namespaces import current_directory, host_path, resolve
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ProbeSpec
+    from lowsuper.linux.sockdiag import BoundSocket
+    from lowsuper.process.namespaces import NamespaceView
+    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.sdnotify.peers import TrackedRun
+
+SCAN_BUDGET: Ns = SECOND // 500  # time spent scanning /proc per loop iteration
+STRIDE = 64  # descriptors scanned between clock checks
+MAX_HOLDERS = 8  # holders examined to find the oldest
+_UNSUPPORTED_ERRNOS = (EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT)
+_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # connect(2) maps these to loopback
+
+
+class AddressConflicts:
+    """Finds unrelated processes that listen on the readiness address of one daemon run."""
+
+    _run: TrackedRun
+    _adopted = False
+
+    def __init__(self, view: NamespaceView) -> None:
+        """Create a detector that uses `view` until the daemon has started."""
+        self.view = view
+        self._baseline: frozenset[int] | None = None  # socket inodes; None if not known yet
+        self._passed: frozenset[int] = frozenset()
+        self._search: Iterator[tuple[int, str]] | None = None
+        self._holders: list[tuple[int, str]] = []
+        self._cached: tuple[frozenset[int], str, str] = (frozenset(), "", "")  # inodes, link, text
+
+    def record_baseline(self, list_bound: Callable[[], Iterable[BoundSocket]]) -> None:
+        """Record the sockets that are listening just before the daemon starts."""
+        try:
+            self._baseline = frozenset(bound.inode for bound in list_bound())
+        except OSError:
+            return  # the first probe takes the baseline instead
+
+    def attach_run(self, daemon_run: TrackedRun, *, adopted: bool) -> None:
+        """Set the daemon's run. `adopted` means that another master started it."""
+        self._run, self._adopted = daemon_run, adopted
+
+    def on_started(self, view: NamespaceView, plan: SpawnPlan) -> None:
+        """Record the running daemon's namespaces and the sockets that were passed to it."""
+        self.view = view
+        given = (os.fstat(source.fd) for source in plan.fds if source.fd >= 0)
+        self._passed = frozenset(each.st_ino for each in given if stat.S_ISSOCK(each.st_mode))
+
+    # TCP.
+
+    def list_tcp(self, host: str, port: int) -> tuple[BoundSocket, ...]:
+        """Return the listening sockets that could accept a connection to a local address."""
+        address = _WILDCARDS.get(host, host)
+        return _query(self.view, lambda netlink: sockdiag.find_tcp(netlink, address, port))
+
+    def find_tcp(self, host: str, port: int) -> str | None:
+        """Describe the unrelated process that listens on a port.
+
+        Returns:
+            The description, "" if there is no conflict, or None if the scan needs another call.
+
+        Raises:
+            OSError: Descriptors or memory ran out.
+        """
+        if self._baseline is not None and not self._baseline:
+            return ""
+        holder = self._find_conflict(self.list_tcp(host, port))
+        if not holder:
+            return holder
+        family = _socket.AF_INET6 if ":" in host else _socket.AF_INET
+        sock = self.view.open_socket(family, _socket.SOCK_STREAM)
+        try:
+            return holder if sockdiag.is_local(sock, host) else ""
+        finally:
+            sock.close()
+
+    # Unix sockets.
+
+    def list_unix(self, path: str) -> tuple[BoundSocket, ...]:
+        """Return the sockets that are bound to a path or to an abstract `@NAME`."""
+        if path.startswith("@"):
+            name = b"\0" + os.fsencode(path[1:])
+            return _query(self.view, lambda netlink: sockdiag.find_unix(netlink, name, None))
+        try:
+            status = os.stat(path)
+        except OSError:
+            return ()
+        file = status.st_dev, status.st_ino
+        # An older listener cannot be in a network namespace created for the daemon.
+        return _query(None, lambda netlink: sockdiag.find_unix(netlink, b"", file))
+
+    def find_unix(self, path: str) -> str | None:
+        """Like `find_tcp`, for a Unix socket path or an abstract `@NAME`."""
+        if self._baseline is not None and not self._baseline:
+            return ""
+        return self._find_conflict(self.list_unix(path))
+
+    # Identifying the owner of a socket.
+
+    def _find_conflict(self, bounds: tuple[BoundSocket, ...]) -> str | None:
+        inodes = frozenset(bound.inode for bound in bounds)
+        if self._baseline is None:
+            self._baseline = inodes
+        if not inodes <= self._baseline or not inodes or inodes & self._passed:
+            return ""
+        leaf = self._run.leaf
+        if leaf is not None and any(bound.cgroup_id == leaf.id for bound in bounds):
+            return ""
+        cached_inodes, link, description = self._cached
+        if cached_inodes == inodes and _read_link(link) in map(_link_target, inodes):
+            return description
+        return self._scan(bounds, inodes)
+
+    def _scan(self, bounds: tuple[BoundSocket, ...], inodes: frozenset[int]) -> str | None:
+        """Continue scanning /proc for the sockets' holders; return None if time runs out."""
+        if self._search is None:
+            self._search = search_holders(inodes, self._run.known_pid)
+            self._holders = []
+        deadline = monotonic_ns() + SCAN_BUDGET
+        for pid, link in self._search:
+            if pid and self._is_own(pid):
+                self._search = None
+                return ""
+            if pid:
+                self._holders.append((pid, link))
+            if monotonic_ns() > deadline:
+                return None
+        self._search = None
+        return self._describe(bounds, inodes)
+
+    def _is_own(self, pid: int) -> bool:
+        daemon_run = self._run
+        if pid == daemon_run.known_pid or (
+            daemon_run.leaf is not None and daemon_run.leaf.contains(pid)
+        ):
+            return True
+        top = daemon_run.keeper_pid or daemon_run.known_pid
+        return top > 1 and procfs.is_descendant(pid, top)
+
+    def _describe(self, bounds: tuple[BoundSocket, ...], inodes: frozenset[int]) -> str:
+        holders = [
+            (process.id.start, link, process)
+            for pid, link in sorted(self._holders)[:MAX_HOLDERS]
+            if (process := _read_process(pid)) is not None
+        ]
+        if not holders:
+            uid = bounds[0].uid
+            owner = "" if uid < 0 else f" with uid {uid}"
+            return "" if self._adopted else f"an unknown process{owner}"
+        start, link, oldest = min(holders, key=lambda each: each[0])
+        if self._adopted:
+            main = _read_process(self._run.known_pid)
+            if main is None or main.id.start <= start:
+                return ""
+        comm = "".join(char if char.isprintable() else "?" for char in oldest.comm)
+        description = f"pid {oldest.id.pid} ({comm})"
+        self._cached = inodes, link, description
+        return description
+
+
+def record_listeners(conflicts: AddressConflicts, spec: DaemonSpec, ready: ProbeSpec) -> None:
+    """Record the listeners on a daemon's readiness address just before it starts."""
+    target = ready.target
+    if ready.kind == "unix" and not target.startswith("@"):
+        path = host_path(spec, resolve(spec, current_directory(), target))
+        conflicts.record_baseline(lambda: conflicts.list_unix(path))
+    elif "net" in spec.namespaces:
+        conflicts.record_baseline(tuple)  # a new network namespace has no listeners
+    elif spec.netns is not None:
+        return  # the daemon has not entered the namespace yet
+    elif ready.kind == "unix":
+        conflicts.record_baseline(lambda: conflicts.list_unix(target))
+    else:
+        addresses = split_target(target)
+        conflicts.record_baseline(
+            lambda: [each for address in addresses for each in conflicts.list_tcp(*address)]
+        )
+
+
+def _query(
+    view: NamespaceView | None, query: Callable[[NetlinkClient], tuple[BoundSocket, ...]]
+) -> tuple[BoundSocket, ...]:
+    """Run a sock_diag(7) query in `view` or the master's namespace; () if unsupported."""
+    kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
+    try:
+        if view is None:
+            sock = _socket.socket(NETLINK, kind, SOCK_DIAG)
+        else:
+            sock = view.open_socket(NETLINK, kind, SOCK_DIAG)
+        netlink = NetlinkClient(sock)
+        try:
+            return query(netlink)
+        finally:
+            netlink.close()
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
+            raise
+        return ()
+
+
+def split_target(target: str) -> tuple[tuple[str, int], ...]:
+    """Return the addresses that HOST:PORT or //HOST:PORT/PATH stands for."""
+    host, _, port = target.removeprefix("//").partition("/")[0].rpartition(":")
+    hosts = ("127.0.0.1", "::1") if host == "localhost" else (host.strip("[]"),)
+    return tuple((each, int(port)) for each in hosts)
+
+
+def _read_process(pid: int) -> ProcessInfo | None:
+    opened = procfs.open_process(pid)
+    if opened is None:
+        return None
+    os.close(opened[0])
+    return opened[1]
+
+
+def search_holders(inodes: Iterable[int], first: int) -> Iterator[tuple[int, str]]:
+    """Yield (pid, /proc link) for each process that has one of the socket inodes open.
+
+    The scan starts with the pid `first`. It periodically yields (0, "") so that the caller can
+    pause.
+    """
+    names = frozenset(map(_link_target, inodes))
+    scanned = 0
+    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    for pid in (first, *(pid for pid in pids if pid != first)):
+        try:
+            fds = os.listdir(f"/proc/{pid}/fd")
+        except OSError:
+            continue  # the process has exited or is inaccessible
+        for fd in fds:
+            scanned += 1
+            if not scanned % STRIDE:
+                yield 0, ""
+            link = f"/proc/{pid}/fd/{fd}"
+            if _read_link(link) in names:
+                yield pid, link
+                break
+        scanned += 1
+
+
+def _link_target(inode: int) -> str:
+    return f"socket:[{inode}]"
+
+
+def _read_link(link: str) -> str:
+    try:
+        return os.readlink(link)
+    except OSError:
+        return ""

@@ -1,0 +1,121 @@
+"""HTTP readiness and health probes.
+
+The master connects from the daemon's network namespace (`probes.sockets`) and passes the connection
+to an unprivileged worker process that all HTTP probes share (`csrc/helper/http/`).
+"""
+
+from __future__ import annotations
+
+import os
+from struct import Struct
+
+from lowsuper.linux.native import lib
+from lowsuper.probes.runner import DAEMON_ERRNOS
+from lowsuper.probes.worker import ProbeWorker
+from lowsuper.process.plan import EXEC, SpawnPlan
+from lowsuper.process.spawn import pack
+from lowsuper.sdnotify.receive import sanitize_status
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.spawn import Spawner
+
+    ResultCallback = Callable[[str, bool], None]
+    """Receives "" or the reason for a failure, and whether that is evidence about the daemon."""
+
+REQUEST = Struct("=Qq")  # struct lowsuper_http_request
+RESULT = Struct(f"=Qii{lib.LOWSUPER_HTTP_LINE_MAX}s")  # struct lowsuper_http_result
+HEADERS = "Accept-Encoding: identity\r\nUser-Agent: lowsuper\r\nConnection: close\r\n"
+PASSING = range(200, 400)
+FAILURES = {
+    lib.LOWSUPER_HTTP_NO_RESPONSE: "connection closed without a response",
+    lib.LOWSUPER_HTTP_INCOMPLETE: "incomplete response headers",
+    lib.LOWSUPER_HTTP_TIMED_OUT: "request timed out",
+}
+
+
+class HttpWorker:
+    """Submits HTTP probe requests to a shared worker process, started on first use."""
+
+    def __init__(self, loop: EventLoop, spawner: Spawner) -> None:
+        self._loop, self._spawner = loop, spawner
+        self._worker: ProbeWorker | None = None
+        self._pending: dict[int, ResultCallback] = {}
+        self._count = 0
+
+    def submit(
+        self, fd: int, address: str, path: str, timeout: Ns, on_result: ResultCallback
+    ) -> int:
+        """Submit a GET request on an open connection; return an ID for `cancel`.
+
+        Args:
+            fd: The connected socket. The caller keeps ownership.
+            address: The server, as HOST:PORT.
+            path: The request path.
+            timeout: The time limit for the whole response.
+            on_result: Called once with the result.
+
+        Raises:
+            OSError: The worker cannot be started or cannot accept the request.
+        """
+        if self._worker is None:
+            self._worker = self._start()
+        self._count += 1
+        text = f"GET {path} HTTP/1.1\r\nHost: {address.removesuffix(':80')}\r\n{HEADERS}\r\n"
+        self._worker.send(REQUEST.pack(self._count, timeout) + text.encode("ascii"), fd)
+        self._pending[self._count] = on_result
+        return self._count
+
+    def _start(self) -> ProbeWorker:
+        plan = SpawnPlan(name="http", role=EXEC, programs=(), argv=(), envp=(), fds=())
+        child = self._spawner.start_role(lib.LOWSUPER_ROLE_HTTP, pack(plan), plan.name)
+        os.close(child.error_fd)  # end of file on the channel reports any failure
+        return ProbeWorker(self._loop, child.pidfd, child.channel_fd, self._on_message)
+
+    def cancel(self, request_id: int) -> None:
+        """Discard the result of a pending request."""
+        self._pending.pop(request_id, None)
+
+    def reset(self) -> None:
+        """Kill an unresponsive worker. The results of all pending requests are unknown."""
+        if self._worker is not None:
+            self._worker.close()
+            self._on_message(b"")
+
+    def _on_message(self, data: bytes) -> None:
+        for request_id, outcome, code, line in RESULT.iter_unpack(data):
+            if on_result := self._pending.pop(request_id, None):
+                is_evidence = outcome != lib.LOWSUPER_HTTP_ERROR or code in DAEMON_ERRNOS
+                on_result(describe_result(outcome, code, line), is_evidence)
+        if not data:
+            self._worker = None
+            pending, self._pending = self._pending, {}
+            for on_result in pending.values():
+                on_result("the HTTP worker exited", False)
+
+    def close(self) -> None:
+        """Kill the worker and discard all pending requests."""
+        self._pending.clear()
+        if self._worker is not None:
+            self._worker.close(waits=True)
+            self._worker = None
+
+
+def describe_result(outcome: int, code: int, line: bytes) -> str:
+    """Return why a request failed, or "" if the probe passes."""
+    if outcome == lib.LOWSUPER_HTTP_COMPLETE and code in PASSING:
+        return ""
+    line = line.rstrip(b"\0").strip()
+    match outcome:
+        case lib.LOWSUPER_HTTP_COMPLETE:
+            return sanitize_status(b" ".join((b"%d" % code, *line.split(None, 2)[2:])))
+        case lib.LOWSUPER_HTTP_INVALID:
+            return sanitize_status(b"invalid status line: " + line)
+        case lib.LOWSUPER_HTTP_ERROR:
+            return os.strerror(code)
+        case _:
+            return FAILURES[outcome]

@@ -1,0 +1,387 @@
+"""Create and track the readiness probes and health checks of all daemons."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import HealthCheckResult, NotReady, Ready
+from lowsuper.linux import native
+from lowsuper.linux.inotify import FileWatcher, file_signature
+from lowsuper.probes.runner import (
+    ADDRESS_HELD,
+    TIMEOUT,
+    FileProbe,
+    LaunchContext,
+    NotifyProbe,
+    PipeProbe,
+    ProbeContext,
+    ProbeRunner,
+    ReadinessPipe,
+)
+from lowsuper.process.namespaces import NamespaceView, current_directory, host_path, resolve
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedPipe
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ProbeSpec
+    from lowsuper.linux.inotify import FileSignature
+    from lowsuper.log.relay import OutputRelays
+    from lowsuper.probes.address_conflicts import AddressConflicts
+    from lowsuper.probes.http import HttpWorker
+    from lowsuper.probes.output import LogMatcher
+    from lowsuper.probes.runner import CheckObserver, Probe
+    from lowsuper.sdnotify.peers import TrackedRun
+
+    Baseline = tuple[
+        FileSignature, AddressConflicts | None
+    ]  # file state and listeners before a start
+
+REPORT_INTERVAL: Ns = 60 * SECOND  # per daemon, for probes that cannot be run
+UNKNOWN_GRACE: Ns = 3 * SECOND  # extends start_timeout while the probe cannot be run
+
+
+class ProbeManager:
+    """Runs the readiness probes and health checks of one master's daemons."""
+
+    def __init__(
+        self,
+        context: ProbeContext,
+        post: Callable[[str, DaemonEvent], None],
+        log_line: Callable[[str], None],
+    ) -> None:
+        self._context, self._post, self._log_line = context, post, log_line
+        self._loop = context.loop
+        self._watcher = FileWatcher(context.loop)
+        self._probers: dict[str, ProbeRunner] = {}
+        self._checks: dict[str, ProbeRunner] = {}
+        self._http_worker: HttpWorker | None = None
+        self._pipes: dict[str, ReadinessPipe] = {}
+        self._pending_baselines: dict[str, Baseline] = {}  # for daemons that are being started
+        self._baselines: dict[str, tuple[TrackedRun, Baseline]] = {}
+        self._resumed: dict[
+            str, FileSignature
+        ] = {}  # marks of smart daemons, from before a re-exec
+        self._logged_conflicts: dict[str, str] = {}  # the last logged address conflict per daemon
+        self._matchers: dict[bool, LogMatcher] = {}
+        self._reported: dict[str, Ns] = {}
+        self.relays: OutputRelays | None = None
+
+    def find_relays(self) -> OutputRelays:
+        """Return the output relays, importing them on first use."""
+        if self.relays is None:
+            from lowsuper.log.relay import OutputRelays
+
+            self.relays = OutputRelays(self._loop, self._context.spawner, self._log_line)
+        return self.relays
+
+    def unknown_until(self, name: str) -> Ns:
+        """Return until when a start must not time out because the master could not probe it."""
+        prober = self._probers.get(name)
+        if prober is None or not prober.unknown_at:
+            return 0
+        return (self._loop.now() if prober.is_unknown else prober.unknown_at) + UNKNOWN_GRACE
+
+    def _report_unknown(self, name: str, reason: str) -> None:
+        now = self._loop.now()
+        if now >= self._reported.get(name, 0):
+            self._reported[name] = now + REPORT_INTERVAL
+            self._log_line(f"{name}: cannot run probe: {reason}; result unknown, retrying")
+
+    def record_baseline(self, spec: DaemonSpec) -> None:
+        """Record existing files, output or listeners that could be mistaken for readiness."""
+        if spec.ready is not None and spec.ready.kind == "log":
+            from lowsuper.probes.output import find_end
+
+            self._pending_baselines[spec.name] = (
+                find_end(spec, self._context.find_output(spec)[0]),
+                None,
+            )
+        else:
+            self._pending_baselines[spec.name] = take_baseline(spec)
+
+    def pending_mark(self, name: str) -> FileSignature:
+        """Return the file state from `record_baseline`; valid until `attach_run`."""
+        return self._pending_baselines.get(name, (None, None))[0]
+
+    def attach_run(
+        self,
+        spec: DaemonSpec,
+        daemon_run: TrackedRun,
+        *,
+        adopted: bool,
+        stale_file: FileSignature = None,
+    ) -> None:
+        """Associate the pre-start baseline with a run. `stale_file` is that of an adopted run."""
+        if adopted:
+            file_state, conflicts = self._resumed.pop(spec.name, None), take_baseline(spec)[1]
+            if spec.ready is not None and spec.ready.kind == "file":
+                file_state = file_state or stale_file
+        else:
+            file_state, conflicts = self._pending_baselines.pop(spec.name, (None, None))
+        if conflicts is not None:
+            conflicts.attach_run(daemon_run, adopted=adopted)
+        self._baselines[spec.name] = daemon_run, (file_state, conflicts)
+
+    def list_pipes(self) -> dict[str, SavedPipe]:
+        """Return the readiness pipes, for `resume_pipes` after a re-exec."""
+        return {name: pipe.save_state() for name, pipe in self._pipes.items()}
+
+    def resume_pipes(self, saved: Mapping[str, SavedPipe]) -> None:
+        """Restore the readiness pipes after a re-exec."""
+        self._pipes = {name: ReadinessPipe(self._loop, *pipe) for name, pipe in saved.items()}
+
+    def list_marks(self) -> dict[str, Sequence[int]]:
+        """Return each daemon's pre-start file or log position, for `resume`."""
+        return {
+            name: file_state
+            for name, (_, (file_state, _)) in self._baselines.items()
+            if file_state is not None
+        }
+
+    def resume(self, marks: Mapping[str, Sequence[int]]) -> None:
+        """Restore the result of `list_marks`. Call `attach_run` next for each running daemon."""
+        self._resumed = {name: tuple(mark) for name, mark in marks.items()}
+        self._pending_baselines |= {name: (tuple(mark), None) for name, mark in marks.items()}
+
+    def forget(self, name: str, daemon_run: TrackedRun) -> None:
+        """Discard the pre-start baseline of a run."""
+        if name in self._baselines and self._baselines[name][0] is daemon_run:
+            del self._baselines[name]
+
+    def open_pipe(self, name: str, run: RunId) -> int:
+        """Create a run's readiness pipe and return the write end, which the caller closes.
+
+        Raises:
+            OSError: No descriptor is available.
+        """
+        self.close_pipe(name)
+        # The daemon expects its end to be blocking.
+        read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(read_fd, False)
+        self._pipes[name] = ReadinessPipe(self._loop, run, native.move_high(read_fd))
+        return write_fd
+
+    def close_pipe(self, name: str) -> None:
+        """Close the read end of a daemon's readiness pipe, if it has one."""
+        pipe = self._pipes.pop(name, None)
+        if pipe is not None:
+            pipe.close()
+
+    def start(
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        pid: int,
+        launch: LaunchContext,
+    ) -> None:
+        """Start the readiness probe of a run. `pid` is its main process, or 0 if unknown."""
+        self.cancel(spec.name)
+        prober = ProbeRunner(
+            self._loop, spec.name, run, self._post_result, report=self._report_unknown
+        )
+        self._probers[spec.name] = prober
+        assert spec.ready is not None, "no readiness probe is configured"
+        _, baseline = self._baselines.get(spec.name, (None, (None, None)))
+        self._start_probe(prober, spec, spec.ready, baseline, lambda: (pid, launch))
+
+    def check(
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        at: Ns,
+        find_target: Callable[[], tuple[int, LaunchContext]],
+        observer: CheckObserver | None,
+    ) -> None:
+        """Schedule one health check; see `ReadinessMonitor.check`."""
+        self.cancel_check(spec.name)
+        health = spec.health
+        assert health is not None, "no health check is configured"
+        timeout = min(max(spec.health_every or TIMEOUT, SECOND), TIMEOUT)
+
+        def finish(*, failed: bool = False) -> None:
+            if observer is not None:
+                observer.end_check(spec.name, failed=failed)
+
+        def post(name: str, event: DaemonEvent) -> None:
+            finish(failed=isinstance(event, HealthCheckResult) and bool(event.detail))
+            self._post(name, event)
+
+        def start() -> None:
+            if observer is None or observer.begin_check(spec.name):
+                # An address conflict is irrelevant here: the daemon is unhealthy either way.
+                self._start_probe(prober, spec, health, (None, None), find_target)
+            else:
+                later = self._loop.now() + (spec.health_every or TIMEOUT)
+                self.check(spec, run, later, find_target, observer)
+
+        prober = ProbeRunner(
+            self._loop,
+            spec.name,
+            run,
+            post,
+            once=True,
+            timeout=timeout,
+            report=self._report_unknown,
+        )
+        self._checks[spec.name] = prober
+        finish()  # the previous check may have been cancelled
+        prober.wait(at - self._loop.now(), start)
+
+    def _start_probe(
+        self,
+        prober: ProbeRunner,
+        spec: DaemonSpec,
+        probe_spec: ProbeSpec,
+        baseline: Baseline,
+        find_target: Callable[[], tuple[int, LaunchContext]],
+    ) -> None:
+        """Create and start a probe, retrying if it cannot be created."""
+
+        def start() -> None:
+            pid, launch = find_target()
+            probe = self._create_probe(
+                prober, NamespaceView(spec, pid), spec, probe_spec, baseline, launch
+            )
+            if prober.is_closed:  # the first attempt gave the result
+                probe.close()
+            else:
+                prober.probe = probe
+
+        prober.attempt(
+            start, lambda: self._start_probe(prober, spec, probe_spec, baseline, find_target)
+        )
+
+    def _create_probe(  # noqa: PLR0917  # the inputs of all probe types
+        self,
+        prober: ProbeRunner,
+        view: NamespaceView,
+        spec: DaemonSpec,
+        probe_spec: ProbeSpec,
+        baseline: Baseline,
+        launch: LaunchContext,
+    ) -> Probe:
+        target, (file_state, conflicts) = probe_spec.target, baseline
+        match probe_spec.kind:
+            case "file":
+                path = view.locate(resolve(spec, launch.directory, target))
+                return FileProbe(prober, self._watcher, path, target, before=file_state)
+            case "tcp" | "unix" | "http":
+                if conflicts is not None:  # None if `ready` was configured after the start
+                    conflicts.on_started(view, launch.find_plan())
+                return self._connect(
+                    prober, view, spec, probe_spec, launch.directory, conflicts=conflicts
+                )
+            case "exec":
+                from lowsuper.probes.command import ExecProbe, build_probe_plan
+
+                probe_plan = build_probe_plan(target, launch)
+                return ExecProbe(prober, self._context, view, probe_plan)
+            case "fd":
+                pipe = self._pipes.get(spec.name)
+                if pipe is None or pipe.run != prober.run:
+                    raise KernelError(
+                        "pipe", 0, spec.name, "the daemon was started without a readiness pipe"
+                    )
+                return PipeProbe(prober, pipe, target)
+            case "notify":
+                return NotifyProbe(prober)
+            case "log":
+                from lowsuper.probes.output import OutputProbe
+
+                capture = None if self.relays is None else self.relays.captures.get(spec.name)
+                return OutputProbe(
+                    prober, self._context, spec, self._matchers, capture=capture, mark=file_state
+                )
+            case _:
+                raise AssertionError(f"unknown probe type: {probe_spec}")
+
+    def _connect(
+        self,
+        prober: ProbeRunner,
+        view: NamespaceView,
+        spec: DaemonSpec,
+        probe_spec: ProbeSpec,
+        directory: str,
+        *,
+        conflicts: AddressConflicts | None,
+    ) -> Probe:
+        """Start a TCP, HTTP or Unix socket probe."""
+        from lowsuper.probes.sockets import TcpProbe, UnixProbe
+
+        target = probe_spec.target
+        if probe_spec.kind != "unix":
+            http_worker = self._ensure_http_worker() if probe_spec.kind == "http" else None
+            return TcpProbe(
+                prober, self._loop, view, target, conflicts=conflicts, http_worker=http_worker
+            )
+        path = target
+        if not target.startswith("@"):
+            path = view.locate(resolve(spec, directory, target))
+        return UnixProbe(prober, self._watcher, view, path, target, conflicts=conflicts)
+
+    def _ensure_http_worker(self) -> HttpWorker:
+        if self._http_worker is None:
+            from lowsuper.probes.http import HttpWorker
+
+            self._http_worker = HttpWorker(self._loop, self._context.spawner)
+        return self._http_worker
+
+    def _post_result(self, name: str, event: DaemonEvent) -> None:
+        """Post a probe result. Also log an address conflict, which may make the daemon exit."""
+        finding = event.detail if isinstance(event, NotReady) else ""
+        if isinstance(event, Ready):
+            self._logged_conflicts.pop(name, None)
+        elif ADDRESS_HELD in finding and self._logged_conflicts.get(name) != finding:
+            self._logged_conflicts[name] = finding
+            self._log_line(f"{name}: {finding}")
+        self._post(name, event)
+
+    def cancel(self, name: str) -> None:
+        """Cancel a daemon's readiness probe."""
+        prober = self._probers.pop(name, None)
+        if prober is not None:
+            prober.close()
+
+    def cancel_check(self, name: str) -> None:
+        """Cancel a daemon's health check."""
+        prober = self._checks.pop(name, None)
+        if prober is not None:
+            prober.close()
+
+    def close(self) -> None:
+        """Cancel all probes and close their pipes, relays and workers."""
+        for name in list(self._probers):
+            self.cancel(name)
+        for name in list(self._checks):
+            self.cancel_check(name)
+        if self._http_worker is not None:
+            self._http_worker.close()
+        for name in list(self._pipes):
+            self.close_pipe(name)
+        if self.relays is not None:
+            self.relays.close()
+        self._watcher.close()
+
+
+def take_baseline(spec: DaemonSpec) -> Baseline:
+    """Return the file state or listeners at a daemon's readiness target before it starts."""
+    ready = spec.ready
+    assert ready is not None, "no readiness probe is configured"
+    if ready.kind == "file":
+        return file_signature(
+            host_path(spec, resolve(spec, current_directory(), ready.target))
+        ), None
+    if ready.kind not in ("tcp", "unix", "http"):
+        return None, None
+    from lowsuper.probes.address_conflicts import AddressConflicts, record_listeners
+
+    conflicts = AddressConflicts(NamespaceView(spec, 0))
+    record_listeners(conflicts, spec, ready)
+    return None, conflicts

@@ -1,0 +1,174 @@
+"""The worker that matches the output of all daemons that wait for `ready = log:`.
+
+A regular expression can run for a very long time, and a file system can hang, so the master does
+neither itself. The worker acknowledges every request, after any verdict that the request caused.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
+import _socket
+import marshal
+import os
+from select import select
+from time import monotonic
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.log.streams import read_ring
+from lowsuper.log.tail import open_file
+from lowsuper.probes.worker import MAX_MESSAGE, drop_to_nobody
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.linux.inotify import FileSignature
+
+BUDGET = 1.0  # seconds of CPU time for all matches of one start
+BLOCK = 64 * 1024
+MAX_LINE = 4096  # characters of a line that are matched
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.25
+WATCH, LINES, FORGET = range(3)  # requests: (operation, job number, argument)
+FOUND, TIMED_OUT, DONE = b"+", b"-", b"."  # replies, each followed by the job number
+
+
+def serve(channel: _socket.socket, *, opens_files: bool) -> None:
+    """Handle requests and poll logs until the master closes the channel."""
+    import re
+
+    _preload_for_patterns()
+    if not opens_files:
+        drop_to_nobody()
+    _signal.signal(_signal.SIGVTALRM, _interrupt)
+    jobs: dict[int, MatchJob] = {}
+    interval, poll_at = MIN_POLL_INTERVAL, 0.0
+    while True:
+        polled = [job for job in jobs.values() if job.log is not None]
+        if monotonic() >= poll_at:
+            progress = sum(job.poll() for job in polled)
+            interval = (
+                0 if progress else min(max(2 * interval, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
+            )
+            poll_at = monotonic() + interval
+        if not select([channel], [], [], max(0, poll_at - monotonic()) if polled else None)[0]:
+            continue
+        data, ancillary, _, _ = channel.recvmsg(MAX_MESSAGE, _socket.CMSG_SPACE(4))
+        if not data:
+            return
+        operation, number, argument = marshal.loads(data)  # noqa: S302  # from the master
+        if operation == WATCH:
+            expression, source = argument
+            fd = memoryview(ancillary[0][2]).cast("i")[0] if ancillary else -1
+            log = None if source is None else LogReader(fd, *source)
+            jobs[number] = MatchJob(channel, number, re.compile(expression).search, log)
+            interval, poll_at = 0, min(poll_at, monotonic() + MIN_POLL_INTERVAL)
+        elif operation == LINES:
+            jobs[number].match(argument)
+        elif number in jobs:
+            jobs.pop(number).close()
+        channel.send(b"%s%d" % (DONE, number))
+
+
+def _preload_for_patterns() -> None:
+    """Import the modules that `re` loads on demand, which the user `nobody` may not read."""
+    try:
+        import unicodedata  # noqa: F401  # for named characters
+        import warnings
+    except ImportError:
+        return  # the master has dropped its privileges; most patterns need neither module
+    warnings.simplefilter("ignore")  # already reported when the configuration was read
+
+
+class MatchJob:
+    """The search for one daemon's readiness line."""
+
+    def __init__(
+        self,
+        channel: _socket.socket,
+        number: int,
+        search: Callable[[str], object],
+        log: LogReader | None,
+    ) -> None:
+        """Search in `log`, or if that is None, in the lines that the master sends."""
+        self._channel, self._number, self._search, self.log = channel, number, search, log
+        self._rest, self._budget = b"", BUDGET
+
+    def poll(self) -> bool:
+        """Match what is new in the log; return whether there was anything."""
+        data = b"" if self.log is None else self.log.read()
+        if data:
+            self.match(data)
+        return bool(data)
+
+    def match(self, data: bytes) -> None:
+        """Match more output, and send a verdict if there is one."""
+        *lines, rest = (self._rest + data).split(b"\n")
+        self._rest = rest[:BLOCK]
+        texts = [line.decode("utf-8", "replace").rstrip("\r")[:MAX_LINE] for line in lines]
+        try:
+            _signal.setitimer(_signal.ITIMER_VIRTUAL, self._budget)
+            verdict = FOUND if any(map(self._search, texts)) else b""
+            self._budget = _signal.setitimer(_signal.ITIMER_VIRTUAL, 0)[0]
+        except TimeoutError:
+            verdict = TIMED_OUT
+        if verdict:
+            self.close()
+            self._channel.send(b"%s%d" % (verdict, self._number))
+
+    def close(self) -> None:
+        """Stop reading the log."""
+        if self.log is not None:
+            self.log.close()
+            self.log = None
+
+
+def _interrupt(_number: int, _frame: object) -> None:
+    """Abort a match; the `re` module checks for signals periodically."""
+    raise TimeoutError
+
+
+class LogReader:
+    """Incrementally reads new output from a ring buffer or log file."""
+
+    def __init__(self, fd: int, ring_offset: int, path: str, uid: int, mark: FileSignature) -> None:
+        """Start reading at `mark`; see `open_source` and `find_end` in `probes.output`."""
+        self._fd, self._ring_offset, self._path, self._uid = fd, ring_offset, path, uid
+        self._mark = mark
+        self._position = 0 if mark is None else mark[2]
+
+    def read(self) -> bytes:
+        """Return new output, or b"" if there is none."""
+        if self._ring_offset >= 0:
+            data, self._position = read_ring(self._fd, self._position, self._ring_offset)
+            return data
+        if self._fd >= 0:
+            if os.fstat(self._fd).st_size < self._position:
+                self._position = 0  # the file was truncated
+            data = os.pread(self._fd, BLOCK, self._position)
+            self._position += len(data)
+            if data:
+                return data
+        return self.read() if self._path and self._reopen() else b""
+
+    def _reopen(self) -> bool:
+        """Reopen the log if it was created or rotated; return whether the file changed."""
+        try:
+            fd = open_file(self._path, self._uid)
+        except KernelError:
+            return False  # not created yet, or being rotated
+        status = os.fstat(fd)
+        if self._fd >= 0:
+            if os.path.samestat(status, os.fstat(self._fd)):
+                os.close(fd)
+                return False
+            os.close(self._fd)
+            self._position = 0
+        elif self._mark is None or self._mark[:2] != (status.st_dev, status.st_ino):
+            self._position = 0  # the file was replaced after the daemon started
+        self._fd = fd
+        return True
+
+    def close(self) -> None:
+        """Close the log."""
+        if self._fd >= 0:
+            os.close(self._fd)

@@ -1,0 +1,250 @@
+"""Readiness by output: a line that the daemon writes matches a regular expression.
+
+The lines come from a relay (`log.relay`) where `needs_relay` says so. Otherwise the log is read
+from where it ended when the daemon was started. `probes.matcher` does the matching.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+from functools import partial
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.inotify import file_signature
+from lowsuper.log.streams import read_ring, uses_logger
+from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
+from lowsuper.probes.worker import ProbeWorker
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.inotify import FileSignature
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.relay import LineCapture
+    from lowsuper.log.tail import RingBufferSource
+    from lowsuper.probes.runner import ProbeContext, ProbeRunner
+
+NAME = "lowsuper-match"
+CHUNK = 48 * 1024  # bytes of lines in one request
+
+
+class LogMatcher:
+    """Shares one worker among probes, one request at a time. Without probes there is no worker."""
+
+    def __init__(self, loop: EventLoop, *, opens_files: bool) -> None:
+        """Create an idle matcher. Its worker stays privileged only if `opens_files` is set."""
+        self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
+        self._worker: ProbeWorker | None = None
+        self._probes: dict[int, OutputProbe] = {}
+        self._queue: dict[int, None] = {}  # an ordered set of the jobs that have a request
+        self._count = 0
+        self._is_busy = False
+
+    def add(self, probe: OutputProbe) -> int:
+        """Return a new job number.
+
+        Raises:
+            OSError: the worker could not be started.
+        """
+        if self._worker is None:
+            self._worker = ProbeWorker.fork(self._loop, NAME, self._serve, self._on_reply)
+        self._count += 1
+        self._probes[self._count] = probe
+        return self._count
+
+    def remove(self, number: int) -> None:
+        """Cancel a job, if it still exists."""
+        if self._probes.pop(number, None) is None:
+            return
+        if self._probes:
+            self.schedule(number)
+        else:
+            self._reset()
+
+    def schedule(self, number: int) -> None:
+        """Let a job send its next request when the worker is free."""
+        self._queue[number] = None
+        self._send_next()
+
+    def _send_next(self) -> None:
+        while self._worker is not None and self._queue and not self._is_busy:
+            number = next(iter(self._queue))
+            del self._queue[number]
+            probe = self._probes.get(number)
+            operation, argument, fd = (FORGET, None, -1) if probe is None else probe.next_request()
+            try:
+                self._worker.send(marshal.dumps((operation, number, argument)), fd)
+                self._is_busy = True
+            except OSError:
+                self._reset()
+
+    def _on_reply(self, data: bytes) -> None:
+        if not data:
+            self._reset()
+            return
+        if probe := self._probes.get(int(data[1:])):
+            probe.on_reply(data[:1])
+        if data[:1] == DONE:
+            self._is_busy = False
+            self._send_next()
+
+    def _reset(self) -> None:
+        if self._worker is not None:
+            self._worker.close()
+        probes = self._probes
+        self._worker, self._probes, self._queue, self._is_busy = None, {}, {}, False
+        for probe in probes.values():
+            probe.on_worker_exit()
+
+
+class OutputProbe:
+    """Waits for a matching line."""
+
+    def __init__(
+        self,
+        prober: ProbeRunner,
+        context: ProbeContext,
+        spec: DaemonSpec,
+        matchers: dict[bool, LogMatcher],
+        *,
+        capture: LineCapture | None,
+        mark: FileSignature,
+    ) -> None:
+        """Start searching the daemon's output.
+
+        Args:
+            prober: Receives the result.
+            context: Locates the daemon's log.
+            spec: The daemon.
+            matchers: The master's matchers, by `opens_files`. A missing one is added.
+            capture: The lines of this run, or None to read the log.
+            mark: The end of the log before the start, or None if there was no log.
+        """
+        assert spec.ready is not None
+        self._prober, self._context, self._spec = prober, context, spec
+        self._expression, self._capture, self._mark = spec.ready.target, capture, mark
+        self._path = _path_of(spec) if capture is None else ""
+        opens_files = bool(self._path)
+        self._matcher = matchers.setdefault(
+            opens_files, LogMatcher(context.loop, opens_files=opens_files)
+        )
+        self._source: tuple[int, str, int, FileSignature] | None = None
+        self._fd, self._job_id = -1, 0
+        self._is_registered = False
+        self._sent = 0  # bytes of the capture that the worker has not acknowledged
+        self._start()
+
+    def _start(self) -> None:
+        self._prober.attempt(self._register, self._start)
+        if self._capture is not None:
+            self._capture.consume(0, may_block=bool(self._job_id))
+
+    def _register(self) -> None:
+        self._close_source()
+        if self._capture is None:
+            rings, uid = self._context.find_output(self._spec)
+            self._fd, ring_offset = open_source(self._spec, rings)
+            self._source = ring_offset, self._path, uid, self._mark
+        self._job_id = self._matcher.add(self)
+        if self._capture is not None:
+            self._capture.on_lines = partial(self._matcher.schedule, self._job_id)
+        self._prober.fail(f"no output line matches {self._expression}")
+        self._matcher.schedule(self._job_id)
+
+    def next_request(self) -> tuple[int, Any, int]:
+        """Return the operation, its argument, and a descriptor to pass or -1."""
+        if self._capture is None or not self._is_registered:
+            return WATCH, (self._expression, self._source), self._fd
+        self._sent = self._capture.lines.rfind(b"\n", 0, CHUNK) + 1
+        return LINES, bytes(self._capture.lines[: self._sent]), -1
+
+    def on_reply(self, reply: bytes) -> None:
+        """Handle a verdict or an acknowledgement."""
+        if reply == FOUND:
+            self._prober.succeed()
+        elif reply == DONE:
+            self._is_registered = True
+            self._close_source()
+            if self._capture is not None:
+                self._capture.consume(self._sent)
+                if self._capture.lines:
+                    self._matcher.schedule(self._job_id)
+        else:
+            self.close()
+            problem = f"matching {self._expression} exceeded {BUDGET:g} s of CPU time"
+            self._prober.fail(f"{problem} and was aborted")
+
+    def on_worker_exit(self) -> None:
+        """Start again with a new worker, which is sent all unacknowledged lines."""
+        self._job_id, self._sent, self._is_registered = 0, 0, False
+        self._prober.unknown("the log matcher exited unexpectedly", self._start)
+
+    def _close_source(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def close(self) -> None:
+        """Stop the search."""
+        self._matcher.remove(self._job_id)
+        self._close_source()
+        if self._capture is not None:
+            self._capture.stop()
+
+
+def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
+    """Return whether a daemon's log might lose its line, or contain another process's line."""
+    if spec.pidfile is not None:
+        return False  # a smart daemon must not depend on the master
+    if spec.log is None or spec.overlap or spec.log_stderr is not None or uses_logger(spec):
+        return True
+    # Comparing only file names also catches different paths to the same directory.
+    name = os.path.basename(spec.log.path)
+    others = (each.log for each in daemons if each.name != spec.name and each.log is not None)
+    return any(os.path.basename(log.path) == name for log in others)
+
+
+def _path_of(spec: DaemonSpec) -> str:
+    """Return the absolute path of the daemon's log file, or "" for other log types."""
+    is_file = spec.log is not None and spec.log.kind == "file"
+    return os.path.abspath(spec.log.path) if spec.log is not None and is_file else ""
+
+
+def open_source(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[int, int]:
+    """Open a daemon's output; return a descriptor and the offset of its ring buffer.
+
+    The caller closes the descriptor. It is -1 for a log that is opened by path, and the offset is
+    -1 without a ring buffer.
+
+    Raises:
+        KernelError: The output is not stored.
+        OSError: The log is not available.
+    """
+    output = spec.log
+    if output is not None and output.kind == "open":
+        return os.dup(output.fd), -1
+    if output is not None and output.kind == "file":
+        return -1, -1
+    if rings is None or not rings.has(spec.name):
+        raise KernelError("log", 0, spec.name, "the daemon's output is not stored; add log = ring")
+    return rings.open_ring(spec.name)
+
+
+def find_end(spec: DaemonSpec, rings: RingBufferSource | None) -> FileSignature:
+    """Return the current end position of a daemon's log, or None if there is no log."""
+    path = _path_of(spec)
+    if path:
+        return file_signature(path)
+    try:
+        fd, ring_offset = open_source(spec, rings)
+    except OSError:
+        return None
+    try:
+        end = os.fstat(fd).st_size if ring_offset < 0 else read_ring(fd, offset=ring_offset)[1]
+        return 0, 0, end, 0
+    finally:
+        os.close(fd)

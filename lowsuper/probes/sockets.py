@@ -1,0 +1,277 @@
+"""Readiness and health probes that connect to a TCP or Unix socket.
+
+If an unrelated process was listening before the daemon started, the probe fails without connecting;
+see `probes.address_conflicts`.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+from errno import (
+    EADDRNOTAVAIL,
+    EAFNOSUPPORT,
+    EAGAIN,
+    EALREADY,
+    ECONNREFUSED,
+    ECONNRESET,
+    EINPROGRESS,
+    EPROTOTYPE,
+)
+from struct import pack
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
+from lowsuper.linux.loop import WRITE
+from lowsuper.probes.address_conflicts import split_target
+from lowsuper.probes.runner import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.probes.address_conflicts import AddressConflicts
+    from lowsuper.probes.http import HttpWorker
+    from lowsuper.probes.runner import ProbeRunner
+    from lowsuper.process.namespaces import NamespaceView
+
+CONNECT_TIMEOUT: Ns = 2 * SECOND
+WORKER_GRACE: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
+REFUSED = "connection refused"
+MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
+NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
+
+
+class UnixProbe:
+    """A probe that connects to a Unix socket path or an abstract `@NAME`."""
+
+    def __init__(
+        self,
+        prober: ProbeRunner,
+        watcher: FileWatcher,
+        view: NamespaceView,
+        path: str,
+        title: str,
+        *,
+        conflicts: AddressConflicts | None,
+    ) -> None:
+        """Start probing; results are reported to `prober`."""
+        self._prober, self._watcher, self._view = prober, watcher, view
+        self._conflicts, self._path, self._title = conflicts, path, title
+        self._watch_id = 0 if path.startswith("@") else watcher.expect(path, self._on_change)
+        self._start()
+
+    def _on_change(self) -> None:
+        self._prober.reset_backoff()
+        self._start()
+
+    def _start(self) -> None:
+        if not self._prober.is_closed:
+            self._prober.cancel()
+            self._prober.attempt(self._try, self._start)
+
+    def _try(self) -> None:
+        holder = "" if self._conflicts is None else self._conflicts.find_unix(self._path)
+        if retry_on_conflict(self._prober, holder, self._title, self._start):
+            return
+        errno = 0
+        for kind in (_socket.SOCK_STREAM, _socket.SOCK_DGRAM, _socket.SOCK_SEQPACKET):
+            errno = self._connect(kind)
+            if errno != EPROTOTYPE:
+                break
+        if errno in (0, EAGAIN):  # EAGAIN: listening, but the backlog is full
+            self._prober.succeed()
+        elif errno in MISSING_ERRNOS and self._watch_id:
+            self._prober.fail(f"{self._title} does not exist")
+        else:
+            # listen(2) causes no inotify event, so poll.
+            self._fail(describe_failure(errno, self._title))
+
+    def _fail(self, reason: str) -> None:
+        self._prober.fail(f"{self._title}: {reason}")
+        self._prober.retry(self._start)
+
+    def _connect(self, kind: int) -> int:
+        sock = self._view.open_socket(_socket.AF_UNIX, kind)
+        try:
+            if self._path.startswith("@"):
+                return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
+            if len(os.fsencode(self._path)) <= MAX_UNIX_PATH:
+                return sock.connect_ex(self._path)
+            try:
+                path_fd = os.open(self._path, os.O_PATH | os.O_CLOEXEC)
+            except (FileNotFoundError, NotADirectoryError):
+                return MISSING_ERRNOS[0]
+            try:
+                return sock.connect_ex(f"/proc/self/fd/{path_fd}")
+            finally:
+                os.close(path_fd)
+        finally:
+            sock.close()
+
+    def close(self) -> None:
+        """Stop watching the socket path."""
+        if self._watch_id:
+            self._watcher.remove(self._watch_id)
+
+
+class TcpProbe:
+    """A probe that connects to a TCP port and optionally sends an HTTP request."""
+
+    def __init__(
+        self,
+        prober: ProbeRunner,
+        loop: EventLoop,
+        view: NamespaceView,
+        target: str,
+        *,
+        conflicts: AddressConflicts | None,
+        http_worker: HttpWorker | None = None,
+    ) -> None:
+        """Start probing; results are reported to `prober`.
+
+        `target` is HOST:PORT, or //HOST:PORT/PATH if `http_worker` is given. If `conflicts` is
+        None, any listener is accepted.
+        """
+        self._prober, self._loop, self._view = prober, loop, view
+        self._conflicts, self._target, self._http_worker = conflicts, target, http_worker
+        self._title = target if http_worker is None else f"http:{target}"
+        self._request = 0
+        self._findings: list[str] = []  # failures at the addresses tried so far
+        self._addresses = split_target(target)
+        self._next = 0
+        self._socket: _socket.socket | None = None
+        self._start()
+
+    def _start(self) -> None:
+        self._prober.attempt(lambda: self._step(self._try), self._start)
+
+    def _step(self, call: Callable[[], None]) -> None:
+        try:
+            call()
+        except OSError as error:
+            self._close_socket()
+            is_optional = len(self._addresses) > 1 and ":" in self._addresses[self._next][0]
+            if is_optional and error.errno in NO_IPV6:
+                self._fail(REFUSED)  # "localhost" on a host without IPv6
+                return
+            self._next, self._findings = 0, []
+            raise
+
+    def _try(self) -> None:
+        host, port = address = self._addresses[self._next]
+        title = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        holder = "" if self._conflicts is None else self._conflicts.find_tcp(host, port)
+        if retry_on_conflict(self._prober, holder, title, self._start):
+            return
+        family = _socket.AF_INET6 if ":" in host else _socket.AF_INET
+        sock = self._socket = self._view.open_socket(family, _socket.SOCK_STREAM)
+        errno = sock.connect_ex(address)
+        if errno == EINPROGRESS:
+            # A local handshake is usually complete by now, which saves an event loop iteration.
+            errno = sock.connect_ex(address)
+        if errno != EALREADY:
+            self._handle_connect_result(errno)
+            return
+        self._loop.watch(sock.fileno(), WRITE, self._on_outcome)
+        self._prober.wait(CONNECT_TIMEOUT, lambda: self._fail("connection timed out"))
+
+    def _on_outcome(self) -> None:
+        sock = self._socket
+        if sock is not None:
+
+            def check_result() -> None:
+                self._handle_connect_result(sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ERROR))
+
+            self._prober.attempt(lambda: self._step(check_result), self._start)
+
+    def _handle_connect_result(self, errno: int) -> None:
+        sock = self._socket
+        if errno == 0 and sock is not None and sock.getsockname()[1] == self._addresses[0][1]:
+            # A socket can connect to itself if the target is an unused port in ip_local_port_range.
+            # Resetting it frees the port immediately. getpeername(2) is not used, because a real
+            # server may already have reset the connection.
+            sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_LINGER, pack("ii", 1, 0))
+            errno = ECONNREFUSED
+        if errno == 0 and sock is not None and self._http_worker is not None:
+            self._send_request(sock, self._http_worker)
+        elif errno in (0, ECONNRESET) and self._http_worker is None:  # accepted, then reset
+            self._close_socket()
+            self._prober.succeed()
+        else:
+            self._fail(describe_failure(errno, self._title))
+
+    def _send_request(self, sock: _socket.socket, http_worker: HttpWorker) -> None:
+        """Pass the established connection to the HTTP worker."""
+        address, _, path = self._target.removeprefix("//").partition("/")
+        timeout = self._prober.timeout
+        self._request = http_worker.submit(
+            sock.fileno(), address, f"/{path}", timeout, self._on_response
+        )
+        self._close_socket()
+        self._prober.wait(timeout + WORKER_GRACE, http_worker.reset)
+
+    def _on_response(self, finding: str, is_evidence: bool) -> None:
+        self._request = 0
+        if not is_evidence:
+            self._prober.unknown(finding, self._start)
+        elif finding:
+            self._fail(finding)
+        else:
+            self._prober.succeed()
+
+    def _fail(self, reason: str) -> None:
+        self._close_socket()
+        self._findings.append(reason)
+        self._next = (self._next + 1) % len(self._addresses)
+        if self._next:
+            self._start()
+            return
+        failures, self._findings = self._findings, []
+        specific = [each for each in failures if each != REFUSED] or failures
+        self._prober.fail(f"{self._title}: {specific[0]}")
+        self._prober.retry(self._start)
+
+    def _close_socket(self) -> None:
+        if self._socket is not None:
+            self._loop.unwatch(self._socket.fileno())
+            self._socket.close()
+            self._socket = None
+
+    def close(self) -> None:
+        """Cancel the pending connection or HTTP request."""
+        if self._request and self._http_worker is not None:
+            self._http_worker.cancel(self._request)
+        self._close_socket()
+
+
+def describe_failure(errno: int, address: str) -> str:
+    """Describe what a failed connect(2) shows about the daemon.
+
+    Raises:
+        KernelError: the error is not evidence about the daemon.
+    """
+    if errno not in DAEMON_ERRNOS:
+        raise KernelError("connect", errno, address)
+    return REFUSED if errno == ECONNREFUSED else os.strerror(errno)
+
+
+def retry_on_conflict(
+    prober: ProbeRunner, holder: str | None, title: str, again: Callable[[], None]
+) -> bool:
+    """Report an address conflict and schedule a retry; return False if there is none.
+
+    `holder` describes the other process. It is "" without a conflict and None while the scan is
+    incomplete.
+    """
+    if holder == "":
+        return False
+    if holder is None:
+        prober.wait(0, again)
+    else:
+        prober.fail(f"{title}{ADDRESS_HELD}{holder}")
+        prober.wait(MAX_RETRY_DELAY, again)
+    return True

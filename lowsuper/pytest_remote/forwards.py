@@ -1,0 +1,174 @@
+"""Mirror the listening sockets of launched daemons at the same addresses on the host.
+
+ssh accepts a connection before it contacts the guest, so a permanent forwarding would make a dead
+daemon look reachable. Each forwarding therefore exists only while the daemon is listening.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from contextlib import suppress
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, EAFNOSUPPORT, ECONNREFUSED
+from ipaddress import ip_address
+from pathlib import Path
+from threading import Event, Lock, Thread
+from typing import TYPE_CHECKING
+
+from lowsuper.client.launch import LaunchError
+from lowsuper.pytest_remote.agent import Listener
+from lowsuper.pytest_remote.ssh import MachineError
+
+if TYPE_CHECKING:
+    from lowsuper.pytest_remote.ssh import Connection
+
+POLL_INTERVAL = 0.2
+FIRST_EPHEMERAL_PORT = 32768
+ADVICE = {
+    EADDRINUSE: "; stop the program that uses it, or listen on %(run-address) or in %(run-dir)",
+    EACCES: "; use a port above 1023",
+}
+
+
+class EphemeralPortError(MachineError):
+    """A port that the guest probably chose at random is in use on the host."""
+
+
+def expand_address(address: str, run_address: str) -> list[str]:
+    """Return the loopback addresses to forward for a socket that is bound to `address`."""
+    parsed = ip_address(address)
+    if parsed.is_unspecified:
+        return [run_address, "127.0.0.1", *(["::1"] if ":" in address else [])]
+    return [address] if parsed.is_loopback else []
+
+
+def _format(listener: Listener) -> str:
+    address = f"[{listener.address}]" if ":" in listener.address else listener.address
+    return f"{address}:{listener.port}" if listener.port else address
+
+
+def _prepare_port(listener: Listener) -> bool:
+    """Return whether the host has the address. Raise OSError if the port is unavailable."""
+    family = socket.AF_INET6 if ":" in listener.address else socket.AF_INET
+    try:
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(listener)
+    except OSError as error:
+        if error.errno in (EADDRNOTAVAIL, EAFNOSUPPORT):
+            return False
+        raise
+    return True
+
+
+def _prepare_path(path: Path, run_directory: str) -> bool:
+    """Return whether the host can have a socket at `path`. Raise OSError if it is in use."""
+    if path.is_relative_to(run_directory) or path.is_relative_to("/tmp"):  # noqa: S108
+        path.parent.mkdir(parents=True, exist_ok=True)
+    if os.path.lexists(path):
+        with socket.socket(socket.AF_UNIX) as probe:
+            if not path.is_socket() or probe.connect_ex(str(path)) != ECONNREFUSED:
+                raise OSError(EADDRINUSE, os.strerror(EADDRINUSE))
+        path.unlink()
+    return os.access(path.parent, os.W_OK)
+
+
+class Forwards:
+    """The forwardings of one launch. A thread updates them until `close` is called."""
+
+    def __init__(
+        self, connection: Connection, root: str, address: str, directory: str, *, tcp: bool
+    ) -> None:
+        """Create the run directory on the host and start the thread.
+
+        Args:
+            root: The guest directory that contains the copy of the host's files.
+            address: The value of %(run-address).
+            directory: The value of %(run-dir).
+            tcp: False if the guest shares the host's network, as some containers do.
+        """
+        self._connection, self._root, self._tcp = connection, root, tcp
+        self._address, self._directory = address, directory
+        self._shares_files = os.path.exists(directory)
+        os.makedirs(directory, mode=0o700, exist_ok=self._shares_files)
+        self._active: dict[Listener, str] = {}
+        self._lock, self._closing = Lock(), Event()
+        self._error: LaunchError | None = None
+        self._thread = Thread(target=self._poll, name="lowsuper-forwards", daemon=True)
+        self._thread.start()
+
+    def update(self) -> None:
+        """Add and remove forwardings to match the guest, or raise LaunchError."""
+        with self._lock:
+            try:
+                self._update()
+            except LaunchError as error:
+                self._error = error
+                raise
+
+    def check(self) -> None:
+        """Raise LaunchError if an update fails now or has failed since the previous check."""
+        with self._lock:
+            error, self._error = self._error, None
+            self._update()
+        if error is not None:
+            raise error
+
+    def _poll(self) -> None:
+        while not self._closing.wait(POLL_INTERVAL):
+            with suppress(LaunchError):
+                self.update()
+
+    def _update(self) -> None:
+        targets: dict[Listener, str] = {}
+        for address, port, relay in self._connection.call("listeners"):
+            if port and self._tcp:
+                for each in expand_address(address, self._address):
+                    targets[Listener(each, port)] = _format(Listener(each, port))
+            elif not port:
+                targets[self.locate(address)] = relay
+        for listener in self._active.keys() - targets.keys():
+            self._remove(listener)
+        for listener in sorted(targets.keys() - self._active.keys()):
+            self._add(listener, targets[listener])
+
+    def locate(self, path: str) -> Listener:
+        """Return the host's end of the forwarding for a Unix socket in the guest."""
+        if self._shares_files and not path.startswith(self._root):
+            # The socket itself occupies the path, but it may be accessible only to root.
+            return Listener(f"{self._connection.directory}/{hash(path):x}.sock")
+        return Listener(path.removeprefix(self._root))
+
+    def _add(self, listener: Listener, target: str) -> None:
+        problem = f"cannot forward {_format(listener)} to machine {self._connection.host}"
+        try:
+            if listener.port:
+                is_possible = _prepare_port(listener)
+            else:
+                is_possible = _prepare_path(Path(listener.address), self._directory)
+        except OSError as error:
+            kind = EphemeralPortError if listener.port >= FIRST_EPHEMERAL_PORT else MachineError
+            advice = ADVICE.get(error.errno or 0, "")
+            raise kind(f"{problem}: {error.strerror or error} on this host{advice}") from None
+        if is_possible:
+            forwarding = f"{_format(listener)}:{target}"
+            if reason := self._connection.control("forward", forwarding):
+                raise MachineError(f"{problem}: {reason}")
+            self._active[listener] = forwarding
+
+    def _remove(self, listener: Listener) -> None:
+        # This fails only if ssh has exited, which also removes the forwarding.
+        self._connection.control("cancel", self._active.pop(listener))
+        if not listener.port:
+            with suppress(FileNotFoundError):
+                os.unlink(listener.address)
+
+    def close(self) -> None:
+        """Remove the forwardings and the run directory on the host."""
+        self._closing.set()
+        self._thread.join()
+        for listener in list(self._active):
+            self._remove(listener)
+        if not self._shares_files:
+            shutil.rmtree(self._directory, ignore_errors=True)

@@ -1,0 +1,156 @@
+"""One multiplexed OpenSSH connection: the agent's requests, other commands and forwardings."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import socket
+import subprocess
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from threading import Lock
+from typing import IO, Any, Literal
+
+from lowsuper.client.launch import LaunchError
+from lowsuper.pytest_remote import agent
+
+OPTIONS = (
+    *("BatchMode=yes", "LogLevel=ERROR", "ConnectTimeout=60"),
+    *("ServerAliveInterval=10", "ServerAliveCountMax=5"),
+    *("ControlMaster=yes", "ControlPersist=no", "ClearAllForwardings=yes", "RemoteCommand=none"),
+)
+PREAMBLE = """\
+PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin
+umask 022
+sudo=
+if [ "$(id -u)" != 0 ] && sudo -n true 2>/dev/null; then sudo='sudo -n'; fi
+"""
+# Find the interpreter that has lowsuper. pip writes a shell script if that path is unusual.
+START_AGENT = """\
+program=$(command -v lowsuper) || { echo 'lowsuper is not installed in the machine' >&2; exit 1; }
+python=$(sed -n '1s/^#! *\\([^ ]*python[^ ]*\\).*/\\1/p' "$program")
+[ -x "$python" ] || python=$(dirname "$(readlink -f "$program")")/python3
+[ -x "$python" ] || python=python3
+exec $sudo env PATH="$PATH" LOGIN_UID="$(id -u)" "$python" -P -c "$1" lowsuper-agent
+"""
+# The read is unbuffered because the first request follows the source.
+LOAD_AGENT = """\
+import os
+source = b""
+while data := os.read(0, {size} - len(source)): source += data
+exec(source)
+"""
+
+
+class MachineError(LaunchError):
+    """The machine cannot be reached, or its daemons cannot be made available on the host."""
+
+    def __init__(self, message: str) -> None:
+        """Store the message."""
+        super().__init__("machine", message)
+
+
+def _shell(script: str, *arguments: str) -> str:
+    return shlex.join(["exec", "sh", "-c", PREAMBLE + script, "sh", *arguments])
+
+
+class Connection:
+    """An ssh process that runs the agent. Both exit when this process does."""
+
+    def __init__(self, config: str, host: str) -> None:
+        """Start logging in. A failure is reported by the first `call`."""
+        self.host = host
+        self._program = shutil.which("ssh") or ""  # tests may change PATH later
+        if not self._program:
+            raise MachineError("ssh not found; install the OpenSSH client")
+        # TMPDIR may be too long for a socket path.
+        self._directory = tempfile.TemporaryDirectory(prefix="lowsuper-ssh-", dir="/tmp")
+        self.directory = self._directory.name
+        self._control_path = f"{self.directory}/control"
+        self._log = Path(self.directory, "log")
+        self._lock, self._count, self._has_responded = Lock(), 0, False
+        source = Path(agent.__file__).read_bytes()
+        command = [self._program, "-T", "-F", config, "-S", self._control_path]
+        command += [f"-o{option}" for option in OPTIONS]
+        command += ["--", host, _shell(START_AGENT, LOAD_AGENT.format(size=len(source)))]
+        # Unlike a pipe, a socket can be shut down even if a forked test process has inherited it.
+        self._socket, child = socket.socketpair()
+        self._socket.settimeout(None)  # override socket.setdefaulttimeout()
+        with child, self._log.open("wb") as log:
+            # The new session keeps Ctrl-C from closing the connection before the teardown.
+            self._process = subprocess.Popen(
+                command,
+                stdin=child.fileno(),
+                stdout=subprocess.PIPE,
+                stderr=log,
+                start_new_session=True,
+            )
+        assert self._process.stdout is not None
+        self._responses = self._process.stdout
+        with suppress(ConnectionError):
+            self._socket.sendall(source)
+
+    def call(self, method: str, **arguments: object) -> Any:  # noqa: ANN401  # decoded JSON
+        """Call a method of the agent and return its result. This method is thread-safe.
+
+        Raises:
+            LaunchError: The method failed, or the connection is closed.
+        """
+        with self._lock, suppress(ConnectionError):
+            self._count += 1
+            self._socket.sendall(json.dumps([self._count, method, arguments]).encode() + b"\n")
+            for line in self._responses:
+                if not line.startswith(agent.RESPONSE_PREFIX) or not line.endswith(b"\n"):
+                    continue
+                self._has_responded = True
+                response = json.loads(line.removeprefix(agent.RESPONSE_PREFIX))
+                if response["number"] != self._count:
+                    continue  # the response to an interrupted call
+                if "error" in response:
+                    raise LaunchError(*response["error"])
+                return response["result"]
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(1)  # ssh prints the reason just before it exits
+        problem = "lost the connection to" if self._has_responded else "cannot use"
+        reason = self._log.read_text("utf-8", "replace").strip()[-2000:] or "ssh exited"
+        raise MachineError(f"{problem} machine {self.host}: {reason}")
+
+    def extract(self, archive: IO[bytes], directory: str) -> None:
+        """Extract a tar archive in the guest."""
+        command = _shell('exec $sudo tar -xpo -f - -C "$1"', directory)
+        if error := self._run("--", self.host, command, stdin=archive):
+            raise MachineError(f"cannot copy the project to machine {self.host}: {error}")
+
+    def control(self, operation: Literal["forward", "cancel"], forwarding: str) -> str:
+        """Add or remove a forwarding in the syntax of `ssh -L`; return an error message or ""."""
+        return self._run("-O", operation, "-L", forwarding, "--", self.host)
+
+    def _run(self, *arguments: str, stdin: IO[bytes] | int = subprocess.DEVNULL) -> str:
+        # Without ProxyCommand, ssh would open a new connection if the shared one is closed.
+        command = [self._program, "-F/dev/null", "-oProxyCommand=false", "-S", self._control_path]
+        result = subprocess.run(
+            [*command, *arguments],
+            stdin=stdin,
+            capture_output=True,
+            start_new_session=True,
+            check=False,
+        )
+        if result.returncode == 0:
+            return ""
+        return result.stderr.decode("utf-8", "replace").strip() or "ssh failed"
+
+    def close(self) -> None:
+        """Wait for the agent to clean up, and disconnect."""
+        try:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_WR)
+                if self._has_responded:
+                    self._responses.read()
+        finally:
+            self._process.kill()  # ssh would wait for connections that tests left open
+            self._process.wait()
+            self._responses.close()
+            self._socket.close()
+            self._directory.cleanup()

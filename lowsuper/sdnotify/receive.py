@@ -1,0 +1,519 @@
+"""Receive and authenticate sd_notify(3) messages from daemons.
+
+A datagram is accepted from a daemon's main process or, with `notify_access = all`, from any process
+in its kill domain. The kernel identifies the sender with SCM_CREDENTIALS and, since Linux 6.5,
+SCM_PIDFD. Unprivileged processes cannot forge these; see unix(7).
+
+Any process can send, so reading time is limited per loop iteration and per time window. Excess
+senders block in the kernel.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+from struct import Struct
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import Ready, WatchdogMissed
+from lowsuper.linux import procfs
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.loop import READ
+from lowsuper.linux.pidfd import is_running
+from lowsuper.linux.unix import unpack_fds
+from lowsuper.sdnotify.addresses import NotifySockets
+from lowsuper.sdnotify.peers import (
+    NotifyPeer,
+    NotifyPeerTable,
+    find_top_pid,
+    is_main_process,
+    is_unreported_main,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedNotifications, SavedPeer
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.sdnotify.peers import TrackedRun
+
+
+SCM_PIDFD = 4  # from linux/socket.h
+MAX_DATAGRAM = 4096  # bytes, as in systemd
+MAX_STATUS = 200  # characters that are kept
+MAX_FDS = 8  # received per datagram and closed; the kernel discards the rest
+
+ITERATION_BUDGET: Ns = SECOND // 1000  # reading time per loop iteration
+WINDOW_BUDGET: Ns = SECOND // 200  # reading time per WINDOW: 10% of one CPU
+WINDOW: Ns = SECOND // 20
+FLOOD_GRACE: Ns = SECOND  # extends a watchdog while reading is throttled
+LOG_INTERVAL: Ns = 60 * SECOND  # between log lines about unknown senders
+MAX_EXTENSION: Ns = 86_400 * SECOND  # per EXTEND_TIMEOUT_USEC= message
+MAX_WATCHDOG = 100 * 365 * 86_400 * SECOND
+TIMER_KEY = "notify\0"  # timer key prefix; daemon names cannot contain NUL
+RETRY_KEY = "notify retry\0"
+MAX_UNIDENTIFIED = 256
+
+_CREDENTIALS = Struct("iII")  # struct ucred: pid, uid, gid
+_INT = Struct("i")
+_ANCILLARY_SIZE = (
+    _socket.CMSG_SPACE(_CREDENTIALS.size)
+    + _socket.CMSG_SPACE(_INT.size)
+    + _socket.CMSG_SPACE(_INT.size * MAX_FDS)
+)
+_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_CMSG_CLOEXEC
+_DISABLED = (0, (1 << 64) - 1)  # WATCHDOG_USEC values that disable the watchdog
+RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
+
+RELOADING, STOPPING = "reloading", "stopping"
+
+
+def uses_notify(spec: DaemonSpec) -> bool:
+    """Return whether a daemon is given a NOTIFY_SOCKET."""
+    by_ready = spec.ready is not None and spec.ready.kind == "notify"
+    return by_ready or spec.watchdog is not None or bool(spec.notify_access)
+
+
+class NotifyServer:
+    """Handles the notifications and the watchdogs of one master's daemons."""
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        *,
+        path: str,
+        identity: str,
+        instance: Callable[[], str],
+        post: Callable[[str, DaemonEvent], None],
+        log_line: Callable[[str], None],
+        on_change: Callable[[str], None],
+    ) -> None:
+        """Create a server without opening any socket.
+
+        `path` is the socket's path in a directory that only the master can write to, or "" for
+        none. `identity` identifies the instance across master restarts. `instance` returns the
+        instance ID in cgroup names, or "". `on_change` is called with the name of a daemon whose
+        status text or phase has changed.
+        """
+        self._loop = loop
+        self._post, self._log_line, self._on_change = post, log_line, on_change
+        self._sockets = NotifySockets(path, identity, self._watch, log_line)
+        self._peers = NotifyPeerTable(instance)
+        self._window: Ns = 0  # start of the current rate limit window
+        self._spent: Ns = 0  # time spent reading in this window
+        self._is_paused = False
+        self._quiet_until: Ns = 0
+        self._unidentified: set[tuple[int, int]] = set()  # pid and uid of senders of READY=1
+        self._unidentified_at: Ns = 0  # when a sender last could not be identified
+        self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
+        self._saved_peers: dict[str, SavedPeer] = {}  # saved before a re-exec
+        self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
+
+    # Re-exec: see `master.reexec`.
+
+    def save_state(self) -> SavedNotifications:
+        """Return the state for `resume` after a re-exec."""
+        peers = [*filter(None, map(self._peers.get, self._peers.names()))]
+        return {
+            "private": self._sockets.random_address,
+            "sockets": {
+                key: InheritedFd(sock.fileno()) for key, sock in self._sockets.bound.items()
+            },
+            "deadlines": {
+                peer.name: (peer.last_ping if peer.watchdog_armed else 0, peer.extended_deadline)
+                for peer in peers
+            },
+            "peers": {
+                peer.name: (peer.main, peer.interval, peer.is_ready, peer.status, peer.phase)
+                for peer in peers
+            },
+        }
+
+    def resume(self, saved: SavedNotifications) -> None:
+        """Restore the sockets and peer state. Call `register` next for each running daemon."""
+        self._saved_peers, self._deadlines = saved["peers"], saved["deadlines"]
+        self._sockets.resume(saved["private"], saved["sockets"])
+
+    # The sockets.
+
+    def variables(self, spec: DaemonSpec) -> tuple[bytes, ...]:
+        """Return the NOTIFY_SOCKET and watchdog variables for a daemon.
+
+        Raises:
+            KernelError: No socket that the daemon can reach is available.
+        """
+        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec))]
+        if spec.watchdog is not None:
+            variables.append(b"WATCHDOG_USEC=%d" % max(1, spec.watchdog // 1000))
+            if spec.notify_access != "all":
+                variables.append(b"WATCHDOG_PID=0000000000")  # the helper fills it in: exec.c
+        return tuple(variables)
+
+    def prepare(self) -> None:
+        """Try to bind the socket in the runtime directory now, as before dropping privileges."""
+        self._sockets.prepare()
+
+    def close(self) -> None:
+        """Close everything, and remove the socket's file."""
+        for name in self._peers.names():
+            self._remove(name)
+        self._loop.cancel_timer(TIMER_KEY)
+        for sock in self._sockets.bound.values():
+            self._loop.unwatch(sock.fileno())
+        self._sockets.close()
+
+    # The daemons.
+
+    def register(
+        self, spec: DaemonSpec, run: RunId, daemon_run: TrackedRun, *, adopted: bool
+    ) -> None:
+        """Accept notifications from a run, replacing the daemon's previous run."""
+        self._remove(spec.name)
+        if adopted:
+            self._sockets.reopen(spec)
+        else:
+            self._released.pop(spec.name, None)
+        peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
+        self._peers.add(peer)
+        if spec.name in self._saved_peers:
+            main, peer.interval, peer.is_ready, peer.status, peer.phase = self._saved_peers.pop(
+                spec.name
+            )
+            self._peers.set_main(peer, *main)
+            last_ping, peer.extended_deadline = self._deadlines.pop(spec.name, (0, 0))
+            if last_ping:
+                peer.last_ping, peer.watchdog_armed = last_ping, True
+                peer.needs_first_ping = False
+                # Pings may have been dropped while no program was reading the socket.
+                grace = min(peer.interval, RESUME_GRACE)
+                self._set_watchdog_timer(
+                    peer, max(last_ping + peer.interval, self._loop.now() + grace)
+                )
+
+    def forget(self, name: str, daemon_run: TrackedRun) -> None:
+        """Stop accepting notifications from a finished run."""
+        peer = self._peers.get(name)
+        if peer is not None and peer.daemon_run is daemon_run:
+            self._remove(name)
+
+    def rename(self, name: str, new: str) -> None:
+        """Move a daemon's notification state and watchdog to a new name."""
+        peer = self._peers.get(name)
+        if peer is None:
+            return
+        was_armed = peer.watchdog_armed
+        self._disarm_watchdog(peer)
+        self._peers.rename(peer, new)
+        if was_armed:
+            peer.watchdog_armed = True
+            self._set_watchdog_timer(peer, peer.last_ping + peer.interval)
+
+    def _remove(self, name: str) -> None:
+        peer = self._peers.remove(name)
+        if peer is not None:
+            self._disarm_watchdog(peer)
+            # Unlike `is_running`, this test cannot fail for lack of descriptors.
+            if peer.is_smart and os.path.exists(f"/proc/{peer.daemon_run.known_pid}"):
+                self._released[name] = peer
+
+    def _take_over_released(self, peer: NotifyPeer) -> None:
+        """Restore the state of a process that this master has supervised before."""
+        earlier = self._released.pop(peer.name, None)
+        if earlier is not None and earlier.daemon_run.known_pid == peer.daemon_run.known_pid:
+            peer.take_over(earlier)
+            self._peers.set_main(peer, *earlier.main)
+
+    def is_ready(self, name: str, run: RunId) -> bool:
+        """Return whether a run has sent READY=1."""
+        peer = self._peers.get(name)
+        return peer is not None and peer.run == run and peer.is_ready
+
+    def status_of(self, name: str) -> str | None:
+        """Return the daemon's last STATUS= text, or None."""
+        peer = self._peers.get(name)
+        return peer.status if peer is not None and peer.status else None
+
+    def phase_of(self, name: str) -> str:
+        """Return "reloading" or "stopping" if the daemon has reported that, otherwise ""."""
+        peer = self._peers.get(name)
+        return "" if peer is None else peer.phase
+
+    def post_ready(self, name: str) -> None:
+        """Post a daemon's readiness event again."""
+        peer = self._peers.get(name)
+        if peer is not None:
+            self._post(name, Ready(peer.run))
+
+    def extended_deadline(self, name: str, run: RunId) -> Ns:
+        """Return the start deadline requested with EXTEND_TIMEOUT_USEC=, or 0."""
+        peer = self._peers.get(name)
+        return (
+            0 if peer is None or peer.run != run or not peer.is_starting else peer.extended_deadline
+        )
+
+    def set_readiness(self, name: str, *, ready: bool | None) -> None:
+        """Record whether a daemon is ready; None means that it is not running.
+
+        The watchdog starts when the daemon becomes ready. For a daemon that another master started,
+        it starts with the first ping, because the daemon's socket may no longer exist.
+        """
+        peer = self._peers.get(name)
+        if peer is None:
+            return
+        if ready is not None:
+            self._take_over_released(peer)
+        peer.is_starting = ready is False
+        if peer.is_up == bool(ready):
+            return
+        peer.is_up = bool(ready)
+        if not ready:
+            self._disarm_watchdog(peer)
+        elif not (peer.watchdog_armed or peer.needs_first_ping or peer.phase == STOPPING):
+            self._ping_watchdog(peer)
+
+    # Watchdogs.
+
+    def _ping_watchdog(self, peer: NotifyPeer) -> None:
+        peer.last_ping, peer.needs_first_ping = self._loop.now(), False
+        if not peer.interval:
+            self._disarm_watchdog(peer)
+        elif not peer.watchdog_armed:
+            peer.watchdog_armed = True
+            self._set_watchdog_timer(peer, peer.last_ping + peer.interval)
+
+    def _disarm_watchdog(self, peer: NotifyPeer) -> None:
+        if peer.watchdog_armed:
+            peer.watchdog_armed = False
+            self._loop.cancel_timer(TIMER_KEY + peer.name)
+
+    def _set_watchdog_timer(self, peer: NotifyPeer, at: Ns) -> None:
+        self._loop.set_timer(TIMER_KEY + peer.name, at, lambda: self._on_watchdog_timer(peer))
+
+    def _on_watchdog_timer(self, peer: NotifyPeer) -> None:
+        """Check a watchdog deadline, first reading any pings that are still queued."""
+        for sock in self._sockets.bound.values():
+            self._on_readable(sock)
+        if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
+            return
+        now, due = self._loop.now(), peer.last_ping + peer.interval
+        if peer.access_all:  # the unidentified sender may have been one of its processes
+            due = max(due, self._unidentified_at + peer.interval)
+        if self._is_paused and due <= now < due + FLOOD_GRACE:
+            due = now + WINDOW  # the ping may be queued behind a flood
+        if now < due:
+            # Pings do not reset the timer, because there may be thousands per second.
+            self._set_watchdog_timer(peer, due)
+        else:
+            self._expire_watchdog(peer)
+
+    def _expire_watchdog(self, peer: NotifyPeer) -> None:
+        self._disarm_watchdog(peer)
+        silence = self._loop.now() - peer.last_ping
+        self._post(peer.name, WatchdogMissed(peer.run, silence))
+
+    # Reading datagrams.
+
+    def _on_readable(self, sock: _socket.socket) -> None:
+        """Read datagrams until none are left or the time budget is used up."""
+        if self._is_paused:
+            return
+        started = now = self._loop.now()
+        if started - self._window >= WINDOW:
+            self._window, self._spent = started, 0
+        deadline = started + min(ITERATION_BUDGET, WINDOW_BUDGET - self._spent)
+        self._peers.mark_stale()
+        while now < deadline and self._receive_one(sock):
+            now = self._loop.now()
+        self._spent += now - started
+        if self._spent >= WINDOW_BUDGET:
+            self._is_paused = True
+            for each in self._sockets.bound.values():
+                self._loop.unwatch(each.fileno())
+            self._loop.set_timer(TIMER_KEY, self._window + WINDOW, self._on_pause_end)
+
+    def _on_pause_end(self) -> None:
+        self._is_paused = False
+        for sock in self._sockets.bound.values():
+            self._watch(sock)
+
+    def _watch(self, sock: _socket.socket) -> None:
+        if not self._is_paused:
+            self._loop.watch(sock.fileno(), READ, lambda: self._on_readable(sock))
+
+    def _receive_one(self, sock: _socket.socket) -> bool:
+        """Read and handle one datagram; return False if none is pending."""
+        try:
+            data, ancillary, flags, _ = sock.recvmsg(MAX_DATAGRAM, _ANCILLARY_SIZE, _FLAGS)
+        except BlockingIOError:
+            return False
+        pid = uid = 0
+        pidfd = -1
+        fds = unpack_fds(ancillary)
+        for level, kind, value in ancillary:
+            if level != _socket.SOL_SOCKET:
+                continue
+            if kind == _socket.SCM_CREDENTIALS:
+                pid, uid, _ = _CREDENTIALS.unpack(value)
+            elif kind == SCM_PIDFD:
+                pidfd = _INT.unpack(value)[0]
+        try:
+            self._dispatch(pid, uid, pidfd, data, is_truncated=bool(flags & _socket.MSG_TRUNC))
+        finally:
+            if pidfd >= 0:
+                os.close(pidfd)
+            # Closing acknowledges BARRIER=1. Storing other descriptors is unsupported.
+            for fd in fds:
+                os.close(fd)
+        return True
+
+    def _dispatch(self, pid: int, uid: int, pidfd: int, data: bytes, *, is_truncated: bool) -> None:
+        """Apply a datagram. Failure to identify its sender must not count against a daemon."""
+        try:
+            peer = self._authenticate(pid, uid, pidfd)
+        except OSError as error:
+            now = self._unidentified_at = self._loop.now()
+            if now >= self._quiet_until:
+                self._quiet_until = now + LOG_INTERVAL
+                self._log_line(f"cannot identify the sender of a notification: {error}")
+            if b"READY=1" in data.split(b"\n") and len(self._unidentified) < MAX_UNIDENTIFIED:
+                self._unidentified.add((pid, uid))
+                self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
+            return
+        if peer is not None:
+            self._apply_message(peer, data, is_truncated=is_truncated)
+
+    def _retry_ready(self) -> None:
+        senders, self._unidentified = self._unidentified, set()
+        for pid, uid in senders:
+            self._dispatch(pid, uid, -1, b"READY=1", is_truncated=False)
+
+    # Sender authentication.
+
+    def _authenticate(self, pid: int, uid: int, pidfd: int) -> NotifyPeer | None:
+        """Return the daemon of an authorized sender, or log the rejection and return None."""
+        if pid <= 0:  # from outside of our pid namespace
+            return None
+        peer = self._peers.find_main(pid)
+        if peer is not None and is_main_process(pidfd, peer, pid):
+            return peer
+        peer = self._peers.find_by_domain(pid, pidfd)
+        if peer is None:
+            now = self._loop.now()
+            if now >= self._quiet_until:
+                self._quiet_until = now + LOG_INTERVAL
+                reason = "the sender does not belong to any daemon"
+                if not is_running(pid):
+                    reason = (
+                        "the sender exited before it could be identified; it should wait "
+                        "for an acknowledgement with BARRIER=1"
+                    )
+                self._log_line(f"rejected notification from pid {pid} (uid {uid}): {reason}")
+            return None
+        if peer.access_all or is_unreported_main(peer.daemon_run, pid):
+            return peer
+        main = peer.main[0] or peer.daemon_run.known_pid
+        self._log_once(
+            peer,
+            "refused",
+            f"rejected notification from pid {pid} (uid {uid}): the main process is "
+            f"{main}; set notify_access = all to accept notifications "
+            "from any of the daemon's processes",
+        )
+        return None
+
+    # Message handling.
+
+    def _apply_message(self, peer: NotifyPeer, data: bytes, *, is_truncated: bool) -> None:
+        if is_truncated:
+            self._log_once(peer, "long", f"ignored a notification longer than {MAX_DATAGRAM} bytes")
+            return
+        before = peer.status, peer.phase
+        fields: dict[bytes, bytes] = {}
+        for line in data.split(b"\n"):
+            name, equals, value = line.partition(b"=")
+            if equals:
+                fields[name] = value
+        if b"STATUS" in fields:
+            peer.status = sanitize_status(fields[b"STATUS"])
+        if (number := _parse_number(fields.get(b"ERRNO"))) and number < 4096:
+            peer.status = f"{peer.status} ({os.strerror(number)})".strip()
+        self._apply_phase(peer, fields)
+        if (duration := _parse_number(fields.get(b"EXTEND_TIMEOUT_USEC"))) is not None:
+            peer.extended_deadline = self._loop.now() + min(duration * 1000, MAX_EXTENSION)
+        self._apply_watchdog(peer, fields)
+        if b"MAINPID" in fields:
+            self._apply_main_pid(peer, fields[b"MAINPID"])
+        if b"FDSTORE" in fields:
+            self._log_once(peer, "store", "FDSTORE is unsupported; descriptors were not stored")
+        if (peer.status, peer.phase) != before:
+            self._on_change(peer.name)
+
+    def _apply_phase(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
+        if fields.get(b"STOPPING") == b"1":
+            peer.phase = STOPPING
+            self._disarm_watchdog(peer)
+        elif fields.get(b"RELOADING") == b"1":
+            peer.phase = RELOADING
+        elif fields.get(b"READY") == b"1":
+            peer.phase = ""
+        if fields.get(b"READY") == b"1" and not peer.is_ready:
+            peer.is_ready = True
+            self._post(peer.name, Ready(peer.run))
+
+    def _apply_watchdog(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
+        interval = _parse_number(fields.get(b"WATCHDOG_USEC"))
+        if interval is not None:
+            duration = 0 if interval in _DISABLED else min(interval * 1000, MAX_WATCHDOG)
+            peer.interval = duration
+            self._disarm_watchdog(peer)
+            self._ping_watchdog(peer)
+        match fields.get(b"WATCHDOG"):
+            case b"1":
+                self._ping_watchdog(peer)
+            case b"trigger":
+                if not peer.watchdog_armed:
+                    peer.last_ping = self._loop.now()
+                self._expire_watchdog(peer)
+            case _:
+                pass
+
+    def _apply_main_pid(self, peer: NotifyPeer, value: bytes) -> None:
+        """Apply MAINPID= if the process belongs to the daemon."""
+        number = _parse_number(value) or 0
+        pid = procfs.translate_pid(number, find_top_pid(peer.daemon_run)) or number
+        if pid in (peer.daemon_run.known_pid, peer.main[0]):
+            return
+        opened = procfs.open_process(pid) if pid > 1 else None
+        if opened is not None:
+            pidfd, process = opened
+            try:
+                is_own = self._peers.find_by_domain(pid, pidfd) is peer and procfs.is_alive(pidfd)
+            finally:
+                os.close(pidfd)
+            if is_own:
+                self._peers.set_main(peer, pid, process.id.inode)
+                self._log_once(peer, "main", f"reported pid {pid} as its main process")
+                return
+        self._log_once(peer, "foreign", f"ignored MAINPID={number}: not a process of this daemon")
+
+    def _log_once(self, peer: NotifyPeer, kind: str, text: str) -> None:
+        if kind not in peer.logged:
+            peer.logged.add(kind)
+            self._log_line(f"{peer.name}: {text}")
+
+
+def _parse_number(value: bytes | None) -> int | None:
+    if value is None or not value.isdigit() or len(value) > 20:
+        return None
+    return int(value)
+
+
+def sanitize_status(value: bytes) -> str:
+    """Decode, sanitize and truncate text from a daemon for display on one line."""
+    text = value[: 4 * MAX_STATUS].decode("utf-8", "replace")
+    kept = "".join(char if char.isprintable() else "?" for char in text)
+    return kept.strip()[:MAX_STATUS]

@@ -1,0 +1,409 @@
+"""The master's side of the channel to the front process of `lowsuper run`.
+
+Messages consist of NUL-separated fields and travel over a socketpair. The master first sends `up`
+(control it through the channel) or `jailed` (control it by signals). A failed startup sends
+`not-ready NAME REASON` for each affected daemon, then `refused`. The other messages are `export
+NAME=VALUE`, `ready`, `given-up NAME REASON` and `stopping`. The front process sends `stop` or
+`kill`; EOF counts as `stop`.
+
+A jailed master sends its messages through the process outside the jail.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.config.daemon.keys import is_variable_name
+from lowsuper.control import describe
+from lowsuper.control.discovery import find_directory
+from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
+from lowsuper.core.base.signals import SIGINT
+from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.core.daemon import Finished, Up
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.master import BOOTING, ENDED, STOPPING, is_inactive, is_ready
+from lowsuper.core.report import messages
+from lowsuper.core.report.log_events import DaemonAdopted
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, OutputTarget
+from lowsuper.linux import unix
+from lowsuper.linux.loop import READ
+from lowsuper.master.shutdown import OrderedShutdown
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.supervisor import Supervisor
+    from lowsuper.master.master import MasterProcess
+
+
+REQUESTER = "run"
+READY_TIMER, PROGRESS_TIMER = "(front)", "(front tells)"  # no daemon can have such a name
+MAX_LISTED = 5  # daemons listed in a progress report
+TAIL_LINES = 10
+MAX_TEXT = 6000  # bytes; a text of this size fits in one packet
+MAX_LINE = 500  # bytes; long lines must not displace the last line from a report
+MAX_PACKET = 8192
+RING_BYTES = 64 * 1024  # recent output kept per daemon with --quiet
+PROGRESS_INTERVAL: Ns = 3 * SECOND  # between reports of the daemons that are not ready yet
+ADDRESS_CONFLICT_TIMEOUT: Ns = 3 * SECOND
+"""How long to wait for another program to release a daemon's address before the run fails."""
+
+
+class RunnerChannel:
+    """Reports daemon readiness and failures to `lowsuper run`, and receives its stop requests."""
+
+    is_machine = False
+    early = None
+
+    def __init__(
+        self, channel_fd: int, timeout: Ns | None, log_directory: str | None, *, quiet: bool = False
+    ) -> None:
+        """Store the channel and the options of the run.
+
+        Args:
+            timeout: Maximum time for all daemons to become ready, or None for no limit.
+            log_directory: Receives the output of daemons that have no `log` setting.
+            quiet: Suppress the output of the master and the daemons, unless something fails.
+        """
+        self.fd = channel_fd
+        self._timeout, self._log_directory, self._quiet = timeout, log_directory, quiet
+        self._log_fds: dict[str, int] = {}  # log files opened outside the jail, by path
+        self._send_fd, self._prefix = channel_fd, b""
+        self._master: MasterProcess
+        self._supervisor: Supervisor
+        self._started_at: Ns = 0
+        self._next_progress_at: Ns = 0
+        self._unready: list[str] | None = None  # the daemons that were not ready at the last check
+        self._startup_reported = False  # `ready` or `refused` has been sent
+        self._timed_out = self._startup_failed = False
+        self._logs_to_stderr = True  # the master's log shares the command's standard error
+        self._stop_reported = False
+        self._failed: set[str] = set()
+        self._address_conflicts: dict[
+            str, tuple[Ns, str]
+        ] = {}  # by daemon: first seen, and the probe's result
+        self._shutdown: OrderedShutdown | None = None
+        self._exports: tuple[str, ...] = ()  # variables for the command's environment
+        self.overrides: dict[str, object] = {}
+        """MasterSpec fields that override the configuration."""
+        self.directory = ""  # the run's temporary directory, if any
+
+    def rename(self, name: str) -> bool:
+        """Append the PID to the instance name, so that one file can be run concurrently."""
+        self.overrides["name"] = f"{name}-{os.getpid()}"
+        return True
+
+    def adapt(self, spec: MasterSpec) -> MasterSpec:
+        """Return the configuration with the overrides of `lowsuper run` applied."""
+        spec = spec.replace(daemonize=None, daemonize2=None, **self.overrides)
+        validate_exports(spec)
+        self._exports = spec.exports
+        pidfiles = [daemon.pidfile for daemon in spec.daemons if daemon.pidfile is not None]
+        prefix = f"{self.directory}/"
+        if pidfiles and not spec.state_dir and all(each.startswith(prefix) for each in pidfiles):
+            # The pidfiles are temporary, so no later master needs their records.
+            spec = spec.replace(state_dir=f"{prefix}.state")
+        if "name" in self.overrides:
+            # With an explicit instance name, only the name must be unique, not the file.
+            origin = ConfigOrigin("run", 0, "instance", spec.name)
+            spec = spec.replace(origins=(*spec.origins, origin))
+            # The command does not know the generated name, so export the socket path.
+            directory = find_directory(os.environ, spec.runtime_dir).rstrip("/")
+            path = spec.control_socket or f"{directory}/{spec.name}.sock"
+            self._exports += (f"LOWSUPER_SOCKET={path}",)
+        if self._log_directory is None and not self._quiet:
+            return spec
+        is_jailed = spec.jail is not None
+        daemons = (
+            daemon
+            if daemon.log is not None
+            else daemon.replace(log=self._choose_log(daemon.name, is_jailed=is_jailed))
+            for daemon in spec.daemons
+        )
+        return spec.replace(daemons=tuple(daemons))
+
+    def _choose_log(self, name: str, *, is_jailed: bool) -> OutputTarget:
+        """Return the output destination for a daemon that has no `log` setting.
+
+        Raises:
+            KernelError: The log file cannot be opened.
+        """
+        if self._log_directory is None:
+            return OutputTarget("ring", size=RING_BYTES)
+        path = f"{self._log_directory}/{name}.log"
+        if not is_jailed:
+            return OutputTarget("file", path, piped=True)
+        if path not in self._log_fds:
+            from lowsuper.log.tail import open_log
+
+            self._log_fds[path] = open_log(path)
+        return OutputTarget("open", path, fd=self._log_fds[path], piped=True)
+
+    def report_jailed(self) -> None:
+        """Report that this process supervises a jail and is controlled by signals."""
+        import lowsuper.log.tail  # noqa: F401  # cannot be imported inside the jail
+        from lowsuper.linux import mount
+
+        mount.set_parent_death_signal(SIGINT)
+        self._send("jailed")
+        os.set_blocking(self.fd, False)
+        try:
+            is_gone = not os.read(self.fd, 1)
+        except BlockingIOError:
+            is_gone = False
+        if is_gone:  # Race: the front process died before the parent-death signal was set.
+            os._exit(1)
+
+    def relay(self, fields: list[str]) -> None:
+        """Forward a message from the jailed master to the front process."""
+        self._send(*fields)
+
+    def attach(self, master: MasterProcess, supervisor: Supervisor, jail_fd: int = -1) -> None:
+        """Start monitoring a master's daemons.
+
+        Inside a jail, `jail_fd` is the channel to the outer process, which forwards the messages.
+        """
+        import lowsuper.log.tail  # noqa: F401  # may be unreadable after the privilege drop
+
+        self._master, self._supervisor = master, supervisor
+        if jail_fd >= 0:
+            self._send_fd, self._prefix = jail_fd, b"front\0"
+        else:
+            master.loop.watch(self.fd, READ, self.on_readable, run_last=True)
+            self._send("up")
+        self._started_at = master.loop.now()
+        # Lines that go to a log file are never suppressed.
+        self._logs_to_stderr = supervisor.spec.logto is None and supervisor.spec.logto2 is None
+        master.hold_lines(is_held=self._quiet and self._logs_to_stderr)
+        if self._timeout is not None:
+            master.loop.set_timer(
+                READY_TIMER, Ns(self._started_at + self._timeout), self._on_timeout
+            )
+        master.observer = self._poll
+
+    def on_readable(self) -> None:
+        """Handle `stop`, `kill` or EOF from the front process."""
+        try:
+            packet = os.read(self.fd, MAX_PACKET)
+        except ConnectionResetError:
+            packet = b""
+        if not packet:
+            self._master.loop.unwatch(self.fd)
+        if packet == b"kill":
+            self._supervisor.post(ControlCommand("kill", (), REQUESTER))
+            return
+        specs = self._supervisor.specs
+        keep_running = [
+            name
+            for name, spec in specs.items()
+            if spec.pidfile and not self._was_started_here(name)
+        ]
+        reason = REQUESTER if packet else f"{REQUESTER}: the parent process exited"
+        self._shutdown = OrderedShutdown(
+            self._master.loop, self._supervisor, reason, keep_running=keep_running
+        )
+        if self._logs_to_stderr and not self._startup_failed:
+            # Suppress shutdown messages, unless it is slow, so that the command's output comes
+            # last.
+            self._master.hold_lines(is_held=True)
+            at = Ns(self._master.loop.now() + PROGRESS_INTERVAL)
+            self._master.loop.set_timer(
+                PROGRESS_TIMER, at, lambda: self._master.hold_lines(is_held=False)
+            )
+
+    def _was_started_here(self, name: str) -> bool:
+        """Return whether this run started the daemon, rather than adopting it."""
+        history = self._master.histories.get(name)
+        return history is None or not any(
+            isinstance(note, DaemonAdopted) and note.age > at - self._started_at
+            for at, note in history.events
+        )
+
+    def _on_timeout(self) -> None:
+        self._timed_out = True  # `_poll` runs at the end of this iteration
+
+    def _poll(self) -> None:
+        """Report readiness, daemon failures and shutdown to the front process."""
+        if self._shutdown is not None:
+            self._shutdown.poll()
+        supervisor = self._supervisor
+        is_stopping = self._shutdown is not None or supervisor.master.phase in (STOPPING, ENDED)
+        if not self._startup_reported:
+            self._check_readiness(is_stopping=is_stopping)
+        elif not is_stopping:
+            self._check_failures()
+        if is_stopping and not self._stop_reported:
+            self._stop_reported = True
+            self._send("stopping")
+
+    def _check_readiness(self, *, is_stopping: bool) -> None:
+        supervisor = self._supervisor
+        states, specs = supervisor.states, supervisor.specs
+        unready = [
+            name
+            for name, state in states.items()
+            if not (is_ready(state) or not starts_with_master(specs[name]))
+            and not (isinstance(state, Finished) and state.outcome != "failed")
+        ]
+        if is_stopping and self._unready is not None:
+            # Exclude daemons that were ready until the shutdown stopped them.
+            unready = [name for name in unready if name in self._unready]
+        self._unready = unready
+        failed = [
+            name for name in unready if self._has_failed(name) or self._has_address_conflict(name)
+        ]
+        if is_stopping or self._timed_out or failed:
+            if failed and not self._timed_out:
+                # Report the failed daemons and their dependents, but not daemons that are still
+                # starting.
+                unready = [each for each in unready if each in failed or is_inactive(states[each])]
+            for name in unready:
+                self._send("not-ready", name, self._failure_report(name))
+            waited = format_duration(Ns(self._master.loop.now() - self._started_at))
+            self._startup_failed = True
+            self._master.hold_lines(is_held=False)
+            self._send(
+                "refused",
+                f"timed out after {waited} waiting for the daemons" if self._timed_out else "",
+            )
+        elif unready or supervisor.master.phase == BOOTING:
+            self._log_progress(unready)
+            return
+        else:
+            for text in self._exports:
+                self._send("export", text)
+            self._send("ready")
+            self._address_conflicts.clear()
+        self._startup_reported = True
+        self._master.loop.cancel_timer(READY_TIMER)
+        self._master.loop.cancel_timer(PROGRESS_TIMER)
+
+    def _log_progress(self, unready: list[str]) -> None:
+        """Periodically log the daemons that are not ready yet, with their states."""
+        loop, supervisor = self._master.loop, self._supervisor
+        now = loop.now()
+        if now < self._next_progress_at:
+            return
+        if self._next_progress_at:
+            for name in unready[:MAX_LISTED]:
+                reason = messages.describe_state(supervisor.states[name], now)
+                if name in supervisor.master.waiting:
+                    reason = "its dependencies are not ready"
+                self._master.log_line(f"run: waiting for {name}: {reason}")
+            if unready[MAX_LISTED:]:
+                self._master.log_line(
+                    f"run: waiting for {len(unready) - MAX_LISTED} more daemon(s)"
+                )
+        self._next_progress_at = Ns(now + PROGRESS_INTERVAL)
+        loop.set_timer(
+            PROGRESS_TIMER, self._next_progress_at, lambda: None
+        )  # wakes the loop, which calls `_poll`
+
+    def _has_failed(self, name: str) -> bool:
+        """Return whether a daemon failed to start and `max_restarts` grants no further attempt."""
+        state, spec = self._supervisor.states[name], self._supervisor.specs[name]
+        if isinstance(state, Finished):
+            return True
+        history = self._master.histories.get(name)
+        if history is None or spec.max_restarts is not None:
+            return False
+        return history.restarts > 0 or history.failure is not None
+
+    def _has_address_conflict(self, name: str) -> bool:
+        """Return whether another program has held a daemon's address for too long."""
+        state = self._supervisor.states[name]
+        probe_result = state.detail if isinstance(state, Up) else ""
+        if not probe_result:
+            return False
+        from lowsuper.probes.runner import ADDRESS_HELD
+
+        if ADDRESS_HELD not in probe_result:
+            return False
+        now = self._master.loop.now()
+        since, _ = self._address_conflicts.get(name, (now, ""))
+        self._address_conflicts[name] = since, probe_result
+        if now - since >= ADDRESS_CONFLICT_TIMEOUT:
+            return True
+        at = Ns(since + ADDRESS_CONFLICT_TIMEOUT)
+        self._master.loop.set_timer(
+            f"{READY_TIMER}{name}", at, lambda: None
+        )  # wakes the loop for `_poll`
+        return False
+
+    def _check_failures(self) -> None:
+        failed = {
+            name
+            for name, state in self._supervisor.states.items()
+            if isinstance(state, Finished)
+            and state.outcome == "failed"
+            and not is_scheduled(self._supervisor.specs[name])
+        }
+        for name in failed - self._failed:
+            self._send("given-up", name, self._failure_report(name))
+        self._failed = failed
+
+    def _failure_report(self, name: str) -> str:
+        """Return a failure report with a daemon's state, last exit, command and recent output."""
+        supervisor, now = self._supervisor, self._master.loop.now()
+        state, spec = supervisor.states[name], supervisor.specs[name]
+        waiting = name in supervisor.master.waiting
+        report = [messages.describe_state(state, now)]
+        if waiting:
+            report = [describe.explain_next_action(spec, state, now, waiting=True, held=False)]
+        history = self._master.histories.get(name)
+        if history is not None:
+            last = history.exit
+            if last is not None and last.status is not None:
+                after = "" if last.age is None else f" after {format_duration(last.age)}"
+                report.append(f"last exit: {messages.format_status(last.status)}{after}")
+            failure = describe.failure_text(history.failure)
+            if failure is not None:
+                report.append(f"failure: {failure}")
+        if name in self._address_conflicts and self._address_conflicts[name][1] not in report[0]:
+            report.append(f"earlier: {self._address_conflicts[name][1]}")
+        report.append(f"command: {spec.command.text}")
+        self._master.logs.flush_relays(name)
+        try:
+            lines = self._master.tail(spec, TAIL_LINES).splitlines()[-TAIL_LINES:]
+        except (LowsuperError, OSError):
+            lines = []  # the output already went to our standard error
+        if lines:
+            report += ["recent output:", *(f"  {_format_line(line)}" for line in lines)]
+        return "\n  ".join(report)
+
+    def _send(self, *fields: str) -> None:
+        if fields[2:]:
+            fields = (*fields[:2], _truncate(escape_output(fields[2]), MAX_TEXT))
+        data = self._prefix + unix.encode_fields(fields)
+        try:
+            os.write(self._send_fd, data[:MAX_PACKET])
+        except (BrokenPipeError, ConnectionResetError):
+            return  # the front process has exited, which is detected elsewhere
+
+
+def _format_line(line: bytes) -> str:
+    text = line[: MAX_LINE + 1].decode("utf-8", "surrogateescape")
+    return _truncate(escape_output(text), MAX_LINE)
+
+
+def _truncate(text: str, size: int) -> str:
+    """Shorten text to `size` bytes and an ellipsis, without splitting a character."""
+    data = text.encode()
+    return text if len(data) <= size else data[:size].decode("utf-8", "ignore") + "..."
+
+
+def validate_exports(spec: MasterSpec) -> None:
+    """Validate the `run-env` settings.
+
+    Raises:
+        ConfigError: A setting is malformed or too long.
+    """
+    for origin in spec.origins:
+        if origin.key != "run-env":
+            continue
+        name, equals, _ = origin.value.partition("=")
+        if not equals or not is_variable_name(name):
+            raise ConfigError([ConfigProblem(origin, "expected NAME=value")])
+        if len(os.fsencode(origin.value)) > MAX_TEXT:
+            raise ConfigError([ConfigProblem(origin, f"must not be longer than {MAX_TEXT} bytes")])

@@ -1,0 +1,159 @@
+"""The command line and entry point of `lowsuper run FILE -- COMMAND`."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
+from lowsuper.core.base.units import parse_duration
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.session.channel import RunnerChannel
+    from lowsuper.session.front import CommandRunner
+    from lowsuper.session.resources import RunResources
+
+USAGE = """\
+usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
+
+Start the daemons, wait until all are ready, run COMMAND, and stop the daemons when COMMAND exits.
+
+  --timeout TIME   maximum time for the daemons to become ready, such as 30s or 2m
+  --strict         terminate COMMAND if a daemon fails permanently or the master stops
+  --quiet, -q      suppress the output of lowsuper and the daemons unless something fails
+  --keep-logs DIR  save daemon output in DIR/NAME.log and failure reports in DIR/NAME.why
+
+The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or one of:
+   78  the configuration is invalid
+  125  a daemon did not become ready, could not be stopped, or failed (with --strict)
+  126  COMMAND cannot be executed
+  127  COMMAND was not found
+"""
+EXIT_USAGE = 125
+ATTACHED = "--attached"  # takes the socket of a client that replaces COMMAND: see run.attached
+_OPTIONS = (
+    OptionSpec("timeout", "", "TIME"),
+    OptionSpec("strict"),
+    OptionSpec("quiet", "q"),
+    OptionSpec("keep-logs", "", "DIR"),
+    OptionSpec(ATTACHED.removeprefix("--"), "", "FD"),
+)
+
+
+class RunOptions:
+    """The parsed command line of `lowsuper run`."""
+
+    __slots__ = ("arguments", "client_fd", "command", "log_directory", "quiet", "strict", "timeout")
+
+    def __init__(self, argv: Sequence[str]) -> None:
+        """Parse the arguments after `run`, which must include `--`.
+
+        Raises:
+            ValueError: The arguments are invalid.
+        """
+        split = argv.index("--")
+        self.command = list(argv[split + 1 :])
+        self.arguments: list[str] = []  # passed to the master
+        self.timeout: Ns | None = None
+        self.log_directory: str | None = None
+        self.client_fd: int | None = None
+        self.strict = self.quiet = False
+        for name, value in OptionParser(argv[:split], _OPTIONS).parse_known():
+            if name == OPERAND:
+                self.arguments.append(value)
+            elif name == "strict":
+                self.strict = True
+            elif name == "quiet":
+                self.quiet = True
+            else:
+                self._set_option(f"--{name}", value)
+        if not self.command and self.client_fd is None:
+            raise ValueError("missing command after --")
+
+    def _set_option(self, name: str, value: str) -> None:
+        if name == "--keep-logs":
+            self.log_directory = os.path.abspath(value)
+            return
+        if name == ATTACHED:
+            self.client_fd = int(value)
+            return
+        try:
+            self.timeout = parse_duration(value)
+        except ValueError as error:
+            raise ValueError(f"{name} {value}: {error}") from None
+
+
+def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], int]) -> int:
+    """Run `lowsuper run ... -- COMMAND` and return its exit status.
+
+    Args:
+        argv: The arguments after `run`.
+        serve: Runs the master in a child process and returns its exit code.
+    """
+    if argv[0] in ("--help", "-h"):
+        sys.stdout.write(USAGE)
+        return 0
+    try:
+        options = RunOptions(argv)
+        if options.log_directory is not None:
+            os.makedirs(options.log_directory, exist_ok=True)
+    except ValueError as error:
+        sys.stderr.write(f"lowsuper: run: {error}\n")
+        return EXIT_USAGE
+    except OSError as error:
+        sys.stderr.write(f"lowsuper: run: --keep-logs {error.filename}: {error.strerror}\n")
+        return EXIT_USAGE
+    from lowsuper.session.resources import RunResources
+
+    resources = RunResources()
+    try:
+        return _create_runner(options, resources, serve).run()
+    finally:
+        cleanup_error = resources.remove()
+        if cleanup_error:
+            sys.stderr.write(f"lowsuper: run: cannot remove {cleanup_error}\n")
+
+
+def _create_runner(
+    options: RunOptions,
+    resources: RunResources,
+    serve: Callable[[Sequence[str], RunnerChannel], int],
+) -> CommandRunner:
+    """Create the runner for a command or, with --attached, for a client program."""
+    front_pid = os.getpid()
+
+    def run_master(arguments: Sequence[str], channel: RunnerChannel) -> int:
+        channel.directory = resources.directory
+        try:
+            return serve(arguments, channel)
+        finally:
+            if os.getppid() != front_pid:  # the front process was killed and cannot clean up
+                resources.remove()
+
+    arguments = [*resources.arguments, *options.arguments]
+    if options.client_fd is not None:
+        from lowsuper.session import attached
+
+        if resources.problem is not None:
+            raise resources.problem
+        if attached.STDIN_NAME in arguments:
+            arguments[arguments.index(attached.STDIN_NAME)] = attached.save_stdin_config(
+                resources.directory
+            )
+        return attached.AttachedRunner(
+            options.client_fd, arguments, run_master, timeout=options.timeout, resources=resources
+        )
+    from lowsuper.session.front import CommandRunner
+
+    return CommandRunner(
+        options.command,
+        lambda channel: run_master(arguments, channel),
+        timeout=options.timeout,
+        strict=options.strict,
+        log_directory=options.log_directory,
+        quiet=options.quiet,
+    )

@@ -1,0 +1,75 @@
+"""The failures and output that `status`, `why`, `logs` and `plot` show."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from lowsuper.client import Client, Reasons
+from lowsuper.commands import plot, show, table
+from tests.support.control import socket_of
+from tests.support.masters import wait_text
+from tests.support.smart_daemons import wait_until
+
+
+def test_failing_health_check(masters):
+    masters.start(
+        "[daemon:web]\ncommand = sleep 1000\nhealth = exec:false\n"
+        "health_grace = 0\nhealth_every = 1h\n"
+    )
+    with Client(socket_of(masters)) as client:
+        wait_until(lambda: client.status()["web"].failed_checks, "the expected status")
+        assert "health" in table.describe_note(client.status()["web"], 0)
+
+
+def test_failed_overlapping_run(masters):
+    master = masters.start("[daemon:job]\ncommand = sleep 1000\nevery = 1s\noverlap = true\n")
+    with Client(socket_of(masters)) as client:
+        wait_until(lambda: "job~1" in client.status(), "the expected status")
+        client.signal("job~1", "KILL")
+        wait_until(lambda: "job~1" not in client.status(), "the expected status")
+        assert client.status()["job"].exit.signal == "SIGKILL"
+    assert master.stop() == 0
+
+
+def test_crash_with_leftover_processes_is_one_restart(masters):
+    masters.start("[daemon:web]\ncommand = sh -c 'sleep 1000 & exit 1'\nbackoff = 1h\n")
+    with Client(socket_of(masters)) as client:
+        wait_until(lambda: client.status()["web"].state == "backoff", "the expected status")
+        assert client.status()["web"].restarts == 1
+
+
+def test_standard_error_of_a_group(masters):
+    base = masters.directory
+    masters.start(
+        "[daemon:w]\ncommand = sh -c 'echo oops >&2; exec sleep 1000'\nreplicas = 2\n"
+        f"log_stderr = {base}/%(replica).err\n"
+    )
+    for number in (1, 2):
+        wait_text(base / f"{number}.err", "oops")
+    for name in ("w", "w-?"):
+        command = [sys.executable, "-m", "lowsuper", "logs", "--stderr", name]
+        output = subprocess.check_output([*command, "--instance", socket_of(masters)], text=True)
+        assert output.count("oops") == 2
+    with Client(socket_of(masters)) as client:
+        assert client.why("w-1").lines == ["oops"]
+
+
+def test_plot_ignores_manual_jobs(masters):
+    masters.start(
+        "[daemon:web]\ncommand = sleep 1000\n"
+        "[daemon:job]\ncommand = true\ntype = oneshot\nstart = manual\n"
+    )
+    with Client(socket_of(masters)) as client:
+        client.start("job")
+        starts, others = plot.arrange(client.starts())
+    assert others == ["job"]
+    assert 'class="legend"' in plot.draw("test", starts, others)
+
+
+def test_why_wraps_at_words():
+    text = "several well-known words " * 9 + "end"
+    reasons = Reasons({"name": "web", "words": text, "decision": text, "lines": [text]})
+    wrapped = show.format_why(reasons, 0, width=40)
+    assert max(map(len, wrapped.splitlines())) <= 40
+    assert wrapped.split() == show.format_why(reasons, 0).split()

@@ -1,0 +1,92 @@
+"""`lowsuper help`, `lowsuper example`, and files named like a subcommand."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper import cli
+from lowsuper.commands import help as entry
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import machine, options
+from tests.support.masters import ROOT
+
+
+def say(capfd, *words):
+    """Return the exit status, stdout and stderr of a command line."""
+    status = cli.main(words)
+    return status, *capfd.readouterr()
+
+
+def test_help_alone_is_the_usage(capfd):
+    assert say(capfd, "help") == (0, cli.USAGE, "")
+
+
+def test_every_key_and_option_has_an_entry():
+    for name in (*keys.NAMES, *machine.NAMES, *options.NAMES, *options.READER_OPTIONS):
+        assert "".join(entry.describe(name)).strip(), name
+
+
+def test_help_prints_type_default_and_page(capfd):
+    status, text, _ = say(capfd, "help", "stop-timeout")
+    assert status == 0
+    assert text.startswith("stop_timeout = time ")
+    assert "Default: 8s" in text
+    assert "lowsuper-daemon(5)" in text
+
+
+def test_help_prints_both_the_key_and_the_option_of_a_name():
+    assert len(list(entry.describe("pidfile"))) == 2
+
+
+def test_help_has_no_markup_and_fits_a_terminal():
+    for each in entry.load_entries():
+        for line in each.lines:
+            assert len(line) < 80
+            assert not any(markup in line for markup in ("**", "``", "\\ ", "\\("))
+
+
+@pytest.mark.parametrize(
+    ("word", "near"),
+    [
+        ("stop_timout", "stop_timeout"),
+        ("memory", "cgroup_memory_max"),
+        ("staus", "status"),
+        ("graceful", "stop_timeout"),
+        ("socket activation", "listen"),
+        ("failover", "legion"),
+    ],
+)
+def test_unknown_topic_gets_suggestions(capfd, word, near):
+    status, text, error = say(capfd, "help", word)
+    assert (status, text) == (1, "")
+    assert near in error.partition("did you mean ")[2]
+
+
+def test_examples_are_listed_and_printed(capfd):
+    _, names, _ = say(capfd, "example")
+    directory = ROOT / "lowsuper" / "examples"
+    files = sorted(file.stem for file in directory.glob("*.ini"))
+    assert [line.split()[0] for line in names.splitlines()] == files
+    assert all(len(line.split()) > 3 for line in names.splitlines()), "each says what it is"
+    assert say(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
+    assert say(capfd, "example", "celary")[::2] == (
+        1,
+        "lowsuper: example: unknown example celary; did you mean celery?\n",
+    )
+    assert say(capfd, "example", "../cli.py")[0] == 1
+
+
+@pytest.mark.parametrize("verb", ["convert", "example"])
+def test_file_named_like_newer_subcommand_still_runs(masters, verb):
+    path = masters.write("control = x\nattach-control-daemon = sh -c 'exit 3'\n", verb)
+    master = masters.launch(path.name)
+    master.wait_line(f"using ./{verb} as the configuration")
+    assert master.wait() == 3
+
+
+@pytest.mark.parametrize("words", [("pytest", "-v"), ("--timeout", "5", "true")])
+def test_missing_double_dash_is_reported(masters, words):
+    file = masters.write("attach-daemon = sleep 1000\n")
+    front = masters.launch("run", str(file), *words)
+    front.wait_line("run: missing -- before the command")
+    assert front.wait() == 78
