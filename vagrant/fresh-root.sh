@@ -4,9 +4,9 @@
 #   sh vagrant/fresh-root.sh [--keep DIRECTORY] COMMAND [ARGUMENT...]
 #
 # The new root file system has only the essential packages, git and python3. The command starts in
-# /src, a clone of this checkout that includes uncommitted changes to tracked files. It runs in new
-# mount, PID, UTS and IPC namespaces and uses the host's network, cgroups, Debian mirrors, proxies,
-# pip configuration and CA certificates. This is a clean environment, not a security sandbox.
+# /src, a copy of this checkout without the files that git ignores. It runs in new mount, PID, UTS
+# and IPC namespaces and uses the host's network, cgroups, Debian mirrors, proxies, pip
+# configuration and CA certificates. This is a clean environment, not a security sandbox.
 #
 # The root is removed afterwards. With --keep, it is created in DIRECTORY and reused by later runs.
 
@@ -32,10 +32,10 @@ list_mirrors() {
 }
 
 bootstrap() {
-  if ! command -v mmdebstrap >/dev/null; then
-    apt-get -qq update
-    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends \
-      mmdebstrap debian-archive-keyring >/dev/null
+  if ! command -v mmdebstrap >/dev/null || ! command -v git >/dev/null; then
+    apt-get -qq -o DPkg::Lock::Timeout=300 update
+    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 install \
+      --no-install-recommends mmdebstrap debian-archive-keyring git >/dev/null
   fi
   echo "fresh-root: bootstrapping Debian $suite in $root" >&2
   mirrors=$(list_mirrors)
@@ -45,7 +45,6 @@ bootstrap() {
     --dpkgopt=force-unsafe-io ${proxies:+"--aptopt=$proxies"} \
     "$suite" "$root" ${mirrors:+"$mirrors"} </dev/null
   copy_host_configuration
-  git init --quiet "$root/src"
   touch "$root/$marker"
 }
 
@@ -58,12 +57,24 @@ copy_host_configuration() {
   done
 }
 
-# The upgrade tests build earlier releases, so the clone needs the history.
+# The checkout may belong to another user, and git accepts safe.directory only from a file.
+run_git() {
+  GIT_CONFIG_GLOBAL=$root/$marker git -C "$root/src" "$@"
+}
+
+# The upgrade tests build earlier releases, so the copy needs the history, if there is any.
 update_clone() {
-  git -C "$root/src" fetch --quiet --update-shallow "$checkout" HEAD
-  git -C "$root/src" reset --quiet --hard FETCH_HEAD
-  git -C "$checkout" diff-index --patch --binary HEAD |
-    git -C "$root/src" apply --index --allow-empty --whitespace=nowarn
+  mkdir -p "$root/src"
+  printf '[safe]\ndirectory = *\n' >"$root/$marker"
+  run_git init --quiet
+  if [ -e "$checkout/.git" ]; then
+    run_git fetch --quiet --update-shallow "$checkout" HEAD
+    run_git reset --quiet --hard FETCH_HEAD
+  fi
+  run_git --work-tree="$checkout" add --all
+  run_git checkout-index --all --force
+  run_git clean --quiet --force -d
+  [ -e "$checkout/.git" ] || rm -rf "$root/src/.git"
 }
 
 # Print the local paths in pip's configuration: wheel directories, constraints and certificates.

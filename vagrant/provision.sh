@@ -4,7 +4,9 @@
 #   sh vagrant/provision.sh COMMAND [ARGUMENT...]
 #
 #   run [ARGUMENT...]    Run lowsuper in the foreground. Default: lowsuper/examples/quickstart.ini.
-#   test [ARGUMENT...]   Run ruff, mypy and all tests. With arguments, run only pytest.
+#   test [ARGUMENT...]   Run ruff, mypy and all tests in a temporary Debian root: see fresh-root.sh.
+#                        With arguments, run only pytest. Arguments, PYTHON, LOWSUPER_VENV and
+#                        LOWSUPER_TIER each make the tests run directly on this host.
 #   unit [ARGUMENT...]   Run the unit tests, which need few packages.
 #   setup                Install everything that "run" and "test" need, and run nothing.
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
@@ -26,11 +28,13 @@
 #   PYTHON               The interpreter. Default: python3.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
+#   LOWSUPER_TIER        "root" fails a test that lacks a prerequisite; "any" skips it. Default: root.
 
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv=${LOWSUPER_VENV:-$root/.venv}
+host_settings=${PYTHON:-}${LOWSUPER_VENV:-}${LOWSUPER_TIER:-}
 unset LOWSUPER_VENV # lowsuper would read it as the option "venv"
 python=${PYTHON:-python3}
 wheels=${LOWSUPER_WHEELS:-}
@@ -62,6 +66,9 @@ wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
   ;;
 esac
 [ "$(id -u)" -eq 0 ] || die "must be run as root: sudo sh $0 $command"
+if [ "$command" = test ] && [ $# -eq 0 ] && [ -z "$host_settings" ]; then
+  test_in_fresh_root
+fi
 
 trap clean_up EXIT
 trap 'exit 129' HUP

@@ -1,6 +1,15 @@
 # The full test run. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
+# The tests mount over /tmp and /srv, and run Python as other users. In a fresh root, they depend
+# neither on the location of the checkout nor on the software of the host.
+test_in_fresh_root() {
+  unshare --mount --pid --fork --uts --ipc true ||
+    die 'this host does not allow namespaces, which most tests need; to run the others:' \
+      "sh $0 unit"
+  exec sh "$root/vagrant/fresh-root.sh" env LOWSUPER_TIER=root sh vagrant/provision.sh test
+}
+
 # shellcheck disable=SC2086
 set_up_tests() {
   install_packages $build_packages $example_packages $test_packages
