@@ -63,7 +63,9 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
+from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
+from lowsuper.core.spec.replicas import follow_scaling
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -346,7 +348,6 @@ class Supervisor:
         """Install a configuration. Removed daemons are kept until they are down."""
         self.spec = spec
         self._configured = {daemon.name: daemon for daemon in spec.daemons}
-        _import_optional_modules(spec)
         removed = [daemon for name, daemon in self._daemons.items() if name not in self._configured]
         entries = {
             name: self._daemons.get(name) or DaemonEntry(configured)
@@ -368,8 +369,6 @@ class Supervisor:
         if configured is None or configured is daemon.spec:
             return
         if configured.replica_sets or daemon.spec.replica_sets:
-            from lowsuper.core.spec.replicas import follow_scaling
-
             daemon.spec = self._specs[name] = follow_scaling(daemon.spec, configured)
         if master.is_inactive(daemon.state):
             daemon.spec = self._specs[name] = configured
@@ -595,8 +594,6 @@ class Supervisor:
 
     def _activate(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
         """Activate a configuration in short steps. No events are handled in the meantime."""
-        from lowsuper.core.reload import changes, succession
-
         diff = changes.compare(self.spec, self._specs, spec)
         yield
         successions = succession.find_successions(self._specs, spec)
@@ -622,20 +619,6 @@ class Supervisor:
             self._activation = None
             self._effects.on_action_failed(None, LoadConfig(), error)
             self._followups.append((None, ConfigRejected()))
-
-
-def _import_optional_modules(spec: MasterSpec) -> None:
-    """Import the optional modules that a configuration needs.
-
-    An import during a step could fail for lack of descriptors, and the event would be lost.
-    """
-    if any(daemon.replica for daemon in spec.daemons):
-        import lowsuper.core.master.replicas
-        import lowsuper.core.master.rollout
-    if any(daemon.overlap for daemon in spec.daemons):
-        import lowsuper.core.master.overlap
-    if spec.touch_reload or any(daemon.touch for daemon in spec.daemons):
-        import lowsuper.core.master.watched_files  # noqa: F401
 
 
 def _is_shutdown_request(spec: MasterSpec, event: MasterEvent) -> bool:

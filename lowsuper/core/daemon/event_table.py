@@ -7,6 +7,7 @@ also ignores events that belong to a different run.
 from __future__ import annotations
 
 from lowsuper.core import events
+from lowsuper.core.daemon import lifecycle
 from lowsuper.core.daemon.plain import dispatch
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
@@ -85,7 +86,5 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
         or spec.post_stop
         or (isinstance(state, Starting | Stopping) and state.command)
     ):
-        from lowsuper.core.daemon import lifecycle
-
         return lifecycle.step(spec, state, event, now)
     return dispatch(spec, state, event, now)

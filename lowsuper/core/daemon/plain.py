@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import running
+from lowsuper.core.daemon import running, smart
 from lowsuper.core.daemon.states import (
     DOWN,
     KILL_TIMEOUT,
@@ -101,8 +101,6 @@ def dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Res
     if isinstance(state, CheckingPidfile | AwaitingPidfile) or (
         isinstance(state, Up) and is_smart(spec)
     ):
-        from lowsuper.core.daemon import smart
-
         return smart.step(spec, state, event, now)
     match state:
         case Down():
@@ -128,8 +126,6 @@ def _step_down(spec: DaemonSpec, state: Down, event: DaemonEvent, now: Ns) -> Re
         case Start():
             return start_run(spec, state.run, 0, now, first_attempt=True)
         case StopIfRunning(reason=reason) if is_smart(spec):
-            from lowsuper.core.daemon import smart
-
             return smart.stop_if_running(state.run, reason)
         case _:
             return state, ()
@@ -139,8 +135,6 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
     match event:
         case ExecOk():
             if is_smart(spec):
-                from lowsuper.core.daemon import smart
-
                 return smart.on_exec_ok(spec, state, event.pid, now)
             up = Up(
                 state.run, state.since, state.spawns, event.pid, restart_times=state.restart_times
@@ -181,8 +175,6 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
 def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
     """Handle an exit that arrives before ExecOk."""
     if is_smart(spec):
-        from lowsuper.core.daemon import smart
-
         return smart.on_early_exit(spec, state, event, now)
     up = Up(state.run, state.since, state.spawns, 0, restart_times=state.restart_times)
     up, report = enter_up(spec, up, first_attempt=state.first_attempt, adopted=False, now=now)
@@ -428,8 +420,6 @@ def _step_finished(spec: DaemonSpec, state: Finished, event: DaemonEvent, now: N
         case Start():
             return start_run(spec, state.run, 0, now, first_attempt=True)
         case StopIfRunning(reason=reason) if is_smart(spec):
-            from lowsuper.core.daemon import smart
-
             return smart.stop_if_running(state.run, reason)
         case Stop() | Terminate() | Reload() | Kill() | ResetFailures():
             return Down(state.run), ()  # no DaemonDown: the master already counts it as inactive

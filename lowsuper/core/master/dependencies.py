@@ -21,6 +21,7 @@ from lowsuper.core.events import (
     Stop,
     Terminate,
 )
+from lowsuper.core.master import replicas
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import (
     BOOTING,
@@ -138,8 +139,6 @@ def exclude_covered(spec: MasterSpec, names: Collection[str], daemons: Daemons) 
     """Return the daemons among `names` whose absence no other replica makes up for."""
     if not index_of(spec).has_replica_sets:
         return names
-    from lowsuper.core.master import replicas
-
     return replicas.exclude_covered(spec, names, daemons)
 
 
@@ -246,8 +245,6 @@ def _find_required(
     """Return `requires`, without stopped or broken replicas if their set is available."""
     if not daemon.replica_sets or state.phase != RUNNING:
         return daemon.requires
-    from lowsuper.core.master import replicas
-
     needed = {*replicas.exclude_available(daemon, daemon.requires, daemons), *state.stopping}
     return tuple(name for name in daemon.requires if name in needed or name in pending)
 
@@ -469,8 +466,6 @@ def find_unmet_dependencies(daemon: DaemonSpec, daemons: Daemons) -> Names:
     )
     if not daemon.replica_sets:
         return unmet
-    from lowsuper.core.master import replicas
-
     return replicas.exclude_available(daemon, unmet, daemons)
 
 

@@ -14,7 +14,7 @@ from lowsuper.core.events import (
     RemoveDaemon,
     StartOutcome,
 )
-from lowsuper.core.master import dependencies, legion
+from lowsuper.core.master import dependencies, legion, overlap
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import ENDED, RELOADING, START, STOPPING, TERMINATE, MasterState
 from lowsuper.core.report.log_events import DependencyUnavailable
@@ -39,8 +39,6 @@ def handle_notification(
             state = _on_start_outcome(spec, state, event)
             actions: Actions = ()
             if event.ok and state.old_instances:
-                from lowsuper.core.master import overlap
-
                 state, actions = overlap.stop_old_instances(spec, state, event.name, daemons)
         case DaemonDown():
             if event.abandoned:

@@ -50,7 +50,17 @@ from lowsuper.core.events import (
     TimerExpired,
     WritePidfiles,
 )
-from lowsuper.core.master import dependencies, legion, outcomes, reconfigure, requests, throttle
+from lowsuper.core.master import (
+    dependencies,
+    devices,
+    legion,
+    outcomes,
+    reconfigure,
+    requests,
+    rollout,
+    throttle,
+    watched_files,
+)
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.reconfigure import find_hooks
 from lowsuper.core.master.states import (
@@ -80,6 +90,7 @@ from lowsuper.core.report.log_events import (
     ShutdownStarted,
     StartupCompleted,
 )
+from lowsuper.core.spec.hook import Exec, Exit, Print
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -110,8 +121,6 @@ def step(
         state, more = _run_deferred(spec, state, daemons, now)
         actions = (*actions, *more)
     if state.rollouts and not has_dispatch(actions) and _may_roll(state, event, daemons):
-        from lowsuper.core.master import rollout
-
         state, more = rollout.advance(spec, state, daemons, now)
         actions = (*actions, *more)
     if spec.exit_when_done and dependencies.is_done(spec, state, daemons):
@@ -178,8 +187,6 @@ def _handle_event(  # noqa: C901, PLR0912
         case ReloadFileTouched() | DaemonFileTouched():
             if state.phase in (STOPPING, ENDED):
                 return state, ()
-            from lowsuper.core.master import watched_files
-
             return watched_files.record_change(spec, state, event, now)
         case TimerExpired():
             return _on_timer(spec, state, daemons, now)
@@ -214,8 +221,6 @@ def _handle_event(  # noqa: C901, PLR0912
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
         case DeviceChanged():
-            from lowsuper.core.master import devices
-
             state, actions = devices.on_changed(spec, state, event, daemons)
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
@@ -277,8 +282,6 @@ def _run_hook(
     spec: MasterSpec, state: MasterState, hook: Hook, daemons: Daemons, now: Ns
 ) -> Result:
     """Start a hook. The state machine handles `print` and `exit` hooks itself."""
-    from lowsuper.core.spec.hook import Exit, Print
-
     action = hook.action
     option, text = _describe_hook(hook)
     log = Log(HookStarted(option, text))
@@ -453,8 +456,6 @@ def _on_control_command(
             configured = index_of(spec).by_name
             names = tuple(name for name in event.names if name in configured)
             if event.command == "rolling-restart" or state.failed_rollouts:
-                from lowsuper.core.master import rollout
-
                 if event.command == "rolling-restart":
                     return rollout.request(state, names, daemons), ()
                 state = rollout.forget_failures(state, names)
@@ -626,8 +627,6 @@ def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -
 
 def _on_files_settled(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Restart daemons or reload now that the watched files have stopped changing."""
-    from lowsuper.core.master import watched_files
-
     if state.changed_files:
         admitted, state, actions = throttle.admit(state, "restart by touch", now)
         if not admitted:
@@ -658,8 +657,6 @@ def _on_hook_finished(
     state = state.replace(hook=None)
     if event.status == 0:
         return _advance(spec, state, daemons, now)
-    from lowsuper.core.spec.hook import Exec
-
     safe = isinstance(hook.action, Exec) and hook.action.safe
     harmless = hook.phase in ("touch", "as-user-atexit")
     fatal = not safe and state.phase != STOPPING and not harmless

@@ -10,7 +10,7 @@ from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Down, Startin
 from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS, ONESHOT
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon
-from lowsuper.core.master import dependencies, legion, requests
+from lowsuper.core.master import dependencies, legion, overlap, requests, rollout
 from lowsuper.core.master.states import DRAIN, RELOAD, RELOADING, START, STARTED, STOP, MasterState
 from lowsuper.core.report.log_events import ApplyStarted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -85,8 +85,6 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     state, stop_actions = dependencies.stop(spec, state, removed, STOP, daemons)
     changed = event.changed
     if state.failed_rollouts or any(each.replica for each in spec.daemons):
-        from lowsuper.core.master import rollout
-
         state = rollout.forget_failures(state, event.removed)
         state, changed = rollout.plan_apply(spec, state, changed, daemons)
         state = rollout.forget_failures(state, changed)
@@ -96,8 +94,6 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     renames: Actions = ()
     rest = active
     if requests.has_overlap(spec):
-        from lowsuper.core.master import overlap
-
         state, renames, rest, daemons = overlap.replace(spec, state, active, daemons)
     state, actions = requests.replace(spec, state, rest, daemons)
     stopped = [
@@ -272,8 +268,6 @@ def reload_all(
     overlapping: Names = ()
     renames: Actions = ()
     if requests.has_overlap(spec) and not (hooks or ordered or state.forced_reload):
-        from lowsuper.core.master import overlap
-
         overlapping = overlap.find_replaceable(spec, state, tuple(names), daemons)
         state, renames = overlap.rename_old_instances(state, overlapping, daemons)
     state = state.replace(

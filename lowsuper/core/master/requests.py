@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
-from lowsuper.core.master import dependencies, legion, throttle
+from lowsuper.core.master import dependencies, legion, overlap, throttle
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunSkipped
@@ -42,8 +42,6 @@ def handle_command(
     restarts = command in ("restart", "try-restart") and START not in state.tasks
     if not restarts or not has_overlap(spec):
         return _dispatch_command(spec, state, command, names, daemons, reason)
-    from lowsuper.core.master import overlap
-
     state, actions, names, daemons = overlap.replace(spec, state, names, daemons)
     state, more = _dispatch_command(spec, state, command, names, daemons, reason)
     if not actions:
@@ -165,8 +163,6 @@ def _start_due(
     busy = [each for each in selected if each.name not in started and is_scheduled(each)]
     overlapping: Names = ()
     if any(each.overlap for each in busy):
-        from lowsuper.core.master import overlap
-
         names = tuple(each.name for each in busy if each.overlap)
         overlapping = overlap.find_overlapping_jobs(state, names, daemons)
         state, more, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
@@ -182,8 +178,6 @@ def _start_due(
 def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     newly_stopped = tuple(name for name in names if name not in state.manually_stopped)
     if state.old_instances:
-        from lowsuper.core.master import overlap
-
         names = (*names, *overlap.find_old_instances(state, names))
     # A reload in progress must no longer wait for these daemons to start again.
     cancelled = sum(name in newly_stopped for name in legion.find_reloading(spec, state, daemons))

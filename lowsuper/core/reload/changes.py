@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
+from lowsuper.core.spec.replicas import follow_scaling
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -130,8 +131,6 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
             continue
         old = started.get(name, daemon)
         if daemon.replica_sets or old.replica_sets:
-            from lowsuper.core.spec.replicas import follow_scaling
-
             old = follow_scaling(old, daemon)
         fields = _changed_fields(old, daemon)
         if is_uncached:

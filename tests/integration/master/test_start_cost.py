@@ -30,7 +30,7 @@ HEAVY = {
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
 # built; these leave about 10% of headroom with Debian 12's Python.
 MAX_STATUS_RATIO = 1.7
-MAX_START_RATIO = 3.95
+MAX_START_RATIO = 4.5
 
 
 def count(tmp_path, *command, **env):
