@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 TIMEOUT: Ns = 60 * SECOND  # total; each file and command also has its own timeout
 MAX_WORKERS = 8  # includes killed workers that have not exited yet
 BATCH_SIZE = 100  # daemons per batch
-TIMER_KEY = "reading\0"  # the NUL prevents a clash with a daemon name
+TIMER_KEY = "reading"
 
 
 def dump(value: object) -> bytes:

@@ -90,7 +90,6 @@ CHUNK_SIZE = 64 * 1024  # bytes sent to one client before serving the others
 OUT, HANGUP = select.EPOLLOUT, select.EPOLLHUP | select.EPOLLERR
 SEND_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
 HELLO = b'{"do":"hello"}\n'  # replaces a pending `reexec` request after the exec
-TIMER_PREFIX = "control\0"  # the NUL prevents a clash with a daemon name
 
 
 class ClientConnection:

@@ -10,7 +10,7 @@ from time import monotonic_ns
 from lowsuper.control import describe
 from lowsuper.control.describe import seconds
 from lowsuper.control.protocol import FAILED, STOPPED, TIMEOUT, RequestError, success_response
-from lowsuper.control.server import PARK, TIMER_PREFIX
+from lowsuper.control.server import PARK
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Stopping
@@ -165,5 +165,5 @@ class WaitingClients:
         return remaining
 
 
-def _timer_key(connection: ClientConnection) -> str:
-    return f"{TIMER_PREFIX}{connection.fd}"
+def _timer_key(connection: ClientConnection) -> tuple[str, int]:
+    return "control wait", connection.fd

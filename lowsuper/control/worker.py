@@ -11,7 +11,7 @@ import os
 from errno import EAGAIN
 
 from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_response
-from lowsuper.control.server import LATER, PARK, TIMER_PREFIX
+from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
@@ -242,8 +242,8 @@ def timeout_message(timeout: Ns = TIMEOUT) -> str:
     return f"read timed out after {timeout // SECOND} s; check that the file system is responding"
 
 
-def _timer_key(connection: ClientConnection) -> str:
-    return f"{TIMER_PREFIX}worker {connection.fd}"
+def _timer_key(connection: ClientConnection) -> tuple[str, int]:
+    return "control worker", connection.fd
 
 
 # Configuration reloads.

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 FAILED = 1 << 8  # the wait status of exit(1)
 KILL_TIMEOUT = Ns(5 * SECOND)  # a process that survives SIGKILL this long is stuck in the kernel
-TIMER = "(hook)"  # no daemon can have this name
+TIMER = "hook"
 
 
 class HookRunner:

@@ -45,8 +45,8 @@ MAX_REAPED = 1000  # wait statuses to keep; most orphans are not daemons
 KEEPALIVES_PER_TIMEOUT = 4  # keep-alives per watchdog timeout, so that missing a few is harmless
 
 INIT_NAME = "lowsuper-init"
-TIMER = "(shutdown)"  # no daemon can have this name
-REAP_TIMER = "(boot jobs)"
+TIMER = "shutdown"
+REAP_TIMER = "boot jobs"
 KILL_MARGIN: Ns = 2 * SECOND
 """How long before lowsuper-init's shutdown deadline the master kills remaining daemons."""
 
@@ -344,7 +344,7 @@ class InitChannel:
         loop = self._master.loop
         self._awaited[pid] = on_status
         loop.set_timer(
-            f"(reaped {pid})", Ns(loop.now() + timeout), lambda: self._deliver_status(pid, None)
+            ("exit status", pid), Ns(loop.now() + timeout), lambda: self._deliver_status(pid, None)
         )
 
     def forget(self, pid: int) -> None:
@@ -364,7 +364,7 @@ class InitChannel:
     def _deliver_status(self, pid: int, status: int | None) -> None:
         on_status = self._awaited.pop(pid, None)
         if on_status is not None and self._master is not None:
-            self._master.loop.cancel_timer(f"(reaped {pid})")
+            self._master.loop.cancel_timer(("exit status", pid))
             on_status(status)
 
     def _shut_down(self, kind: int, remaining: Ns) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from lowsuper.init.disk_plan import DiskState
     from lowsuper.master.master import MasterProcess
 
-TIMER, RETRY_TIMER = "(hotplug)", "(hotplug retry)"  # no daemon can have these names
+TIMER, RETRY_TIMER = "hotplug", "hotplug retry"
 
 
 def configure_link(link: NetworkLink, *, waits: bool) -> JobState:

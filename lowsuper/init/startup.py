@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigOrigin
     from lowsuper.master.master import MasterProcess
 
-UP_TIMER, HOOK_TIMER = "(up)", "(startup hook)"  # no daemon can have these names
+UP_TIMER, HOOK_TIMER = "up", "startup hook"
 STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
 HOOK_TIMEOUT: Ns = 300 * SECOND  # the default if there is a fallback configuration
 

@@ -24,7 +24,7 @@ from lowsuper.control.protocol import (
     RequestError,
     success_response,
 )
-from lowsuper.control.server import FORWARD, LATER, PARK, TIMER_PREFIX, timestamp_fields
+from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
 from lowsuper.control.worker import (
     ReloadResult,
     ReloadWaiters,
@@ -268,7 +268,7 @@ class OuterRequestHandler:
         """Hold a request until the jail exists, then forward it with the remaining timeout."""
         import json
 
-        timer = f"{TIMER_PREFIX}{connection.fd}"
+        timer = ("control wait", connection.fd)
         deadline = None if request.timeout is None else monotonic_ns() + request.timeout
         if deadline is not None:
             self._loop.set_timer(timer, deadline, connection.wake)

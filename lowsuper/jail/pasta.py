@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.linux.loop import EventLoop
 
-TIMER = "pasta\0"  # the NUL avoids daemon names
+TIMER = "pasta"
 START_TIMEOUT = 30 * SECOND
 MIN_DELAY, MAX_DELAY = SECOND // 10, 10 * SECOND  # before a restart
 _MAX_OUTPUT = 4096

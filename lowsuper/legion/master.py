@@ -65,12 +65,8 @@ STABLE_UPTIME = Ns(30 * SECOND)
 SHUTDOWN_TIMEOUT = Ns(3 * SECOND)  # time for the agent to exit and the final hooks to run
 MAX_QUEUED_HOOKS = 256
 SLACK = Ns(SECOND // 10)  # makes the agent resign shortly before the master's own timer fires
-_LEASE_TIMER, _RETRY_TIMER, _SHUTDOWN_TIMER, _HOOK_TIMER = (
-    "legion\0",
-    "legion agent\0",
-    "legion end\0",
-    "(legion hook)",
-)
+_LEASE_TIMER, _RETRY_TIMER = "legion lease", "legion agent"
+_SHUTDOWN_TIMER, _HOOK_TIMER = "legion shutdown", "legion hook"
 
 
 def now_boot() -> Ns:
@@ -381,7 +377,7 @@ class LegionManager:
         """Set the timer that stops the daemons in time if the lease is not renewed."""
         remaining = self._leases[name].until - self._stop_timeouts[name] - now_boot()
         self._loop.set_timer(
-            f"{_LEASE_TIMER}{name}",
+            (_LEASE_TIMER, name),
             Ns(monotonic_ns() + remaining),
             lambda: self._on_lease_timer(name),
         )
@@ -416,7 +412,7 @@ class LegionManager:
         """Stop a legion's daemons; fencing still kills any that outlive the lease."""
         self._leases.pop(name, None)
         self._hook_failed.discard(name)
-        self._loop.cancel_timer(f"{_LEASE_TIMER}{name}")
+        self._loop.cancel_timer((_LEASE_TIMER, name))
         self._drop_lord_hooks(name)
         if name in self._lord:
             self._lord.discard(name)

@@ -176,7 +176,7 @@ class FileWatcher:
         self._subscribers: dict[
             int, dict[bytes | None, set[int]]
         ] = {}  # entry IDs by watch and name
-        self._key = f"watch\0{id(self)}"  # timer key; NUL avoids clashes with daemon names
+        self._key = ("watch", id(self))  # timer key
         self._window_start: Ns = 0  # start of the current one-second window
         self._wakes = 0  # wake-ups in that window
         self._is_paused = self._events_dropped = False  # flood handling
@@ -293,7 +293,7 @@ class FileWatcher:
 
     def _discard(self, entry_id: int) -> None:
         entry = self._entries.pop(entry_id)
-        self._loop.cancel_timer(f"{self._key}\0{entry_id}")
+        self._loop.cancel_timer((*self._key, entry_id))
         self._unwatched.pop(entry_id, None)
         self._remote.discard(entry_id)
         self._set_watches(entry, {})
@@ -310,9 +310,9 @@ class FileWatcher:
     def close(self) -> None:
         """Remove all watches and close the inotify instance."""
         for entry_id in self._entries:
-            self._loop.cancel_timer(f"{self._key}\0{entry_id}")
+            self._loop.cancel_timer((*self._key, entry_id))
         self._loop.cancel_timer(self._key)
-        self._loop.cancel_timer(f"{self._key}\0glance")
+        self._loop.cancel_timer((*self._key, "poll"))
         self._unwatched.clear()
         self._remote.clear()
         if self._fd >= 0:
@@ -379,7 +379,7 @@ class FileWatcher:
         if self._unwatched or self._remote:
             return  # the timer is already set
         at = self._loop.now() + POLL_INTERVAL
-        self._loop.set_timer(f"{self._key}\0glance", at, self._poll)
+        self._loop.set_timer((*self._key, "poll"), at, self._poll)
 
     def _poll(self) -> None:
         """Poll the files that inotify cannot cover, and retry any missing watches."""
@@ -568,7 +568,7 @@ class FileWatcher:
             # Only `repeat` postpones a callback that is already pending.
             at = now + THROTTLE_INTERVAL if repeat else entry.last_called + THROTTLE_INTERVAL
             entry.is_due = True
-            self._loop.set_timer(f"{self._key}\0{entry.entry_id}", at, lambda: self._on_due(entry))
+            self._loop.set_timer((*self._key, entry.entry_id), at, lambda: self._on_due(entry))
 
     def _on_due(self, entry: WatchedFile) -> None:
         entry.last_called, entry.is_due = self._loop.now(), False

@@ -399,7 +399,7 @@ class ConnectionAcceptor:
         self._loop, self._watcher, self._log_line = loop, watcher, log_line
         self._listen, self._on_client, self._is_full = listen, on_client, is_full
         self._companions = companions
-        self._keys = f"{key}\0rest", f"{key}\0file"  # NUL avoids clashes with daemon names
+        self._keys = (key, "rest"), (key, "file")
         self._watch_ids: list[int] = []
         self._problem = ""  # last error from recreating the files
         self._listener = listen()

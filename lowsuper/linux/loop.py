@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
 
+    TimerKey = str | tuple[str | int, ...]
+    """The name of a timer, or a tuple of that name and the daemon or object that owns it."""
+
 READ, WRITE, URGENT, HANGUP = select.EPOLLIN, select.EPOLLOUT, select.EPOLLPRI, 0
 """Event masks for `watch`. HANGUP is empty because epoll always reports hangups."""
 
@@ -62,8 +65,9 @@ class EventLoop:
         self._last_error: tuple[str, Ns] = "", 0  # last error, and until when it is suppressed
         self._unwatched: set[int] = set()
         self._run_last: set[int] = set()
-        self._timers: dict[str, tuple[Ns, Callable[[], None]]] = {}
-        self._heap: list[tuple[Ns, str]] = []
+        self._timers: dict[TimerKey, tuple[Ns, Callable[[], None]]] = {}
+        self._heap: list[tuple[Ns, int, TimerKey]] = []
+        self._serial = 0  # orders timers with equal deadlines
         self._armed: Ns = 0
         self._polled_at: Ns = 0  # the last poll took place at or after this time
         self._is_backlogged = False  # the last poll may have left ready descriptors unreported
@@ -129,17 +133,18 @@ class EventLoop:
 
         self.watch(self._signal_fd, READ, on_signals, run_last=True)
 
-    def set_timer(self, key: str, at: Ns, callback: Callable[[], None]) -> None:
+    def set_timer(self, key: TimerKey, at: Ns, callback: Callable[[], None]) -> None:
         """Run `callback` once at time `at`, replacing any timer with the same key."""
         self._timers[key] = (at, callback)
-        heappush(self._heap, (at, key))
+        self._serial += 1
+        heappush(self._heap, (at, self._serial, key))
 
-    def timer_deadline(self, key: str) -> Ns:
+    def timer_deadline(self, key: TimerKey) -> Ns:
         """Return a timer's expiry time, or 0 if it is not set."""
         timer = self._timers.get(key)
         return 0 if timer is None else timer[0]
 
-    def cancel_timer(self, key: str) -> None:
+    def cancel_timer(self, key: TimerKey) -> None:
         """Cancel a timer if it is set."""
         self._timers.pop(key, None)
 
@@ -235,7 +240,7 @@ class EventLoop:
         """Arm the timerfd for the earliest timer that has not been cancelled."""
         heap, timers = self._heap, self._timers
         while heap:
-            at, key = heap[0]
+            at, _, key = heap[0]
             timer = timers.get(key)
             if timer is not None and timer[0] == at:
                 break
@@ -260,7 +265,7 @@ class EventLoop:
         heap, timers = self._heap, self._timers
         fired = 0
         while heap and heap[0][0] <= due and fired != self.max_timers:
-            at, key = heappop(heap)
+            at, _, key = heappop(heap)
             timer = timers.get(key)
             if timer is not None and timer[0] == at:
                 del timers[key]

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 
 SOCKET = "socket"
-TIMER = "logger\0"  # the NUL prevents a clash with a daemon name
+TIMER = "logger"
 BACKLOG = 8
 FDS_PER_DAEMON = 10  # an upper bound
 MAX_ATTEMPTS = 100  # 10 ms apart, which gives an exiting logger time to finish

@@ -91,7 +91,7 @@ class OutputRelay:
         self.partial_line = b""
         self._is_done = False
         self._started_at: Ns = 0
-        self._timer = f"relay\0{self.source}"
+        self._timer = ("relay", self.source)
         owner.active.append(self)
         if capture is not None:
             capture.relays.append(self)

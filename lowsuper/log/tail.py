@@ -224,7 +224,7 @@ class LogFollower:
         """
         self.name, self._wake, self._uid = spec.name, wake, uid
         self._loop, self._watcher, self._rings = loop, watcher, rings
-        self._timer_key = f"follow\0{id(self)}"
+        self._timer_key = ("follow", id(self))
         self._watch_id = self._fd = -1
         self._position = self.skipped = 0
         self._notified = False

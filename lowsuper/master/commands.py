@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 STOP_GRACE_PERIOD = 2 * SECOND  # how long alerts may delay a requested shutdown
 RETRY_DELAY = SECOND  # for an alert that lacks a slot, descriptors or memory
-EXIT_TIMER = "alerts\0"  # NUL cannot occur in a daemon name
+EXIT_TIMER = "alerts"
 
 
 class CommandJob:
@@ -175,7 +175,7 @@ class CommandRunner:
     # Processes.
 
     def _add(self, batch: CommandBatch) -> CommandJob:
-        job = CommandJob(batch, f"command\0{next(self._serials)}")
+        job = CommandJob(batch, f"(command {next(self._serials)})")
         if batch.key == ON_FAILURE:
             self._alerts[job.timer] = job
         else:

@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.plan import Environment, UserIdentity
 
+DAEMON_TIMER = "daemon"
+
 
 class DaemonRunner:
     """Routes daemon actions to the components that start, signal and check daemons."""
@@ -203,7 +205,7 @@ class DaemonRunner:
 
     def set_timer(self, name: str, run: RunId, at: Ns) -> None:
         """Set a daemon's timer, replacing the previous one."""
-        self._loop.set_timer(name, at, lambda: self._on_timer(name, run))
+        self._loop.set_timer((DAEMON_TIMER, name), at, lambda: self._on_timer(name, run))
 
     def _on_timer(self, name: str, run: RunId) -> None:
         if self._readiness.monitor is not None:
@@ -215,7 +217,11 @@ class DaemonRunner:
 
     def cancel_timer(self, name: str) -> None:
         """Cancel a daemon's timer."""
-        self._loop.cancel_timer(name)
+        self._loop.cancel_timer((DAEMON_TIMER, name))
+
+    def timer_deadline(self, name: str) -> Ns:
+        """Return when a daemon's timer expires, or 0 if it is not set."""
+        return self._loop.timer_deadline((DAEMON_TIMER, name))
 
     # Client requests.
 
@@ -286,9 +292,9 @@ class DaemonRunner:
         self.preparer.move_plan(name, new_name)
         daemon_run.name = new_name
         self.table.current[new_name] = daemon_run
-        deadline = self._loop.timer_deadline(name)
+        deadline = self.timer_deadline(name)
         if deadline:
-            self._loop.cancel_timer(name)
+            self.cancel_timer(name)
             self.set_timer(new_name, daemon_run.run, deadline)
 
     def _on_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:

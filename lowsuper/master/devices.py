@@ -38,7 +38,7 @@ if TYPE_CHECKING:
             """Set up new devices, and return the states that the kernel alone does not explain."""
 
 
-TIMER = "(devices)"  # no daemon can have this name
+TIMER = "devices"
 BURST, INTERVAL = 20, SECOND // 2  # the rate limit for reading the state
 RETRY_DELAY = SECOND
 

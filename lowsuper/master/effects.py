@@ -61,7 +61,7 @@ class MasterEffects:
             self._master.request_handler.on_loaded(None, None, [line])
         if name is not None and isinstance(action, KillProcesses):
             run, at = action.run, self.now() + KILL_RETRY_DELAY
-            self._master.loop.set_timer(f"kill\0{name}", at, lambda: self.runs.kill(name, run))
+            self._master.loop.set_timer(("kill", name), at, lambda: self.runs.kill(name, run))
 
     def rename(self, name: str, new: str) -> None:
         """Move a daemon's current run to a new name, along with the run's history."""

@@ -85,7 +85,7 @@ REEXEC_VARIABLE = "LOWSUPER_REEXEC"
 BOOT_REEXEC_VARIABLE = "LOWSUPER_REEXEC_BOOT"
 """Replaces LOWSUPER_REEXEC for `resume` under lowsuper-init. `lowsuper boot` reads it."""
 
-TIMER = "reexec\0"  # NUL cannot occur in a daemon name
+TIMER = "reexec"
 POLL_INTERVAL: Ns = SECOND // 100  # between checks for operations in progress
 TIMEOUT: Ns = 60 * SECOND  # for operations in progress and the dry run together
 CLIENT_TIMEOUT: Ns = 5 * SECOND  # for a client to read its response
@@ -260,7 +260,8 @@ class ReexecCoordinator:
                 for name, daemon_state in supervisor.states.items()
             ],
             "timers": {
-                name: self._loop.timer_deadline(name) for name in (MASTER_TIMER, *supervisor.states)
+                name: master.runs.timer_deadline(name)
+                for name in (MASTER_TIMER, *supervisor.states)
             },
             "limits": [(each.resource, each.soft, each.hard) for each in runtime.limits],
             "dropped": master.config.dropped,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 RELEASE_BATCH = 64  # runs per event loop iteration
-RELEASE_TIMER = "close\0"  # NUL cannot occur in a daemon name
+RELEASE_TIMER = "close"
 
 
 class RunTable:

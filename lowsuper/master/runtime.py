@@ -36,8 +36,8 @@ MAX_LOOP_FAILURES = 100  # event loop failures tolerated during an orderly shutd
 REAP_BUDGET: Ns = 5_000_000  # maximum time spent reaping per iteration
 MANY_CHILDREN = 200
 SEARCH_INTERVAL: Ns = 50_000_000  # minimum time between searches of that many children
-REAP_TIMER = "reap\0"  # NUL cannot occur in a daemon name
-CONTINUE_TIMER = "continue\0"
+REAP_TIMER = "reap"
+CONTINUE_TIMER = "continue"
 CONTINUE_INTERVAL: Ns = 100_000_000  # rate limit for a process that is stopped again and again
 FULL_GC_INTERVAL = 100_000
 """The number of event loop iterations between full garbage collections.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.linux.loop import EventLoop
 
-TIMER = "(ending)"  # no daemon can have this name
+TIMER = "ending"
 
 
 class OrderedShutdown:

@@ -80,7 +80,7 @@ class RunSignaller:
             if error.errno in TRANSIENT_ERRORS:
                 at = self._loop.now() + RETRY_DELAY
                 self._loop.set_timer(
-                    f"{label}\0{name}",
+                    ("retry", label, name),
                     at,
                     lambda: self._apply_with_retry(name, run, label, operation, reason),
                 )

@@ -53,7 +53,7 @@ OPTION = "namespace-net-link"
 PREFIX = "lowsuper:"  # prefix of the ownership alias
 HELPER_TIMEOUT = Ns(15 * SECOND)
 KILL_TIMEOUT = Ns(5 * SECOND)  # a helper that survives SIGKILL this long is stuck in a system call
-TIMER = "(network)"  # no daemon can have this name
+TIMER = "network"
 NETNS_FD, RESULT_FD = 3, 4
 _MAX_RESULT_SIZE = 1 << 16
 

@@ -295,7 +295,7 @@ class SmartDaemonRun:
         if self._is_keeper_busy():
             # If this was the last process, the keeper exits right after reaping it.
             at = self._loop.now() + KEEPER_TIMEOUT
-            self._loop.set_timer(f"{self.name} keeper", at, self._on_keeper_timeout)
+            self._loop.set_timer(("keeper", self.name), at, self._on_keeper_timeout)
         elif status is None and self._timeout and self._can_get_status_later():
             self._reaping = True
             exited = self.identity
@@ -356,7 +356,7 @@ class SmartDaemonRun:
         except OSError:  # out of descriptors
             on_status(None)
             return
-        wait_for_reaping(self._loop, pidfd, f"{self.name}.{self.run}", timeout, finish)
+        wait_for_reaping(self._loop, pidfd, timeout, finish)
 
     def _find_oom(self) -> str:
         """Return which memory limit caused an OOM kill in this run, or ""."""
@@ -456,7 +456,7 @@ class SmartDaemonRun:
         """Close all descriptors and leave any remaining processes running."""
         self._unwatch_main()
         self._reaping = False
-        self._loop.cancel_timer(f"{self.name} keeper")
+        self._loop.cancel_timer(("keeper", self.name))
         if self._launch is not None:
             self._launch.release()
         if self._domain is not None:
@@ -476,14 +476,14 @@ class SmartDaemonRun:
 
 
 def wait_for_reaping(
-    loop: EventLoop, pidfd: int, key: str, timeout: Ns, on_status: Callable[[int | None], None]
+    loop: EventLoop, pidfd: int, timeout: Ns, on_status: Callable[[int | None], None]
 ) -> None:
     """Wait asynchronously, up to `timeout`, for a zombie's parent to reap it.
 
     The pidfd then hangs up and PIDFD_GET_INFO returns the status (Linux 6.15). `on_status` receives
-    the raw wait status or None, and `pidfd` is closed. `key` is the timer key prefix.
+    the raw wait status or None, and `pidfd` is closed.
     """
-    timer = f"{key} reaped {pidfd}"
+    timer = ("reaped", pidfd)
 
     def finish() -> None:
         loop.unwatch(pidfd)

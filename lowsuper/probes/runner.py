@@ -64,8 +64,8 @@ if TYPE_CHECKING:
 TIMEOUT: Ns = 10 * SECOND  # for a probe command or an HTTP request
 MIN_RETRY_DELAY: Ns = SECOND // 50
 MAX_RETRY_DELAY: Ns = SECOND
-READY_TIMER = "ready\0"  # timer key prefix; daemon names cannot contain NUL
-CHECK_TIMER = "health\0"
+READY_TIMER = "ready"
+CHECK_TIMER = "health"
 MISSING_ERRNOS = (ENOENT, ENOTDIR)
 DAEMON_ERRNOS = (
     ECONNREFUSED,
@@ -108,7 +108,7 @@ class ProbeRunner:
         self.is_unknown = False  # there has been no result since then
         self._loop, self.name, self.run, self._post = loop, name, run, post
         self._once, self.timeout = once, timeout
-        self._key = (CHECK_TIMER if once else READY_TIMER) + name
+        self._key = (CHECK_TIMER if once else READY_TIMER, name)
         self._finding = ""
         self._retry_delay = MIN_RETRY_DELAY
         self.probe: Probe | None = None

@@ -57,8 +57,8 @@ if TYPE_CHECKING:
             """Repair a daemon's unusable sockets, or raise KernelError."""
 
 
-CHECK_TIMER = "idle check\0"
-IDLE_TIMER = "idle\0"  # timer key prefix; daemon names cannot contain NUL
+CHECK_TIMER = "idle check"
+IDLE_TIMER = "idle"
 
 
 class SocketActivation:
@@ -238,14 +238,14 @@ class SocketActivation:
     def _schedule_sample(self, spec: DaemonSpec, state: IdleState) -> None:
         self._idle[spec.name] = state
         self._loop.set_timer(
-            IDLE_TIMER + spec.name, state.at, partial(self._stop_if_idle, spec.name)
+            (IDLE_TIMER, spec.name), state.at, partial(self._stop_if_idle, spec.name)
         )
         self._changed.add(spec.name)
 
     def _forget(self, name: str) -> None:
         if self._idle.pop(name, None) is not None:
-            self._loop.cancel_timer(IDLE_TIMER + name)
-            self._loop.cancel_timer(CHECK_TIMER + name)
+            self._loop.cancel_timer((IDLE_TIMER, name))
+            self._loop.cancel_timer((CHECK_TIMER, name))
             self._arrivals.cancel(name)
 
     def _sample(self, name: str) -> tuple[IdleState, Ns, Ns]:
@@ -283,7 +283,7 @@ class SocketActivation:
         """Note that a health check is due; return whether it may run."""
         if name not in self._idle:
             return True
-        self._loop.cancel_timer(CHECK_TIMER + name)
+        self._loop.cancel_timer((CHECK_TIMER, name))
         state, now, timeout = self._sample(name)
         may_run = idleness.allows_check(state, now, timeout)
         self._idle[name] = state.replace(is_checking=may_run)
@@ -301,7 +301,7 @@ class SocketActivation:
         if failed:  # let the next checks run, to reach a verdict
             self._idle[name] = self._idle[name].replace(used=now)
         delay = min(SECOND, (self._specs[name].health_every or 2 * SECOND) // 2)
-        self._loop.set_timer(CHECK_TIMER + name, now + delay, settle)
+        self._loop.set_timer((CHECK_TIMER, name), now + delay, settle)
 
     def close(self) -> None:
         """Stop watching all sockets."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 COMMAND_LINE = "cmdline"
 TIMEOUT_MS = 5000  # for the guard to exit
 GUARD_RETRY_DELAY: Ns = 2 * SECOND  # between attempts to start a guard
-GUARD_TIMER = "guard\0"  # daemon names cannot contain NUL
+GUARD_TIMER = "guard"
 
 
 class InstanceRunningError(LowsuperError):

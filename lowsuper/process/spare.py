@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.process.launch import DaemonLauncher, PreparedStart
     from lowsuper.process.plan import SpawnPlan
 
-TIMER = "spare\0"  # daemon names cannot contain NUL
+TIMER = "spare"
 MIN_UPTIME: Ns = 4 * SECOND  # a daemon that exits sooner is not restarted immediately anyway
 TIMEOUT_MS = 1000  # for a killed spare to exit
 

@@ -54,8 +54,8 @@ FLOOD_GRACE: Ns = SECOND  # extends a watchdog while reading is throttled
 LOG_INTERVAL: Ns = 60 * SECOND  # between log lines about unknown senders
 MAX_EXTENSION: Ns = 86_400 * SECOND  # per EXTEND_TIMEOUT_USEC= message
 MAX_WATCHDOG = 100 * 365 * 86_400 * SECOND
-TIMER_KEY = "notify\0"  # timer key prefix; daemon names cannot contain NUL
-RETRY_KEY = "notify retry\0"
+TIMER_KEY = "notify"
+RETRY_KEY = "notify retry"
 MAX_UNIDENTIFIED = 256
 
 _CREDENTIALS = Struct("iII")  # struct ucred: pid, uid, gid
@@ -288,10 +288,10 @@ class NotifyServer:
     def _disarm_watchdog(self, peer: NotifyPeer) -> None:
         if peer.watchdog_armed:
             peer.watchdog_armed = False
-            self._loop.cancel_timer(TIMER_KEY + peer.name)
+            self._loop.cancel_timer((TIMER_KEY, peer.name))
 
     def _set_watchdog_timer(self, peer: NotifyPeer, at: Ns) -> None:
-        self._loop.set_timer(TIMER_KEY + peer.name, at, lambda: self._on_watchdog_timer(peer))
+        self._loop.set_timer((TIMER_KEY, peer.name), at, lambda: self._on_watchdog_timer(peer))
 
     def _on_watchdog_timer(self, peer: NotifyPeer) -> None:
         """Check a watchdog deadline, first reading any pings that are still queued."""

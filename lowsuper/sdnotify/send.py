@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping"
 
-KEY, WATCHDOG_KEY, RELAY_KEY = "parent\0", "parent\0watchdog", "parent\0relay"  # timer keys
+KEY, WATCHDOG_KEY, RELAY_KEY = "parent", "parent watchdog", "parent relay"  # timer keys
 RETRY_DELAY: Ns = SECOND // 10
 MAX_QUEUED = 16
 MAX_BYTES = 8192

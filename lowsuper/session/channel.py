@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 REQUESTER = "run"
-READY_TIMER, PROGRESS_TIMER = "(front)", "(front tells)"  # no daemon can have such a name
+READY_TIMER, PROGRESS_TIMER = "front", "front tells"
 MAX_LISTED = 5  # daemons listed in a progress report
 TAIL_LINES = 10
 MAX_TEXT = 6000  # bytes; a text of this size fits in one packet

@@ -101,10 +101,7 @@ class StatsEndpoint:
         """
         self._loop, self._key, self._render_page = loop, key, render_page
         self._acceptor: ConnectionAcceptor
-        self._timer, self._render_timer = (
-            f"{key}\0clients",
-            f"{key}\0page",
-        )  # NUL avoids daemon names
+        self._timer, self._render_timer = (key, "clients"), (key, "page")
         self._clients: dict[int, StatsConnection] = {}  # oldest first
         self._waiting: list[int] = []  # clients waiting for the page
         self._job: Iterator[bytes | None] | None = None
