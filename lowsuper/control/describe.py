@@ -192,7 +192,7 @@ def describe_daemon(
         "pid": pid or None,
         "uid": history.uid if is_running and history is not None and history.uid >= 0 else None,
         "gid": history.gid if is_running and history is not None and history.gid >= 0 else None,
-        "kill_domain": (history.rung or None) if history is not None else None,
+        "kill_domain": (history.domain_type or None) if history is not None else None,
         "run": run_of(state),
         "since": None if since is None else seconds(since),
         "restarts": 0 if history is None else history.restarts,

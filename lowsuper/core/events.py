@@ -119,7 +119,7 @@ class ExecOk(Record):
     pid: int  # in the master's pid namespace
     uid: int
     gid: int
-    rung: str  # "pidns", "cgroup", "shim" or "process"
+    domain_type: str  # "pidns", "cgroup", "shim" or "process"
 
 
 class SpawnFailed(Record):
@@ -178,7 +178,7 @@ class ProcessFound(Record):
     pid: int  # in the master's pid namespace
     uid: int
     gid: int
-    rung: str  # "pidns", "cgroup", "shim" or "process"
+    domain_type: str  # "pidns", "cgroup", "shim" or "process"
     started_at: Ns  # CLOCK_MONOTONIC
     reason: str  # the evidence that this process is the daemon
 

@@ -54,7 +54,7 @@ class EventReporter:
                 "restarts": entry.restarts,
                 "uid": entry.uid,
                 "gid": entry.gid,
-                "rung": entry.rung,
+                "rung": entry.domain_type,
                 "pid": entry.pid,
                 "began": entry.first_started_at,
                 "came": entry.first_ready_at,
@@ -83,7 +83,7 @@ class EventReporter:
             entry.restarts = fields["restarts"]
             entry.uid = fields["uid"]
             entry.gid = fields["gid"]
-            entry.rung = fields["rung"]
+            entry.domain_type = fields["rung"]
             entry.pid = fields["pid"]
             entry.first_started_at = fields["began"]
             entry.first_ready_at = fields["came"]

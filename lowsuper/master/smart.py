@@ -113,7 +113,7 @@ class SmartDaemons:
             start.plan,
             child=child,
             leaf=leaf,
-            domain_type=start.rung,
+            domain_type=start.domain_type,
             post=smart.on_launch,
         )
         self._runtime.children[child.pid] = launch.on_exit

@@ -159,7 +159,9 @@ class DaemonStarter:
         if start.survives:
             self._smart.track(spec, run, start, child, leaf)
             return
-        self._readiness.track(spec, run, self._create_run(run, start.plan, child, leaf, start.rung))
+        self._readiness.track(
+            spec, run, self._create_run(run, start.plan, child, leaf, start.domain_type)
+        )
         self._loop.call_guarded(self._request_spare, spec, run)
 
     def _create_run(

@@ -317,7 +317,7 @@ class SmartDaemonManager:
         """
         entry = self._entries[spec.name]
         entry.run, entry.daemon_run = run, daemon_run
-        if launch.rung == "cgroup":
+        if launch.domain_type == "cgroup":
             return
         entry.survives = launch.channel_fd < 0
         kind, keeper = "", None
@@ -332,7 +332,7 @@ class SmartDaemonManager:
             return
         if opened is not None:
             os.close(opened[0])
-            kind, keeper = launch.rung, opened[1].id
+            kind, keeper = launch.domain_type, opened[1].id
         record = _launch_record(entry, ready_file).replace(keeper_kind=kind, keeper=keeper)
         self._registry.save(entry, record)
 
@@ -340,7 +340,7 @@ class SmartDaemonManager:
 
     def _exited_result(self, run: RunId, pid: int, daemon_run: SmartDaemonRun) -> ProcessFound:
         """Return a placeholder result for a daemon whose exit is about to be reported."""
-        return ProcessFound(run, pid, 0, 0, daemon_run.rung, self._loop.now(), "")
+        return ProcessFound(run, pid, 0, 0, daemon_run.domain_type, self._loop.now(), "")
 
     def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
         reading = read_pidfile(entry.path)
@@ -580,7 +580,13 @@ class SmartDaemonManager:
             self._registry.save(entry, record)
         started_at = procfs.monotonic_start_time(process.id.start)
         return ProcessFound(
-            entry.run, process.id.pid, process.uid, process.gid, daemon_run.rung, started_at, reason
+            entry.run,
+            process.id.pid,
+            process.uid,
+            process.gid,
+            daemon_run.domain_type,
+            started_at,
+            reason,
         )
 
     def _drop_foreign(self, entry: SmartDaemonEntry, leaves: list[LeafCgroup]) -> list[LeafCgroup]:

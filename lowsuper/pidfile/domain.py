@@ -170,13 +170,13 @@ def _is_in(path: str, directory: str) -> bool:
 class CgroupKillDomain:
     """An adopted kill domain that consists of leaf cgroups, usually one."""
 
-    __slots__ = ("_leaves", "_loop", "rung")
+    __slots__ = ("_leaves", "_loop", "domain_type")
 
     def __init__(
         self, loop: EventLoop, leaves: list[LeafCgroup], on_change: Callable[[], None]
     ) -> None:
         """Take ownership of the cgroups. `on_change` is called when they may be empty."""
-        self._loop, self._leaves, self.rung = loop, leaves, "cgroup"
+        self._loop, self._leaves, self.domain_type = loop, leaves, "cgroup"
         for leaf in leaves:
             leaf.reset_oom_baseline()
             loop.watch(leaf.events_fd(), URGENT, on_change)
@@ -224,13 +224,13 @@ class CgroupKillDomain:
 class KeeperKillDomain:
     """An adopted kill domain under a shim or namespace init from an earlier master."""
 
-    __slots__ = ("_loop", "_pidfd", "rung")
+    __slots__ = ("_loop", "_pidfd", "domain_type")
 
     def __init__(
         self, loop: EventLoop, domain_type: str, pidfd: int, on_change: Callable[[], None]
     ) -> None:
         """Take ownership of the keeper's pidfd. The keeper exits when its domain is empty."""
-        self._loop, self.rung, self._pidfd = loop, domain_type, pidfd
+        self._loop, self.domain_type, self._pidfd = loop, domain_type, pidfd
 
         def on_end() -> None:
             # Report only once: the daemon may keep running after its keeper was killed.
@@ -248,7 +248,7 @@ class KeeperKillDomain:
         send_signal(self._pidfd, SIGCONT)  # the keeper may be stopped without our knowledge
         # An orphaned shim relays only SIGTERM to the whole domain. A namespace init relays signals
         # only to its child while that child runs. So signal directly, unless a shim can relay.
-        can_broadcast = self.rung == "shim" and signal == SIGTERM
+        can_broadcast = self.domain_type == "shim" and signal == SIGTERM
         if recipients is not None or (not can_broadcast and self.members()):
             signal_members(self.members, signal, recipients)
         elif signal == SIGKILL:
@@ -265,12 +265,14 @@ class KeeperKillDomain:
         if pid <= 0:
             return []
         descendants = list_descendants(pid)
-        return [pid, *descendants] if self.rung == "pidns" and _is_daemon(pid) else descendants
+        return (
+            [pid, *descendants] if self.domain_type == "pidns" and _is_daemon(pid) else descendants
+        )
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the domain."""
         # Killing an init kills its namespace, but a shim must stay alive to kill its descendants.
-        send_signal(self._pidfd, SIGKILL if self.rung == "pidns" else SIGQUIT)
+        send_signal(self._pidfd, SIGKILL if self.domain_type == "pidns" else SIGQUIT)
         send_signal(self._pidfd, SIGCONT)
 
     def release(self) -> None:

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     class AdoptedKillDomain(Protocol):
         """A kill domain that was created by an earlier master."""
 
-        rung: str
+        domain_type: str
 
         def is_empty(self) -> bool:
             """Return whether the domain contains no process."""
@@ -239,11 +239,11 @@ class SmartDaemonRun:
         return self._domain.leaf if isinstance(self._domain, CgroupKillDomain) else None
 
     @property
-    def rung(self) -> str:
+    def domain_type(self) -> str:
         """The kill domain type, or "process" if there is no domain."""
         if self._launch is not None:
-            return self._launch.rung
-        return self._domain.rung if self._domain is not None else "process"
+            return self._launch.domain_type
+        return self._domain.domain_type if self._domain is not None else "process"
 
     # Event handlers.
 

@@ -304,7 +304,7 @@ class DaemonRun:
         return self._child.pid if self._child.channel_fd >= 0 else 0
 
     @property
-    def rung(self) -> str:
+    def domain_type(self) -> str:
         """The kill domain type."""
         return self._domain_type
 

@@ -30,7 +30,7 @@ class PreparedStart(Record):
 
     plan: SpawnPlan
     packed: tuple[bytes, ...]  # the serialized plan; see `spawn.pack_parts`
-    rung: str  # "pidns", "cgroup" or "shim"
+    domain_type: str  # "pidns", "cgroup" or "shim"
     survives: bool  # the daemon outlives the master
     settings: tuple[CgroupSetting, ...]  # these require a cgroup with any domain type
 
@@ -79,19 +79,19 @@ class DaemonLauncher:
         """
         leaf = previous_leaf
         try:
-            if leaf is not None and (start.settings or start.rung != "cgroup"):
+            if leaf is not None and (start.settings or start.domain_type != "cgroup"):
                 # Limits and their event counters must not carry over to the next run.
                 leaf.release()
                 leaf = None
             # Without a shim or namespace init, the guard enforces the deadline.
             guarded = bool(until) and start.plan.role == EXEC
-            if start.rung == "cgroup" or start.settings or guarded:
+            if start.domain_type == "cgroup" or start.settings or guarded:
                 leaf = leaf or self._domains.make_leaf(f"{start.name}.{run}", smart=start.survives)
                 if start.settings:
                     self._domains.apply_limits(leaf, start.settings)
                 if guarded:
                     self._domains.fence(leaf, until, survives=start.survives)
-                if on_leaf is not None and start.rung == "cgroup":
+                if on_leaf is not None and start.domain_type == "cgroup":
                     on_leaf(leaf)
             child = self._spawner.spawn(
                 start.plan,

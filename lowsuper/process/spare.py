@@ -106,7 +106,7 @@ class SpareProcessPool:
     def _create(self, spec: DaemonSpec, run: RunId) -> None:
         try:
             start = self._prepare(spec)
-            if start is None or start.rung != "cgroup":
+            if start is None or start.domain_type != "cgroup":
                 return
             files = identify_files(start.plan)
             child, leaf = self._launcher.launch(start, run, None, waits=True)

@@ -57,7 +57,7 @@ class DaemonSnapshot(Record):
         return (
             *(self.spec, self.state, self.info, history.restarts, history.exit),
             history.failures,
-            *(history.uid, history.gid, history.rung),
+            *(history.uid, history.gid, history.domain_type),
         )
 
 

@@ -103,7 +103,9 @@ EVENTS = st.one_of(
     st.just(HealthConfigChanged()),
     st.builds(WatchdogMissed, RUNS, st.just(5)),
     st.builds(TimerExpired, RUNS),
-    st.builds(ExecOk, run=RUNS, pid=st.just(7), uid=st.just(0), gid=st.just(0), rung=st.just("x")),
+    st.builds(
+        ExecOk, run=RUNS, pid=st.just(7), uid=st.just(0), gid=st.just(0), domain_type=st.just("x")
+    ),
     FAILURES,
     st.builds(Exited, run=RUNS, status=st.integers(0, 65535), has_processes=st.booleans()),
     st.builds(KillDomainEmpty, RUNS),
@@ -120,7 +122,7 @@ SMART_EVENTS = st.one_of(
         pid=st.sampled_from([7, 8]),
         uid=st.just(0),
         gid=st.just(0),
-        rung=st.just("x"),
+        domain_type=st.just("x"),
         started_at=TIMES,
         reason=st.just("w"),
     ),

@@ -142,7 +142,7 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
             up, actions = enter_up(
                 spec, up, first_attempt=state.first_attempt, adopted=False, now=now
             )
-            log_event = DaemonStarted(spec.name, event.pid, event.uid, event.gid, event.rung)
+            log_event = DaemonStarted(spec.name, event.pid, event.uid, event.gid, event.domain_type)
             return up, (CancelTimer(), Log(log_event), *actions)
         case SpawnFailed():
             report = report_failed_start(spec, state.first_attempt)

@@ -219,7 +219,13 @@ def _adopt(
     """Adopt a running daemon that this master did not start."""
     started_at = min(event.started_at, now)
     log_event = DaemonAdopted(
-        spec.name, event.pid, event.uid, event.gid, event.rung, now - started_at, event.reason
+        spec.name,
+        event.pid,
+        event.uid,
+        event.gid,
+        event.domain_type,
+        now - started_at,
+        event.reason,
     )
     up = Up(state.run, started_at, state.spawns, event.pid, restart_times=state.restart_times)
     up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=True, now=now)
@@ -416,7 +422,7 @@ def _on_valid_pidfile(
     up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
     up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
     started = DaemonStarted(
-        spec.name, event.pid, event.uid, event.gid, event.rung, max(0, now - state.since)
+        spec.name, event.pid, event.uid, event.gid, event.domain_type, max(0, now - state.since)
     )
     return up, (CancelTimer(), Log(started), *actions)
 

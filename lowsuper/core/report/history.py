@@ -48,6 +48,7 @@ class DaemonHistory:
     """The counters and recent events of one daemon, updated by `record`."""
 
     __slots__ = (
+        "domain_type",
         "events",
         "exit",
         "failure",
@@ -58,7 +59,6 @@ class DaemonHistory:
         "origin",
         "pid",
         "restarts",
-        "rung",
         "uid",
     )
 
@@ -69,7 +69,7 @@ class DaemonHistory:
         self.exit: LastExit | None = None
         self.failure: Failure | None = None
         self.uid = self.gid = -1  # of the last main process; -1: unknown
-        self.rung = ""
+        self.domain_type = ""
         self.pid = 0
         self.first_started_at = self.first_ready_at = (
             0  # 0: not yet; a completed oneshot counts as ready
@@ -84,11 +84,11 @@ class DaemonHistory:
         """
         history = DaemonHistory()
         history.origin = name
-        history.pid, history.uid, history.gid, history.rung = (
+        history.pid, history.uid, history.gid, history.domain_type = (
             self.pid,
             self.uid,
             self.gid,
-            self.rung,
+            self.domain_type,
         )
         return history
 
@@ -108,11 +108,11 @@ class DaemonHistory:
             self._record_startup(event, now)
         match event:
             case DaemonStarted() | DaemonAdopted():
-                self.pid, self.uid, self.gid, self.rung = (
+                self.pid, self.uid, self.gid, self.domain_type = (
                     event.pid,
                     event.uid,
                     event.gid,
-                    event.rung,
+                    event.domain_type,
                 )
                 self.failure = None
             case DaemonReady():

@@ -19,12 +19,13 @@ class DaemonStarted(Record):
     """A daemon's program was started."""
 
     wire_name = "DaemonStarted"
+    wire_fields = (("domain_type", "rung"),)
 
     name: str
     pid: int
     uid: int
     gid: int
-    rung: str
+    domain_type: str
     pidfile_after: Ns | None = None  # time until the pidfile appeared; None for a plain daemon
 
 
@@ -244,13 +245,13 @@ class DaemonAdopted(Record):
     """A smart daemon was already running and has been adopted."""
 
     wire_name = "DaemonFound"
-    wire_fields = (("reason", "why"),)
+    wire_fields = (("domain_type", "rung"), ("reason", "why"))
 
     name: str
     pid: int
     uid: int
     gid: int
-    rung: str
+    domain_type: str
     age: Ns
     reason: str
 

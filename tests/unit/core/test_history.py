@@ -26,9 +26,9 @@ def fold(*notes):
 
 def test_started_and_found_record_the_process():
     history = fold(STARTED)
-    assert (history.pid, history.uid, history.gid, history.rung) == (7, 33, 34, "cgroup")
+    assert (history.pid, history.uid, history.gid, history.domain_type) == (7, 33, 34, "cgroup")
     found = fold(DaemonAdopted("d", 9, 1, 2, "shim", 5, "x"), MainPidChanged("d", 9, 10, "y"))
-    assert (found.pid, found.uid, found.rung) == (10, 1, "shim")
+    assert (found.pid, found.uid, found.domain_type) == (10, 1, "shim")
 
 
 def test_only_automatic_restarts_are_counted():
