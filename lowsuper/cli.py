@@ -212,8 +212,7 @@ def _is_configured_by_environment() -> bool:
     from lowsuper.config.read import ini as text
 
     for option in arguments.parse_environment(os.environ):
-        row = options.find_row(option.name)
-        if option.name in text.FORMATS or (row is not None and row.kind in options.DAEMON_KINDS):
+        if option.name in text.FORMATS or options.is_daemon(option.name):
             return True
     return False
 

@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+from lowsuper.config import values
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
+from lowsuper.config.instance.parsers import UwsgiValueError
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
 from lowsuper.config.read.ini import INI, MACHINE, find_format, may_contain_comment
@@ -26,17 +28,12 @@ if TYPE_CHECKING:
 
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.option import Option, RawConfig
-    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 DEFAULT_NAME = "lowsuper"
-_TEXT_KINDS = (options.TEXT, options.TEXTS, options.DIRECTORY, options.ENV, options.ENVDIR)
-_COMMAND_KINDS = (
-    *(options.DAEMON, options.DAEMON2, options.SMART, options.EXEC_HOOK, options.TOUCH_EXEC),
-    *(options.LEGION_DAEMON, options.LEGION_SMART, options.CRON),
-)
-"""Option kinds whose values are commands, where `;` and `#` are shell syntax."""
+_COMMAND_TARGETS = (options.DAEMON, options.CRON, options.HOOK)
+"""The targets of options that contain commands, where `;` and `#` are shell syntax."""
 _NAME_FIELDS = ("user", "group", "add_groups")
 
 
@@ -45,7 +42,8 @@ class SpecBuilder:
 
     def __init__(self, config: RawConfig, directories: Mapping[str, tuple[EnvChange, ...]]) -> None:
         self._config = config
-        self._draft = SpecDraft(config, directories)
+        self._draft = SpecDraft(config)
+        self._envdirs = directories
         self._sockets: list[Option] = []  # the `socket` options
         self._origins: list[ConfigOrigin] = []
         self._machine: list[Option] = []
@@ -67,14 +65,18 @@ class SpecBuilder:
         self._apply_daemon_defaults()
         daemons = tuple(map(self._default_stop_signal, self._draft.daemons.finish()))
         daemons = self._resolve_replicas(daemons)
-        lists = {field: tuple(values) for field, values in self._draft.lists.items()}
+        lists = {field: tuple(items) for field, items in self._draft.lists.items()}
+        # As in uWSGI, envdir is applied after all env options.
+        late_env = (
+            each for path in lists.pop("envdir", ()) for each in self._envdirs.get(str(path), ())
+        )
+        lists["env"] = (*lists.get("env", ()), *late_env)
         spec = MasterSpec(
             name=self._find_name(),
             files=self._config.files,
             empty=self._config.empty,
             daemons=daemons,
-            hooks=tuple(hook for _, hook in sorted(self._draft.hooks, key=_hook_rank)),
-            env=(*self._draft.env, *self._draft.late_env),
+            hooks=tuple(hook for _, hook in sorted(self._draft.hooks, key=lambda pair: pair[0])),
             origins=tuple(self._origins),
         ).replace(**self._draft.fields, **lists)
         spec = self._resolve_sockets(self._add_subsystems(spec))
@@ -193,7 +195,7 @@ class SpecBuilder:
     def _add_option(self, option: Option) -> None:
         """Process a master option, recording any error or warning."""
         row = options.find_row(option.name)
-        if row is not None and row.kind == options.LEGION:
+        if row is not None and row.target == options.LEGION:
             from lowsuper.config.instance.legion import hide_secret
 
             option = hide_secret(row, option)
@@ -209,51 +211,55 @@ class SpecBuilder:
             self._origins.append(option.origin.replace(key=row.names[0]))
             if options.needs_compat_warning(row, option.name):
                 self._draft.get_compat().announce(option)
-            if row.kind == options.ENV:
+            if row.names[0] == "env":
                 self._draft.problems += check_env_list(option)
             self._apply(row, option)
 
     def _apply(self, row: OptionDefinition, option: Option) -> None:
         """Run an option's handler; on failure, retry with any inline comment removed."""
-        may_have_comment = row.kind not in _COMMAND_KINDS and may_contain_comment(option.value)
-        if may_have_comment and row.kind in _TEXT_KINDS and not row.names[0].startswith("procname"):
-            self._draft.get_comments().check_text(option, is_name=row.field in _NAME_FIELDS)
-        if may_have_comment and row.kind in (
-            options.JAIL_FLAG,
-            options.NETWORK,
-            options.USERS,
-            options.LOG_DATE,
-        ):
-            option = self._draft.get_comments().clean(option, parse_bool)
-        if may_have_comment and row.kind == options.LIMIT:
-            from lowsuper.config.instance.uwsgi_compat import parse_limit
-
-            option = self._draft.get_comments().clean(
-                option, lambda text: parse_limit(row.field, text)
-            )
-        handler = HANDLERS[row.kind]
+        may_have_comment = may_contain_comment(option.value) and row.target not in _COMMAND_TARGETS
+        if may_have_comment:
+            option = self._check_comment(row, option)
         try:
-            handler(self._draft, row, option)
+            self._store(row, option)
         except ValueError as error:
             clean = option
             if may_have_comment:
                 strip = self._draft.get_comments().clean
-                clean = strip(
-                    option, lambda text: handler(self._draft, row, option.replace(value=text))
-                )
+                clean = strip(option, lambda text: self._store(row, option.replace(value=text)))
             if clean is option:
                 self._report_invalid(row, option, str(error))
 
+    def _check_comment(self, row: OptionDefinition, option: Option) -> Option:
+        """Handle an inline comment in a value that the option's handler would not reject."""
+        comments = self._draft.get_comments()
+        if options.takes_text(row):
+            comments.check_text(option, is_name=row.field in _NAME_FIELDS)
+        elif row.target == options.LIMIT:
+            return comments.clean(option, row.parse)
+        elif row.value_type.lower().startswith(values.BOOLEAN) and not row.is_flag:
+            return comments.clean(option, parse_bool)
+        return option
+
+    def _store(self, row: OptionDefinition, option: Option) -> None:
+        try:
+            HANDLERS[row.target](self._draft, row, option)
+        except UwsgiValueError as error:
+            if str(error):
+                self._draft.warn(option, str(error))
+            else:
+                self._draft.ignore(option.name, option.origin)
+
     def _report_invalid(self, row: OptionDefinition, option: Option, reason: str) -> None:
         """Report an invalid value as a warning if uWSGI tolerates it, otherwise as an error."""
-        if options.is_flag(row):
+        if row.is_flag:
             self._draft.warn(option, f"{reason}; treated as true, as in uWSGI")
-            HANDLERS[row.kind](self._draft, row, option.replace(value="true"))
+            self._store(row, option.replace(value="true"))
         elif not option.value and options.is_ignored_if_empty(row):
             self._draft.warn(option, "ignored because the value is empty")
-        elif row.kind == options.ENV and "=" not in option.value:
+        elif row.names[0] == "env" and "=" not in option.value:
             self._draft.warn(option, f"{reason}; unsetting the variable, as in uWSGI")
-            self._draft.env.append(EnvChange(option.value, None))
+            self._draft.lists.setdefault("env", []).append(EnvChange(option.value, None))
         elif row.field == "log_maxsize":
             self._draft.warn(option, f"{reason}; the log will not be rotated by size")
         else:
@@ -292,11 +298,6 @@ class SpecBuilder:
         fields, problems = read_cgroup(self._draft.cgroup)
         self._draft.problems += problems
         return spec.replace(**fields)
-
-
-def _hook_rank(hook: tuple[str, Hook]) -> int:
-    """Return the sort key that orders the hooks of a phase by kind, as in uWSGI."""
-    return options.HOOK_KINDS.index(hook[0])
 
 
 def _mark_devices(spec: MasterSpec) -> MasterSpec:

@@ -1,4 +1,4 @@
-"""The value types of settings, and parsers for names and enumerated values."""
+"""The value types of settings, and parsers that the tables of keys and options share."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from lowsuper.core.base.suggest import nearest_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
 # The types defined in lowsuper.conf(5). A setting with a special format declares that format
 # instead, such as "NAME=VALUE" or "stop|exit".
@@ -31,6 +31,20 @@ MAX_NAME_LENGTH = 64
 """Maximum length in bytes of a daemon or instance name, which is used as a directory name."""
 
 NAME_PUNCTUATION = "-_.@:+"
+
+
+def lazy(function: str, *arguments: str) -> Callable[[str], object]:
+    """Return a parser that imports its module on first use, so that an unused key costs nothing.
+
+    `function` is a path below `lowsuper.config`, such as "daemon.logs.parse_output". It is called
+    with `arguments`, followed by the text.
+    """
+
+    def parse(text: str) -> object:
+        module, _, name = f"lowsuper.config.{function}".rpartition(".")
+        return getattr(__import__(module, fromlist=[name]), name)(*arguments, text)
+
+    return parse
 
 
 def parse_name(text: str) -> str:

@@ -85,9 +85,6 @@ _DAEMON_NAME = re.compile(
 )
 _PATH_MAGIC_VARIABLES = frozenset("dDcCpPiIjJ0123456789")
 _KEEP_QUOTES = ("command", "touch", "mounts")
-_DAEMON_OPTION_KINDS = frozenset(
-    (options.DAEMON, options.DAEMON2, options.SMART, options.LEGION_DAEMON, options.LEGION_SMART)
-)
 
 
 def parse(text: str, path: str) -> ConvertedConfig:
@@ -228,7 +225,7 @@ class _UwsgiConverter:
         row = options.find_row(value.partition("=")[0] if key == "set" else key)
         if key in ("legion", "legion-mcast"):
             self._config.comment_on(key, None, _LEGION_ADDRESS)
-        elif row is not None and row.kind in (*options.HOOK_KINDS, options.CRON):
+        elif row is not None and row.target in (options.HOOK, options.CRON):
             if row.names[0] not in ("print", "chdir2", "cron-harakiri"):
                 self._config.comment_on(key, None, _RUNS_TWICE)
         elif options.find_reader_option(key) in FORMATS and not value.startswith(":"):
@@ -260,7 +257,7 @@ class _UwsgiConverter:
         key, _, value = (part.strip() for part in line.partition("="))
         reader = options.find_reader_option(key)
         row = options.find_row(key)
-        is_daemon = row is not None and row.kind in _DAEMON_OPTION_KINDS
+        is_daemon = row is not None and row.target == options.DAEMON
         if is_daemon and not self._in_block and row is not None and self._add_daemon(row, value):
             return
         self._config.master += self._comments
@@ -302,16 +299,19 @@ class _UwsgiConverter:
     def _add_daemon(self, row: OptionDefinition, value: str) -> bool:
         """Convert a daemon option to a section; return False if it cannot be parsed."""
         legion = ""
-        if row.kind in (options.LEGION_DAEMON, options.LEGION_SMART):
+        if row.names_legion:
             legion, _, value = value.partition(" ")
             value = value.strip()
         try:
-            if row.kind == options.DAEMON2:
+            if row.field == "items":
                 lines = _read_items(parse_items(value))
-            elif row.kind in (options.SMART, options.LEGION_SMART):
-                lines = _read_smart(value, daemonize=bool(row.field))
+            elif row.field in ("pidfile", "daemonize"):
+                lines = _read_smart(value, daemonize=row.field == "daemonize")
             else:
-                lines = {"command": value, **({"control": "true"} if row.field else {})}
+                lines = {
+                    "command": value,
+                    **({"control": "true"} if row.field == "control" else {}),
+                }
             name = lines.pop("name", "")
             program = find_program_name(_REFERENCE.sub(r"\1", lines["command"]))
         except (ValueError, KeyError, SmartDaemonSyntaxError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.daemon.keys import parse_touch
 from lowsuper.core.base.capabilities import CAPABILITIES, parse_capability
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import SECOND, parse_duration, parse_int, parse_size
@@ -185,9 +186,9 @@ def parse_absolute_path(text: str) -> str:
     return text
 
 
-def parse_mounts(files: tuple[str, ...]) -> tuple[BindMount, ...]:
-    """Parse bind mounts of the form `SOURCE:TARGET[:ro]`."""
-    return tuple(map(_parse_mount, files))
+def parse_mounts(text: str) -> tuple[BindMount, ...]:
+    """Parse a semicolon-separated list of bind mounts of the form `SOURCE:TARGET[:ro]`."""
+    return tuple(map(_parse_mount, parse_touch(text)))
 
 
 def _parse_mount(text: str) -> BindMount:

@@ -7,7 +7,7 @@ docs/generate.py.
 from __future__ import annotations
 
 from lowsuper.config import values
-from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, parse_name
+from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, lazy, parse_name
 from lowsuper.core.base import units
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
@@ -199,20 +199,6 @@ def parse_lifecycle(text: str) -> tuple[str, ...]:
     return (text,)
 
 
-def parse_maxsize(text: str) -> int:
-    """Parse the size at which a log file is rotated."""
-    from lowsuper.config.daemon import logs
-
-    return logs.parse_maxsize(text)
-
-
-def parse_backups(text: str) -> int:
-    """Parse the number of rotated log files to keep."""
-    from lowsuper.config.daemon import logs
-
-    return logs.parse_backups(text)
-
-
 def parse_umask(text: str) -> int:
     """Parse an octal umask."""
     mask = units.parse_mode(text)
@@ -229,13 +215,6 @@ def parse_nice(text: str) -> int:
 def parse_oom_score(text: str) -> int:
     """Parse an oom_score_adj value from -1000 to 1000."""
     return units.parse_int(text, -1000, 1000)
-
-
-def parse_caps(text: str) -> tuple[int, ...]:
-    """Parse a list of capability names."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_caps(text)
 
 
 def level_parser(*levels: str) -> Callable[[str], str]:
@@ -255,71 +234,11 @@ def parse_seccomp(text: str) -> tuple[str, ...]:
     return (_parse_text(text),)
 
 
-def parse_namespaces(text: str) -> tuple[str, ...]:
-    """Parse a list of namespace types."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_namespaces(text)
-
-
-def parse_hostname(text: str) -> str:
-    """Validate and return a hostname."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_hostname(text)
-
-
 def parse_legion(text: str) -> str:
     """Validate and return a legion name."""
     if not text or " " in text:
         raise ValueError("invalid legion name")
     return text
-
-
-def parse_netns(text: str) -> str:
-    """Parse a network namespace name or path."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_netns(text)
-
-
-def parse_root(text: str) -> str:
-    """Parse the absolute path of a daemon's root directory."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_absolute_path(text)
-
-
-def image_parser(name: str) -> Callable[[str], object]:
-    """Return a lazily importing wrapper for `config.daemon.images.parse_<name>`."""
-
-    def parse(text: str) -> object:
-        from lowsuper.config.daemon import images
-
-        return getattr(images, f"parse_{name}")(text)
-
-    return parse
-
-
-def parse_mounts(text: str) -> object:
-    """Parse a semicolon-separated list of bind mounts."""
-    from lowsuper.config.daemon import isolation
-
-    return isolation.parse_mounts(parse_touch(text))
-
-
-def parse_ready(text: str) -> object:
-    """Parse a readiness probe."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_ready(text)
-
-
-def parse_health(text: str) -> object:
-    """Parse a health check probe."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_health(text)
 
 
 def parse_count(text: str) -> int:
@@ -332,92 +251,21 @@ def parse_replicas(text: str) -> int:
     return units.parse_int(text, 1, values.MAX_REPLICAS)
 
 
-def restart_parser(name: str) -> Callable[[str], object]:
-    """Return a lazily importing wrapper for `config.daemon.restart.parse_<name>`."""
-
-    def parse(text: str) -> object:
-        from lowsuper.config.daemon import restart
-
-        return getattr(restart, f"parse_{name}")(text)
-
-    return parse
-
-
-def parse_type(text: str) -> str:
-    """Parse the daemon type: simple or oneshot."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_type(text)
-
-
-def parse_start(text: str) -> str:
-    """Parse the start mode: auto, early, on-demand or manual."""
-    from lowsuper.config.daemon import activation
-
-    return activation.parse_start(text)
-
-
-def parse_access(text: str) -> str:
-    """Parse `notify_access`: main or all."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_access(text)
-
-
-def schedule_parser(name: str) -> Callable[[str], object]:
-    """Return a lazily importing wrapper for `config.daemon.cron.parse_<name>`."""
-
-    def parse(text: str) -> object:
-        from lowsuper.config.daemon import cron
-
-        return getattr(cron, f"parse_{name}")(text)
-
-    return parse
-
-
-def parse_names(text: str) -> tuple[str, ...]:
-    """Parse a list of daemon or group names."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_names(text)
-
-
-def parse_dependencies(text: str) -> tuple[str, ...]:
-    """Parse a list of daemons, mounts and links."""
-    from lowsuper.config.daemon import readiness
-
-    return readiness.parse_dependencies(text)
-
-
-def parse_output(text: str) -> object:
-    """Parse a daemon's log destination."""
-    from lowsuper.config.daemon import logs
-
-    return logs.parse_output(text)
-
-
 def _limit(resource: str, value_type: str) -> KeyDefinition:
     """Declare the `rlimit_*` key for a resource."""
-
-    def parse_limit(text: str) -> object:
-        from lowsuper.config.daemon import isolation
-
-        return isolation.parse_limit(resource, text)
-
-    return KeyDefinition((f"rlimit_{resource}",), parse_limit, "limits", value_type, adds=True)
+    parse = lazy("daemon.isolation.parse_limit", resource)
+    return KeyDefinition((f"rlimit_{resource}",), parse, "limits", value_type, adds=True)
 
 
 def _cgroup(file: str, value_type: str) -> KeyDefinition:
     """Declare the `cgroup_*` key for a cgroup interface file."""
-
-    def parse_setting(text: str) -> object:
-        from lowsuper.config.daemon import cgroups
-
-        return cgroups.parse_setting(file, text)
-
     name = f"cgroup_{file.replace('.', '_')}"
-    return KeyDefinition((name,), parse_setting, "cgroup", value_type, adds=True)
+    parse = lazy("daemon.cgroups.parse_setting", file)
+    return KeyDefinition((name,), parse, "cgroup", value_type, adds=True)
 
+
+_parse_dependencies = lazy("daemon.readiness.parse_dependencies")
+_parse_output = lazy("daemon.logs.parse_output")
 
 KEYS = (
     KeyDefinition(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
@@ -461,44 +309,72 @@ KEYS = (
     KeyDefinition(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
     KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),
-    KeyDefinition(("type",), parse_type, "kind", "simple|oneshot"),
-    KeyDefinition(("groups",), parse_names, "groups", values.NAMES, adds=True),
-    KeyDefinition(("ready",), parse_ready, "ready", "PROBE"),
-    KeyDefinition(("health",), parse_health, "health", "PROBE"),
+    KeyDefinition(("type",), lazy("daemon.readiness.parse_type"), "kind", "simple|oneshot"),
+    KeyDefinition(
+        ("groups",), lazy("daemon.readiness.parse_names"), "groups", values.NAMES, adds=True
+    ),
+    KeyDefinition(("ready",), lazy("daemon.readiness.parse_ready"), "ready", "PROBE"),
+    KeyDefinition(("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE"),
     KeyDefinition(("health_every",), parse_timeout, "health_every", values.TIME),
     KeyDefinition(("health_fails",), parse_count, "health_fails", values.INTEGER),
     KeyDefinition(("health_grace",), units.parse_duration, "health_grace", values.TIME),
-    KeyDefinition(("restart",), restart_parser("restart"), "restart", "always|on-failure|never"),
-    KeyDefinition(("backoff",), restart_parser("backoff"), "backoff", values.TIME_RANGE),
     KeyDefinition(
-        ("max_restarts",), restart_parser("max_restarts"), "max_restarts", "COUNT[/TIME]"
+        ("restart",), lazy("daemon.restart.parse_restart"), "restart", "always|on-failure|never"
     ),
-    KeyDefinition(("on_give_up",), restart_parser("give_up"), "on_give_up", "stop|exit"),
-    KeyDefinition(("success_codes",), restart_parser("codes"), "success_codes", "CODE,..."),
+    KeyDefinition(("backoff",), lazy("daemon.restart.parse_backoff"), "backoff", values.TIME_RANGE),
+    KeyDefinition(
+        ("max_restarts",), lazy("daemon.restart.parse_max_restarts"), "max_restarts", "COUNT[/TIME]"
+    ),
+    KeyDefinition(("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit"),
+    KeyDefinition(
+        ("success_codes",), lazy("daemon.restart.parse_codes"), "success_codes", "CODE,..."
+    ),
     KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
     KeyDefinition(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
     KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
     KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
-    KeyDefinition(("notify_access",), parse_access, "notify_access", "main|all"),
-    KeyDefinition(("requires",), parse_dependencies, "requires", values.NAMES, adds=True),
-    KeyDefinition(("wants",), parse_dependencies, "wants", values.NAMES, adds=True),
-    KeyDefinition(("after",), parse_dependencies, "after", values.NAMES, adds=True),
-    KeyDefinition(("at",), schedule_parser("at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True),
-    KeyDefinition(("every",), schedule_parser("every"), "every", values.TIME),
+    KeyDefinition(
+        ("notify_access",), lazy("daemon.readiness.parse_access"), "notify_access", "main|all"
+    ),
+    KeyDefinition(("requires",), _parse_dependencies, "requires", values.NAMES, adds=True),
+    KeyDefinition(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True),
+    KeyDefinition(("after",), _parse_dependencies, "after", values.NAMES, adds=True),
+    KeyDefinition(
+        ("at",), lazy("daemon.cron.parse_at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True
+    ),
+    KeyDefinition(("every",), lazy("daemon.cron.parse_every"), "every", values.TIME),
     KeyDefinition(("timezone",), _parse_text, "timezone", "ZONE"),
     KeyDefinition(("jitter",), parse_timeout, "jitter", values.TIME),
-    KeyDefinition(("start",), parse_start, "start", "auto|early|on-demand|manual"),
+    KeyDefinition(
+        ("start",), lazy("daemon.activation.parse_start"), "start", "auto|early|on-demand|manual"
+    ),
     KeyDefinition(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
     KeyDefinition(("replicas",), parse_replicas, "replica", values.INTEGER),
     KeyDefinition(("idle_stop",), parse_timeout, "idle_stop", values.TIME),
     KeyDefinition(("legion",), parse_legion, "legion", "LEGION"),
-    KeyDefinition(("namespaces",), parse_namespaces, "namespaces", "NAMESPACE,...", adds=True),
-    KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
-    KeyDefinition(("netns",), parse_netns, "netns", "NAME|PATH"),
-    KeyDefinition(("image",), image_parser("reference"), "image", "REFERENCE"),
-    KeyDefinition(("entrypoint",), image_parser("entrypoint"), "entrypoint", "COMMAND|none"),
-    KeyDefinition(("root",), parse_root, "root", values.DIRECTORY),
-    KeyDefinition(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
+    KeyDefinition(
+        ("namespaces",),
+        lazy("daemon.isolation.parse_namespaces"),
+        "namespaces",
+        "NAMESPACE,...",
+        adds=True,
+    ),
+    KeyDefinition(("hostname",), lazy("daemon.isolation.parse_hostname"), "hostname", "HOSTNAME"),
+    KeyDefinition(("netns",), lazy("daemon.isolation.parse_netns"), "netns", "NAME|PATH"),
+    KeyDefinition(("image",), lazy("daemon.images.parse_reference"), "image", "REFERENCE"),
+    KeyDefinition(
+        ("entrypoint",), lazy("daemon.images.parse_entrypoint"), "entrypoint", "COMMAND|none"
+    ),
+    KeyDefinition(
+        ("root",), lazy("daemon.isolation.parse_absolute_path"), "root", values.DIRECTORY
+    ),
+    KeyDefinition(
+        ("mounts",),
+        lazy("daemon.isolation.parse_mounts"),
+        "mounts",
+        "SOURCE:TARGET[:ro][;...]",
+        adds=True,
+    ),
     KeyDefinition(("private_tmp",), units.parse_bool, "private_tmp", values.BOOLEAN),
     KeyDefinition(("private_devices",), units.parse_bool, "private_devices", values.BOOLEAN),
     KeyDefinition(
@@ -510,16 +386,20 @@ KEYS = (
         "protect_home",
         "BOOLEAN|read-only|tmpfs",
     ),
-    KeyDefinition(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
-    KeyDefinition(("log_stderr",), parse_output, "log_stderr", "PATH|stdout|stderr|null"),
-    KeyDefinition(("log_maxsize",), parse_maxsize, "log_maxsize", values.SIZE),
+    KeyDefinition(("log",), _parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
+    KeyDefinition(("log_stderr",), _parse_output, "log_stderr", "PATH|stdout|stderr|null"),
+    KeyDefinition(("log_maxsize",), lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
-    KeyDefinition(("log_backups",), parse_backups, "log_backups", values.INTEGER),
+    KeyDefinition(
+        ("log_backups",), lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER
+    ),
     KeyDefinition(("umask",), parse_umask, "umask", values.MODE),
     KeyDefinition(("nice",), parse_nice, "nice", values.INTEGER),
     KeyDefinition(("oom_score", "oom_score_adj"), parse_oom_score, "oom_score", values.INTEGER),
     KeyDefinition(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
-    KeyDefinition(("caps",), parse_caps, "caps", "CAPABILITY,...|none", adds=True),
+    KeyDefinition(
+        ("caps",), lazy("daemon.isolation.parse_caps"), "caps", "CAPABILITY,...|none", adds=True
+    ),
     KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|strict|PATH"),
     _limit("as", "SIZE[:SIZE]"),
     _limit("core", "SIZE[:SIZE]"),
@@ -552,7 +432,7 @@ KEYS = (
 )
 """Every daemon key."""
 
-_TEXT_PARSERS = (_parse_text, parse_pidfile, parse_env, parse_envfile, parse_output)
+_TEXT_PARSERS = (_parse_text, parse_pidfile, parse_env, parse_envfile, _parse_output)
 
 NAMES = {name: key for key in KEYS for name in key.names}
 """Daemon keys by name, including aliases."""

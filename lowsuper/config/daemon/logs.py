@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import parse_duration, parse_int, parse_size
+from lowsuper.core.base.units import parse_int, parse_size
 from lowsuper.core.spec.values import ConfigProblem, OutputTarget
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from lowsuper.config.read.option import Option
-    from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-FORMATS = ("text", "json")
 
 MAX_BACKUPS = 999
 RING_BYTES = 256 * 1024
@@ -74,32 +71,11 @@ def parse_backups(text: str) -> int:
     return parse_int(text, 0, MAX_BACKUPS)
 
 
-def parse_max_age(text: str) -> Ns:
-    """Parse the age at which a log file is rotated."""
-    age = parse_duration(text)
-    if not age:
-        raise ValueError("must be greater than 0")
-    return age
-
-
-def _parse_path(text: str) -> str:
+def parse_backup_name(text: str) -> str:
+    """Validate the path to which the master's log is rotated."""
     if text.rpartition("/")[2] in ("", ".", ".."):
         raise ValueError("must be a file, not a directory")
     return text
-
-
-_OPTIONS: dict[str, Callable[[str], object]] = {
-    "log_maxsize": parse_maxsize,
-    "log_max_age": parse_max_age,
-    "log_backups": parse_backups,
-    "log_backupname": _parse_path,
-    "log_format": str,
-}
-
-
-def parse_option(field: str, text: str) -> object:
-    """Parse the value of the master log option that sets `field` in `MasterSpec`."""
-    return _OPTIONS[field](text)
 
 
 def apply_default(

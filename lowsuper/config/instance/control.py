@@ -48,3 +48,8 @@ def parse_rule(text: str) -> ControlRule:
                 f"unknown request {name!r}; expected one of read, all, {', '.join(ALL_REQUESTS)}"
             )
     return ControlRule(principal, tuple(dict.fromkeys(requests)))
+
+
+def parse_rules(text: str) -> tuple[ControlRule]:
+    """Parse one occurrence of `control-allow`."""
+    return (parse_rule(text),)

@@ -6,7 +6,7 @@ errors are reported at load time rather than when the hook runs.
 
 from __future__ import annotations
 
-from lowsuper.config.instance import options
+from lowsuper.config.instance.parsers import UwsgiValueError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_mode
 from lowsuper.core.spec.command import parse_command
@@ -26,14 +26,13 @@ from lowsuper.core.spec.hook import (
     WriteFifo,
     WriteFile,
 )
-from lowsuper.core.spec.values import Command, EnvChange
+from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.spec.hook import HookAction
-    from lowsuper.core.spec.values import ConfigOrigin
 
 # Values from linux/mount.h; see mount(2).
 MOUNT_FLAGS = {
@@ -90,10 +89,6 @@ _UWSGI_ONLY_HANDLERS = (
     "rpc",
     "unix_signal",
 )
-
-
-class IgnoredHandlerError(ValueError):
-    """A uWSGI hook handler has no effect in lowsuper and is ignored with a warning."""
 
 
 def split_first_word(text: str) -> tuple[str, str]:
@@ -320,7 +315,7 @@ def parse_handler(text: str) -> tuple[HookAction, bool]:
     """Parse `HANDLER:ARGUMENTS`; return the action and whether to hide it in messages.
 
     Raises:
-        IgnoredHandlerError: The handler is specific to uWSGI.
+        UwsgiValueError: The handler is specific to uWSGI.
         ValueError: The handler is unknown or its arguments are invalid.
     """
     name, colon, rest = text.partition(":")
@@ -332,9 +327,9 @@ def parse_handler(text: str) -> tuple[HookAction, bool]:
     if parse is not None:
         return parse(rest), private
     if name in _UWSGI_ONLY_HANDLERS:
-        raise IgnoredHandlerError(f"ignored because the {name} handler is specific to uWSGI")
+        raise UwsgiValueError(f"ignored because the {name} handler is specific to uWSGI")
     if name == "wait_for_socket":
-        raise IgnoredHandlerError(
+        raise UwsgiValueError(
             "unsupported handler ignored; set ready = unix:PATH or tcp:PORT on a daemon instead"
         )
     suggestion = nearest_name(name, HANDLERS)
@@ -343,35 +338,62 @@ def parse_handler(text: str) -> tuple[HookAction, bool]:
     )
 
 
-def parse_hook(kind: str, phase: str, origin: ConfigOrigin) -> Hook:
-    """Parse the hook option in `origin`; `kind` is one of `options.HOOK_KINDS`."""
-    text, path = origin.value, ""
-    if kind == options.HOOK_SHORTHAND:
-        phase, action, private = _parse_shorthand(phase, text)
-        return Hook(phase, action, origin, private)
-    if kind in (options.TOUCH_HOOK, options.TOUCH_EXEC):
-        usage = "FILE HANDLER:ARGUMENTS" if kind == options.TOUCH_HOOK else "FILE COMMAND"
-        path, text = _split(text, 2, usage)
-    parse = _FORMS.get(kind, parse_handler)
-    action, private = parse(text)
-    return Hook(phase, action, origin, private, path)
+# The `read_*` functions parse the hook options. The caller fills in the phase and the origin.
 
 
-def _parse_shorthand(field: str, text: str) -> tuple[str, HookAction, bool]:
-    """Parse an option that is shorthand for a hook, such as `print` or `chdir2`.
+def _create(action: HookAction, *, private: bool = False) -> Hook:
+    return Hook("", action, ConfigOrigin("", 0, "", ""), private)
 
-    `field` holds the phase, followed by the handler unless `text` names it. Return the phase, the
-    action and whether to hide the action in messages.
-    """
-    phase, _, handler = field.partition(" ")
-    if not handler:
-        return phase, *parse_handler(text)
-    if handler == "writen":
-        path, equals, line = text.partition("=")
-        if not equals or not path:
-            raise ValueError("expected FILE=TEXT")
-        return phase, WriteFile(path, f"{line}\n"), False
-    return phase, HANDLERS[handler](text), False
+
+def read_hook(text: str) -> Hook:
+    """Parse `hook-PHASE`."""
+    action, private = parse_handler(text)
+    return _create(action, private=private)
+
+
+def read_exec(text: str) -> Hook:
+    """Parse `exec-PHASE`."""
+    return _create(Exec(parse_command(text)))
+
+
+def read_mount(text: str) -> Hook:
+    """Parse `mount-PHASE`."""
+    return _create(parse_mount(text))
+
+
+def read_umount(text: str) -> Hook:
+    """Parse `umount-PHASE`."""
+    return _create(parse_unmount(text))
+
+
+def read_touch_hook(text: str) -> Hook:
+    """Parse `hook-touch`."""
+    path, rest = _split(text, 2, "FILE HANDLER:ARGUMENTS")
+    return read_hook(rest).replace(path=path)
+
+
+def read_touch_exec(text: str) -> Hook:
+    """Parse `touch-exec`."""
+    path, rest = _split(text, 2, "FILE COMMAND")
+    return read_exec(rest).replace(path=path)
+
+
+def read_print(text: str) -> Hook:
+    """Parse `print`."""
+    return _create(Print(text))
+
+
+def read_chdir(text: str) -> Hook:
+    """Parse `chdir2`."""
+    return _create(_parse_cd(text))
+
+
+def read_file_write(text: str) -> Hook:
+    """Parse `file-write`."""
+    path, equals, line = text.partition("=")
+    if not equals or not path:
+        raise ValueError("expected FILE=TEXT")
+    return _create(WriteFile(path, f"{line}\n"))
 
 
 def create_wait_hook(subject: str, timeout: int, origin: ConfigOrigin) -> Hook:
@@ -390,11 +412,3 @@ def create_log_hook(phase: str, program: str, value: str, origin: ConfigOrigin) 
     """
     words = (program, value, "/proc/self/fd/2")
     return Hook(phase, Exec(Command(" ".join(words), words), safe=True), origin)
-
-
-_FORMS: dict[str, Callable[[str], tuple[HookAction, bool]]] = {
-    options.EXEC_HOOK: lambda text: (Exec(parse_command(text)), False),
-    options.TOUCH_EXEC: lambda text: (Exec(parse_command(text)), False),
-    options.MOUNT_HOOK: lambda text: (parse_mount(text), False),
-    options.UMOUNT_HOOK: lambda text: (parse_unmount(text), False),
-}

@@ -6,7 +6,6 @@ A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new na
 
 from __future__ import annotations
 
-from lowsuper.config.instance.options import NETWORK
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_bool, parse_int
 from lowsuper.core.spec.jail import AUTO_ID_RANGE, CHROOT, NAMESPACE, PIVOT, UNSHARE, JailSpec
@@ -411,7 +410,7 @@ def _group_by_field(options: Sequence[tuple[OptionDefinition, Option]]) -> dict[
     by_field: dict[str, list[Option]] = {}
     for row, option in options:
         field = row.field
-        if row.kind == NETWORK:
+        if field == "net":
             # The value is a boolean or a namespace to join; the last occurrence wins.
             try:
                 parse_bool(option.value)

@@ -6,7 +6,7 @@ Secrets are stored only in `Secret` objects. Option values shown in messages pas
 from __future__ import annotations
 
 from lowsuper.config.instance.ciphers import SUITES
-from lowsuper.config.instance.options import LEGION_SMART
+from lowsuper.config.instance.parsers import split_legion
 from lowsuper.config.instance.stats import parse_endpoint
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import SECOND, format_duration, parse_bool, parse_duration, parse_int
@@ -18,7 +18,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.config.daemon.builder import DaemonBuilder
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.option import Option
     from lowsuper.core.base.units import Ns
@@ -69,28 +68,6 @@ def hide_secret(row: OptionDefinition, option: Option) -> Option:
     """Return a legion option with the secret removed from its origin."""
     redacted = redact(row.names[0], option.origin.value)
     return option.replace(origin=option.origin.replace(value=redacted))
-
-
-def add_daemon(daemons: DaemonBuilder, row: OptionDefinition, option: Option) -> None:
-    """Add the daemon defined by `legion-attach-daemon` or one of its smart variants."""
-    if row.kind == LEGION_SMART:
-        name, rest = split_name(option.value, "a pidfile and a command")
-        daemons.add_smart(option.replace(value=rest), daemonize=bool(row.field), legion=name)
-    else:
-        name, command = split_name(option.value, "a command")
-        daemons.add_command(option.replace(value=command), control=False, legion=name)
-
-
-def split_name(value: str, expected: str) -> tuple[str, str]:
-    """Split a value into the legion name and the remainder.
-
-    Raises:
-        ValueError: The remainder, described by `expected`, is missing.
-    """
-    name, _, rest = value.strip().partition(" ")
-    if not rest.strip():
-        raise ValueError(f"expected a legion name followed by {expected}")
-    return name, rest.strip()
 
 
 def margin(tolerance: Ns) -> Ns:
@@ -171,7 +148,7 @@ class LegionBuilder:
         else:
             if name == "legion-nopreempt" and " " not in value:
                 option = option.replace(value=f"{value} true")
-            split_name(option.value, "a value")
+            split_legion(option.value, "a value")
             self._deferred.append((name, option))
 
     # Legion definitions.
@@ -322,7 +299,7 @@ class LegionBuilder:
         """Validate the collected legions and add them to `spec`."""
         spec = self._drop_crons(spec)
         for name, option in self._deferred:
-            legion, rest = split_name(option.value, "a value")
+            legion, rest = split_legion(option.value, "a value")
             if legion not in self._legions:
                 if legion not in self._invalid:
                     self._error(option.origin, f"unknown legion {legion}", self._suggest(legion))

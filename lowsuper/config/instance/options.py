@@ -7,293 +7,352 @@ that lowsuper ignores or rejects (`config.advice.uwsgi_options`). Any other key 
 from __future__ import annotations
 
 from lowsuper.config import values
+from lowsuper.config.daemon.keys import parse_lifecycle, parse_timeout
+from lowsuper.config.instance.parsers import (
+    parse_directory,
+    parse_env,
+    parse_envdir,
+    parse_kill_domain,
+    parse_list_item,
+    parse_log_date,
+    parse_log_format,
+    parse_log_prefix,
+    parse_seconds,
+    parse_spaced_prefix,
+    parse_text,
+    parse_unenv,
+)
+from lowsuper.config.values import lazy
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import parse_bool, parse_duration, parse_mode
 
-# Option kinds. `config.handlers` maps each kind to a handler.
-FLAG = "flag"  # a bool field
-TEXT = "text"  # a non-empty string field
-DIRECTORY = "directory"  # a field with an absolute path
-MODE = "mode"
-DURATION = "duration"
-COMMANDS = "commands"  # as TEXTS; see `core.spec.lifecycle`
-TEXTS = "texts"  # appended to a tuple field
-EXEC_HOOK = "exec-hook"  # for this and the next three kinds, `field` is the phase
-HOOK = "hook"
-MOUNT_HOOK = "mount-hook"
-UMOUNT_HOOK = "umount-hook"
-TOUCH_HOOK = "touch-hook"
-TOUCH_EXEC = "touch-exec"
-ENV = "env"
-UNENV = "unenv"
-ENVDIR = "envdir"
-DAEMON = "daemon"  # `field` is "control", or ""
-DAEMON2 = "daemon2"
-SMART = "smart"  # `field` is "daemonize", or ""
-LOG_DATE = "log-date"
-LOG_PREFIX = "log-prefix"  # a boolean; uWSGI's string form is ignored
-LOG = "log"  # `field` selects the parser in `config.daemon.logs`
-NAME = "name"
-PREFIX = "prefix"  # a string with a space appended
-KILL_DOMAIN = "kill-domain"
-CONTROL = "control"  # `field` selects the parser in `control`
-CAPS = "caps"
-NAMESPACE = "namespace"  # from here to JAIL_FLAG, parsed by `jail`
-CHROOT = "chroot"
-PIVOT = "pivot"
-UNSHARE = "unshare"
-SETNS = "setns"
-SETNS_SOCKET = "setns-socket"
-SETNS_SKIP = "setns-skip"
-KEEP_MOUNT = "keep"
-SECCOMP = "seccomp"
-JAIL_FLAG = "jail-flag"
-USERS = "users"  # a boolean or an ID range
-NETWORK = "network"  # a boolean or a network namespace to join
-LINK = "link"
-STATS = "stats"  # an address
-STATS_MODE = "stats-mode"
-CGROUP = "cgroup"  # parsed by `config.daemon.cgroups`
-LEGION = "legion"  # parsed by `legion`
-LEGION_DAEMON = "legion-daemon"  # `field` as for DAEMON
-LEGION_SMART = "legion-smart"  # `field` as for SMART
-CRON = "cron"  # `field` selects the syntax variant
-ACCEPTED = "accepted"  # accepted, but the behavior is always enabled
-HOOK_SHORTHAND = "hook-shorthand"  # shorthand for a hook; `field` is the phase and the handler
-WAIT = "wait"  # `field` is the type of object to wait for
-WAIT_TIMEOUT = "wait-timeout"  # `field` is "interface" or "fs"
-LIMIT = "limit"  # a limit for all daemons; `field` is the resource
-LOG_FILE = "log-file"  # log file permissions; `field` is "chmod" or "chown"
-LOGGER = "logger"  # uWSGI's alternative to logto
-BINSH = "binsh"
-JAILED = "jailed"
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any, Final, Literal, TypeAlias
+
+    Target: TypeAlias = Literal[
+        "spec",
+        "title",
+        "log",
+        "daemon",
+        "cron",
+        "hook",
+        "jail",
+        "cgroup",
+        "legion",
+        "limit",
+        "compat",
+    ]
+
+# What receives the value of an option, and what `field` means to it; see `config.handlers`.
+SPEC: Final = "spec"  # a field of MasterSpec; without a field, the value is only checked
+TITLE: Final = "title"  # a field of MasterSpec that implies `auto-procname`
+DEFAULT_LOG: Final = "log"  # the daemons that have no `log` key
+DAEMON: Final = "daemon"  # a new daemon; `field` is the syntax of the value
+CRON: Final = "cron"  # a new scheduled daemon
+HOOK: Final = "hook"  # a new hook; `field` is the phase
+JAIL: Final = "jail"  # `jail`, which parses its options together
+CGROUP: Final = "cgroup"  # `config.daemon.cgroups`, likewise
+LEGION: Final = "legion"  # `legion`, likewise
+LIMIT: Final = "limit"  # a limit for all daemons; `field` is the resource
+COMPAT: Final = "compat"  # `uwsgi_compat`
+
 IGNORE = "ignore-options"
+
+_HOOK_ORDER = ("hook", "mount", "umount", "exec", "shorthand", "hook-touch", "touch-exec")
+"""The order in which hooks run within a phase, as in uWSGI."""
 
 
 class OptionDefinition(Record):
     """The declaration of a master option. Its description is in the manual."""
 
     names: tuple[str, ...]  # the canonical name, then its aliases
-    kind: str  # selects the handler in `config.handlers`
-    field: str  # a field of MasterSpec, or an argument for the handler
+    parse: Callable[[str], Any]  # raises ValueError; the type of the result suits `target`
+    field: str  # where `target` stores the value
     value_type: str  # see `config.values`
+    target: Target = SPEC
+    adds: bool = False  # the field is a tuple, and each occurrence appends to it
     short: str = ""  # the short command-line option
+    rank: int = 0  # hooks with a lower rank run first
+
+    @property
+    def is_flag(self) -> bool:
+        """Whether the option takes no argument on the command line."""
+        return self.value_type == values.BOOLEAN and self.target != JAIL
+
+    @property
+    def names_legion(self) -> bool:
+        """Whether the value starts with the name of a legion."""
+        return self.value_type.startswith("LEGION ")
 
 
-def _row(names: str, kind: str, field: str, value_type: str, short: str = "") -> OptionDefinition:
-    return OptionDefinition(tuple(names.split()), kind, field, value_type, short)
+def _row(
+    names: str,
+    parse: Callable[[str], object],
+    field: str,
+    value_type: str,
+    target: Target = SPEC,
+    *,
+    adds: bool = False,
+    short: str = "",
+) -> OptionDefinition:
+    return OptionDefinition(tuple(names.split()), parse, field, value_type, target, adds, short)
 
 
-def _hook_rows(phase: str, *, mounts: bool = True) -> tuple[OptionDefinition, ...]:
-    """Define the exec-PHASE and hook-PHASE options and, with `mounts`, [u]mount-PHASE."""
-    rows = (
-        _row(f"exec-{phase}", EXEC_HOOK, phase, values.COMMAND),
-        _row(f"hook-{phase}", HOOK, phase, "HANDLER:ARGUMENTS"),
-        _row(f"mount-{phase}", MOUNT_HOOK, phase, "FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]"),
-        _row(f"umount-{phase}", UMOUNT_HOOK, phase, "DIRECTORY [FLAGS]"),
-    )
-    return rows if mounts else rows[:2]
+def _hook(names: str, parser: str, phase: str, value_type: str, order: str) -> OptionDefinition:
+    """Declare a hook option that `hooks.read_<parser>` parses."""
+    row = _row(names, lazy(f"instance.hooks.read_{parser}"), phase, value_type, HOOK)
+    return row.replace(rank=_HOOK_ORDER.index(order))
+
+
+def _hook_rows(phase: str, *, mounts: bool = True) -> list[OptionDefinition]:
+    """Declare the exec-PHASE and hook-PHASE options and, with `mounts`, [u]mount-PHASE."""
+    forms = {"exec": values.COMMAND, "hook": "HANDLER:ARGUMENTS"}
+    if mounts:
+        forms |= {"mount": "FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]", "umount": "DIRECTORY [FLAGS]"}
+    return [_hook(f"{form}-{phase}", form, phase, syntax, form) for form, syntax in forms.items()]
 
 
 OPTIONS = (
-    _row("attach-daemon", DAEMON, "", values.COMMAND),
-    _row("attach-control-daemon", DAEMON, "control", values.COMMAND),
-    _row("attach-daemon2", DAEMON2, "", "KEY=VALUE,..."),
-    _row("smart-attach-daemon", SMART, "", "PIDFILE[,FREQ] COMMAND"),
-    _row("smart-attach-daemon2", SMART, "daemonize", "PIDFILE[,FREQ] COMMAND"),
-    _row("daemons-honour-stdin", FLAG, "daemons_honour_stdin", values.BOOLEAN),
-    _row("honour-stdin", ACCEPTED, "", values.BOOLEAN),
-    _row("env", ENV, "", "NAME=VALUE"),
-    _row("run-env", TEXTS, "exports", "NAME=VALUE"),
-    _row("unenv", UNENV, "", "VARIABLE"),
-    _row("envdir", ENVDIR, "", values.DIRECTORY),
-    _row("chdir", TEXT, "chdir", values.DIRECTORY),
-    _row("umask", MODE, "umask", values.MODE),
-    _row("uid", TEXT, "user", values.USER),
-    _row("gid", TEXT, "group", values.GROUP),
-    _row("add-gid", TEXTS, "add_groups", values.GROUP),
-    _row("no-initgroups", FLAG, "no_initgroups", values.BOOLEAN),
-    _row("cap", CAPS, "caps", "CAPABILITY,...|none"),
-    _row("keep-caps", ACCEPTED, "", values.BOOLEAN),
-    _row("drop-after-init drop-after-apps", ACCEPTED, "", values.BOOLEAN),
-    _row("master-as-root", FLAG, "master_as_root", values.BOOLEAN),
-    _row("max-fd", LIMIT, "nofile", values.INTEGER),
-    _row("limit-nproc", LIMIT, "nproc", values.INTEGER),
-    _row("limit-as", LIMIT, "as", values.SIZE),
-    _row("prio", LIMIT, "nice", values.INTEGER),
-    _row("reload-mercy", DURATION, "reload_mercy", values.TIME),
-    _row("die-on-term", FLAG, "die_on_term", values.BOOLEAN),
-    _row("exit-on-reload", FLAG, "exit_on_reload", values.BOOLEAN),
-    _row("on-failure", COMMANDS, "on_failure", values.COMMAND),
-    _row("exit-when-done", FLAG, "exit_when_done", values.BOOLEAN),
-    _row("pidfile", TEXT, "pidfile", values.PATH),
-    _row("pidfile2", TEXT, "pidfile2", values.PATH),
-    _row("safe-pidfile safe-pidfile2", TEXT, "safe_pidfile", values.PATH),
-    _row("state-dir", DIRECTORY, "state_dir", values.DIRECTORY),
-    _row("runtime-dir", DIRECTORY, "runtime_dir", values.DIRECTORY),
-    _row("control-socket", CONTROL, "control_socket", "PATH|none"),
-    _row("control-mode", MODE, "control_mode", values.MODE),
-    _row("control-owner", CONTROL, "control_owner", "USER[:GROUP]"),
-    _row("control-allow", CONTROL, "control_allow", "USER|@GROUP REQUEST,..."),
-    _row("daemonize", TEXT, "daemonize", values.PATH, "d"),
-    _row("daemonize2", TEXT, "daemonize2", values.PATH),
-    _row("logto", TEXT, "logto", values.PATH),
-    _row("logto2", TEXT, "logto2", values.PATH),
-    _row("logger", LOGGER, "", "file:PATH"),
-    _row("logfile-chmod", LOG_FILE, "chmod", values.MODE),
-    _row("logfile-chown", LOG_FILE, "chown", values.BOOLEAN),
-    _row("log", LOG, "", "PATH|stdout|stderr|null|ring[:SIZE]"),
-    _row("log-maxsize", LOG, "log_maxsize", values.SIZE),
-    _row("log-max-age", LOG, "log_max_age", values.TIME),
-    _row("log-backups", LOG, "log_backups", values.INTEGER),
-    _row("log-backupname", LOG, "log_backupname", values.PATH),
-    _row("log-format", LOG, "log_format", "text|json"),
-    _row("touch-logrotate", TEXTS, "touch_logrotate", values.PATH),
-    _row("touch-logreopen", TEXTS, "touch_logreopen", values.PATH),
-    _row("log-reopen", ACCEPTED, "", values.BOOLEAN),
-    _row("log-date logdate", LOG_DATE, "log_date", "BOOLEAN|FORMAT"),
-    _row("log-prefix", LOG_PREFIX, "log_prefix", values.BOOLEAN),
-    _row("touch-reload fs-reload fs-brutal-reload", TEXTS, "touch_reload", values.PATH),
-    _row("touch-settle", DURATION, "touch_settle", values.TIME),
-    _row("procname-master procname", TEXT, "procname_master", "TITLE"),
-    _row("auto-procname", FLAG, "auto_procname", values.BOOLEAN),
-    _row("procname-prefix", TEXT, "procname_prefix", "PREFIX"),
-    _row("procname-prefix-spaced", PREFIX, "procname_prefix", "PREFIX"),
-    _row("procname-append", TEXT, "procname_append", "SUFFIX"),
-    _row("vacuum", FLAG, "vacuum", values.BOOLEAN),
-    _row("master", ACCEPTED, "", values.BOOLEAN, "M"),
-    _row("master-fifo", TEXTS, "master_fifo", values.PATH),
-    _row("touch-exec", TOUCH_EXEC, "touch", "PATH COMMAND"),
-    _row("print iprint", HOOK_SHORTHAND, "asap print", "MESSAGE"),
+    _row("attach-daemon", str, "command", values.COMMAND, DAEMON),
+    _row("attach-control-daemon", str, "control", values.COMMAND, DAEMON),
+    _row("attach-daemon2", str, "items", "KEY=VALUE,...", DAEMON),
+    _row("smart-attach-daemon", str, "pidfile", "PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row("smart-attach-daemon2", str, "daemonize", "PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row("daemons-honour-stdin", parse_bool, "daemons_honour_stdin", values.BOOLEAN),
+    _row("honour-stdin", parse_bool, "", values.BOOLEAN),
+    _row("env", parse_env, "env", "NAME=VALUE", adds=True),
+    _row("run-env", parse_list_item, "exports", "NAME=VALUE", adds=True),
+    _row("unenv", parse_unenv, "env", "VARIABLE", adds=True),
+    _row("envdir", parse_envdir, "envdir", values.DIRECTORY, adds=True),
+    _row("chdir", parse_text, "chdir", values.DIRECTORY),
+    _row("umask", parse_mode, "umask", values.MODE),
+    _row("uid", parse_text, "user", values.USER),
+    _row("gid", parse_text, "group", values.GROUP),
+    _row("add-gid", parse_list_item, "add_groups", values.GROUP, adds=True),
+    _row("no-initgroups", parse_bool, "no_initgroups", values.BOOLEAN),
+    _row("cap", lazy("daemon.isolation.parse_master_caps"), "caps", "CAPABILITY,...|none"),
+    _row("keep-caps", parse_bool, "", values.BOOLEAN),
+    _row("drop-after-init drop-after-apps", parse_bool, "", values.BOOLEAN),
+    _row("master-as-root", parse_bool, "master_as_root", values.BOOLEAN),
+    _row(
+        "max-fd",
+        lazy("instance.uwsgi_compat.parse_limit", "nofile"),
+        "nofile",
+        values.INTEGER,
+        LIMIT,
+    ),
+    _row(
+        "limit-nproc",
+        lazy("instance.uwsgi_compat.parse_limit", "nproc"),
+        "nproc",
+        values.INTEGER,
+        LIMIT,
+    ),
+    _row("limit-as", lazy("instance.uwsgi_compat.parse_limit", "as"), "as", values.SIZE, LIMIT),
+    _row("prio", lazy("instance.uwsgi_compat.parse_limit", "nice"), "nice", values.INTEGER, LIMIT),
+    _row("reload-mercy", parse_duration, "reload_mercy", values.TIME),
+    _row("die-on-term", parse_bool, "die_on_term", values.BOOLEAN),
+    _row("exit-on-reload", parse_bool, "exit_on_reload", values.BOOLEAN),
+    _row("on-failure", parse_lifecycle, "on_failure", values.COMMAND, adds=True),
+    _row("exit-when-done", parse_bool, "exit_when_done", values.BOOLEAN),
+    _row("pidfile", parse_text, "pidfile", values.PATH),
+    _row("pidfile2", parse_text, "pidfile2", values.PATH),
+    _row("safe-pidfile safe-pidfile2", parse_text, "safe_pidfile", values.PATH),
+    _row("state-dir", parse_directory, "state_dir", values.DIRECTORY),
+    _row("runtime-dir", parse_directory, "runtime_dir", values.DIRECTORY),
+    _row("control-socket", lazy("instance.control.parse_socket"), "control_socket", "PATH|none"),
+    _row("control-mode", parse_mode, "control_mode", values.MODE),
+    _row("control-owner", lazy("instance.control.parse_owner"), "control_owner", "USER[:GROUP]"),
+    _row(
+        "control-allow",
+        lazy("instance.control.parse_rules"),
+        "control_allow",
+        "USER|@GROUP REQUEST,...",
+        adds=True,
+    ),
+    _row("daemonize", parse_text, "daemonize", values.PATH, short="d"),
+    _row("daemonize2", parse_text, "daemonize2", values.PATH),
+    _row("logto", parse_text, "logto", values.PATH),
+    _row("logto2", parse_text, "logto2", values.PATH),
+    _row("logger", str, "logger", "file:PATH", COMPAT),
+    _row("logfile-chmod", parse_mode, "chmod", values.MODE, COMPAT),
+    _row("logfile-chown", parse_bool, "chown", values.BOOLEAN, COMPAT),
+    _row("log", str, "", "PATH|stdout|stderr|null|ring[:SIZE]", DEFAULT_LOG),
+    _row("log-maxsize", lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
+    _row("log-max-age", parse_timeout, "log_max_age", values.TIME),
+    _row("log-backups", lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER),
+    _row("log-backupname", lazy("daemon.logs.parse_backup_name"), "log_backupname", values.PATH),
+    _row("log-format", parse_log_format, "log_format", "text|json"),
+    _row("touch-logrotate", parse_list_item, "touch_logrotate", values.PATH, adds=True),
+    _row("touch-logreopen", parse_list_item, "touch_logreopen", values.PATH, adds=True),
+    _row("log-reopen", parse_bool, "", values.BOOLEAN),
+    _row("log-date logdate", parse_log_date, "log_date", "BOOLEAN|FORMAT"),
+    _row("log-prefix", parse_log_prefix, "log_prefix", values.BOOLEAN),
+    _row(
+        "touch-reload fs-reload fs-brutal-reload",
+        parse_list_item,
+        "touch_reload",
+        values.PATH,
+        adds=True,
+    ),
+    _row("touch-settle", parse_duration, "touch_settle", values.TIME),
+    _row("procname-master procname", parse_text, "procname_master", "TITLE", TITLE),
+    _row("auto-procname", parse_bool, "auto_procname", values.BOOLEAN),
+    _row("procname-prefix", parse_text, "procname_prefix", "PREFIX", TITLE),
+    _row("procname-prefix-spaced", parse_spaced_prefix, "procname_prefix", "PREFIX", TITLE),
+    _row("procname-append", parse_text, "procname_append", "SUFFIX", TITLE),
+    _row("vacuum", parse_bool, "vacuum", values.BOOLEAN),
+    _row("master", parse_bool, "", values.BOOLEAN, short="M"),
+    _row("master-fifo", parse_list_item, "master_fifo", values.PATH, adds=True),
+    _hook("touch-exec", "touch_exec", "touch", "PATH COMMAND", "touch-exec"),
+    _hook("print iprint", "print", "asap", "MESSAGE", "shorthand"),
     *_hook_rows("asap"),
     *_hook_rows("pre-jail"),
     *_hook_rows("post-jail"),
     *_hook_rows("in-jail"),
-    _row("jailed", JAILED, "", values.BOOLEAN),
+    _row("jailed", str, "jailed", values.BOOLEAN, COMPAT),
     _row(
         "wait-for-interface wait-for-iface wait-interface wait-iface",
-        WAIT,
+        str,
         "interface",
         "INTERFACE",
+        COMPAT,
     ),
-    _row("wait-for-fs", WAIT, "fs", values.PATH),
-    _row("wait-for-file", WAIT, "file", values.PATH),
-    _row("wait-for-dir", WAIT, "dir", values.DIRECTORY),
-    _row("wait-for-mountpoint", WAIT, "mountpoint", values.DIRECTORY),
+    _row("wait-for-fs", str, "fs", values.PATH, COMPAT),
+    _row("wait-for-file", str, "file", values.PATH, COMPAT),
+    _row("wait-for-dir", str, "dir", values.DIRECTORY, COMPAT),
+    _row("wait-for-mountpoint", str, "mountpoint", values.DIRECTORY, COMPAT),
     _row(
         "wait-for-interface-timeout wait-for-iface-timeout wait-interface-timeout"
         " wait-iface-timeout",
-        WAIT_TIMEOUT,
-        "interface",
+        parse_duration,
+        "interface_timeout",
         values.TIME,
+        COMPAT,
     ),
-    _row("wait-for-fs-timeout", WAIT_TIMEOUT, "fs", values.TIME),
+    _row("wait-for-fs-timeout", parse_duration, "fs_timeout", values.TIME, COMPAT),
     *_hook_rows("as-root"),
-    _row("file-write", HOOK_SHORTHAND, "as-root writen", "PATH=LINE"),
+    _hook("file-write", "file_write", "as-root", "PATH=LINE", "shorthand"),
     *_hook_rows("as-user", mounts=False),
-    _row("chdir2", HOOK_SHORTHAND, "as-user chdir", values.DIRECTORY),
-    _row("hook-master-start", HOOK_SHORTHAND, "as-user", "HANDLER:ARGUMENTS"),
+    _hook("chdir2", "chdir", "as-user", values.DIRECTORY, "shorthand"),
+    _hook("hook-master-start", "hook", "as-user", "HANDLER:ARGUMENTS", "shorthand"),
     *_hook_rows("as-user-atexit", mounts=False),
-    _row("hook-touch", TOUCH_HOOK, "touch", "PATH HANDLER:ARGUMENTS"),
-    _row("instance", NAME, "name", values.NAME),
-    _row("namespace ns", NAMESPACE, "namespace", "DIRECTORY[:HOSTNAME]"),
+    _hook("hook-touch", "touch_hook", "touch", "PATH HANDLER:ARGUMENTS", "hook-touch"),
+    _row("instance", values.parse_name, "name", values.NAME),
+    _row("namespace ns", str, "namespace", "DIRECTORY[:HOSTNAME]", JAIL),
     _row(
-        "namespace-keep-mount", KEEP_MOUNT, "keeps", "[ro:][optional:][mapped:]SOURCE[:TARGET[:ro]]"
+        "namespace-keep-mount", str, "keeps", "[ro:][optional:][mapped:]SOURCE[:TARGET[:ro]]", JAIL
     ),
-    _row("namespace-standard-mounts", JAIL_FLAG, "standard_mounts", values.BOOLEAN),
-    _row("namespace-readonly", JAIL_FLAG, "read_only", values.BOOLEAN),
-    _row("namespace-tmpfs", KEEP_MOUNT, "tmpfs", values.DIRECTORY),
-    _row("namespace-image", NAMESPACE, "image", "REFERENCE"),
-    _row("image-dir", DIRECTORY, "image_dir", values.DIRECTORY),
-    _row("namespace-hide-mounts", JAIL_FLAG, "hides_mounts", values.BOOLEAN),
-    _row("namespace-net ns-net", NETWORK, "net", "BOOLEAN|NAME|PATH"),
-    _row("namespace-publish", LINK, "published", "[ADDRESS:]HOSTPORT:PORT[/udp]"),
-    _row("namespace-net-link", LINK, "links", "veth|macvlan:INTERFACE[,KEY=VALUE...]"),
-    _row("namespace-overlay", JAIL_FLAG, "overlay", values.BOOLEAN),
-    _row("namespace-seccomp", SECCOMP, "seccomp", "off|default|strict|PATH"),
-    _row("namespace-user", USERS, "users", "BOOLEAN|BASE[:COUNT]"),
-    _row("chroot", CHROOT, "chroot", values.DIRECTORY),
-    _row("pivot-root", PIVOT, "pivot-root", "NEW_ROOT [OLD_ROOT]"),
-    _row("unshare", UNSHARE, "unshare", "NAMESPACE,..."),
-    _row("unshare2", UNSHARE, "unshare2", "NAMESPACE,..."),
-    _row("cgroup", CGROUP, "cgroup", values.DIRECTORY),
-    _row("cgroup-opt", CGROUP, "cgroup_settings", "FILE=VALUE"),
-    _row("cgroup-dir-mode", CGROUP, "cgroup_mode", values.MODE),
-    _row("setns", SETNS, "setns", values.PATH),
-    _row("setns-socket", SETNS_SOCKET, "setns_socket", values.PATH),
-    _row("setns-socket-skip setns-skip", SETNS_SKIP, "setns_skip", "NAMESPACE,..."),
-    _row("setns-preopen", ACCEPTED, "", values.BOOLEAN),
-    _row("stats stats-server", STATS, "stats", values.ADDRESS),
-    _row("stats-http", FLAG, "stats_http", values.BOOLEAN),
-    _row("stats-minified stats-min", FLAG, "stats_minified", values.BOOLEAN),
-    _row("stats-no-cores", ACCEPTED, "", values.BOOLEAN),
-    _row("stats-no-metrics", ACCEPTED, "", values.BOOLEAN),
-    _row("metrics", STATS, "metrics", values.ADDRESS),
-    _row("chmod-socket chmod", STATS_MODE, "socket_mode", values.MODE),
-    _row("legion", LEGION, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]"),
-    _row("legion-mcast", LEGION, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]"),
-    _row("legion-node", LEGION, "", "LEGION ADDRESS"),
-    _row("legion-link", LEGION, "", "LEGION INTERFACE"),
-    _row("legion-secret-next", LEGION, "", "LEGION CIPHER:SECRET [IV]"),
-    _row("legion-nopreempt", LEGION, "", "LEGION [BOOLEAN]"),
-    _row("legion-quorum", LEGION, "", "LEGION COUNT"),
-    _row("legion-freq", LEGION, "", values.TIME),
-    _row("legion-tolerance", LEGION, "", values.TIME),
-    _row("legion-skew-tolerance", LEGION, "", values.TIME),
-    _row("legion-death-on-lord-error", LEGION, "", values.TIME),
-    _row("legion-scroll", LEGION, "", "LEGION STRING"),
-    _row("legion-scroll-max-size", LEGION, "", values.INTEGER),
-    _row("legion-scroll-list-max-size", LEGION, "", values.INTEGER),
-    _row("legion-setup", LEGION, "", "LEGION ACTION"),
-    _row("legion-join", LEGION, "", "LEGION ACTION"),
-    _row("legion-lord", LEGION, "", "LEGION ACTION"),
-    _row("legion-unlord", LEGION, "", "LEGION ACTION"),
-    _row("legion-death", LEGION, "", "LEGION ACTION"),
-    _row("legion-node-joined", LEGION, "", "LEGION ACTION"),
-    _row("legion-node-left", LEGION, "", "LEGION ACTION"),
-    _row("legion-attach-daemon", LEGION_DAEMON, "", "LEGION COMMAND"),
-    _row("legion-smart-attach-daemon", LEGION_SMART, "", "LEGION PIDFILE[,FREQ] COMMAND"),
-    _row("legion-smart-attach-daemon2", LEGION_SMART, "daemonize", "LEGION PIDFILE[,FREQ] COMMAND"),
-    _row("cron", CRON, "", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
-    _row("unique-cron", CRON, "unique", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
-    _row("cron2", CRON, "keys", "[KEY=VALUE,...] COMMAND"),
-    _row("legion-cron cron-legion", CRON, "legion", "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+    _row("namespace-standard-mounts", str, "standard_mounts", values.BOOLEAN, JAIL),
+    _row("namespace-readonly", str, "read_only", values.BOOLEAN, JAIL),
+    _row("namespace-tmpfs", str, "tmpfs", values.DIRECTORY, JAIL),
+    _row("namespace-image", str, "image", "REFERENCE", JAIL),
+    _row("image-dir", parse_directory, "image_dir", values.DIRECTORY),
+    _row("namespace-hide-mounts", str, "hides_mounts", values.BOOLEAN, JAIL),
+    _row("namespace-net ns-net", str, "net", "BOOLEAN|NAME|PATH", JAIL),
+    _row("namespace-publish", str, "published", "[ADDRESS:]HOSTPORT:PORT[/udp]", JAIL),
+    _row("namespace-net-link", str, "links", "veth|macvlan:INTERFACE[,KEY=VALUE...]", JAIL),
+    _row("namespace-overlay", str, "overlay", values.BOOLEAN, JAIL),
+    _row("namespace-seccomp", str, "seccomp", "off|default|strict|PATH", JAIL),
+    _row("namespace-user", str, "users", "BOOLEAN|BASE[:COUNT]", JAIL),
+    _row("chroot", str, "chroot", values.DIRECTORY, JAIL),
+    _row("pivot-root", str, "pivot-root", "NEW_ROOT [OLD_ROOT]", JAIL),
+    _row("unshare", str, "unshare", "NAMESPACE,...", JAIL),
+    _row("unshare2", str, "unshare2", "NAMESPACE,...", JAIL),
+    _row("cgroup", str, "cgroup", values.DIRECTORY, CGROUP),
+    _row("cgroup-opt", str, "cgroup_settings", "FILE=VALUE", CGROUP),
+    _row("cgroup-dir-mode", str, "cgroup_mode", values.MODE, CGROUP),
+    _row("setns", str, "setns", values.PATH, JAIL),
+    _row("setns-socket", lazy("instance.jail.parse_socket"), "setns_socket", values.PATH),
+    _row(
+        "setns-socket-skip setns-skip",
+        lazy("instance.jail.parse_skip"),
+        "setns_skip",
+        "NAMESPACE,...",
+        adds=True,
+    ),
+    _row("setns-preopen", parse_bool, "", values.BOOLEAN),
+    _row("stats stats-server", lazy("instance.stats.parse_endpoint"), "stats", values.ADDRESS),
+    _row("stats-http", parse_bool, "stats_http", values.BOOLEAN),
+    _row("stats-minified stats-min", parse_bool, "stats_minified", values.BOOLEAN),
+    _row("stats-no-cores", parse_bool, "", values.BOOLEAN),
+    _row("stats-no-metrics", parse_bool, "", values.BOOLEAN),
+    _row("metrics", lazy("instance.stats.parse_endpoint"), "metrics", values.ADDRESS),
+    _row(
+        "chmod-socket chmod", lazy("instance.stats.parse_socket_mode"), "socket_mode", values.MODE
+    ),
+    _row("legion", str, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]", LEGION),
+    _row("legion-mcast", str, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]", LEGION),
+    _row("legion-node", str, "", "LEGION ADDRESS", LEGION),
+    _row("legion-link", str, "", "LEGION INTERFACE", LEGION),
+    _row("legion-secret-next", str, "", "LEGION CIPHER:SECRET [IV]", LEGION),
+    _row("legion-nopreempt", str, "", "LEGION [BOOLEAN]", LEGION),
+    _row("legion-quorum", str, "", "LEGION COUNT", LEGION),
+    _row("legion-freq", str, "", values.TIME, LEGION),
+    _row("legion-tolerance", str, "", values.TIME, LEGION),
+    _row("legion-skew-tolerance", str, "", values.TIME, LEGION),
+    _row("legion-death-on-lord-error", str, "", values.TIME, LEGION),
+    _row("legion-scroll", str, "", "LEGION STRING", LEGION),
+    _row("legion-scroll-max-size", str, "", values.INTEGER, LEGION),
+    _row("legion-scroll-list-max-size", str, "", values.INTEGER, LEGION),
+    _row("legion-setup", str, "", "LEGION ACTION", LEGION),
+    _row("legion-join", str, "", "LEGION ACTION", LEGION),
+    _row("legion-lord", str, "", "LEGION ACTION", LEGION),
+    _row("legion-unlord", str, "", "LEGION ACTION", LEGION),
+    _row("legion-death", str, "", "LEGION ACTION", LEGION),
+    _row("legion-node-joined", str, "", "LEGION ACTION", LEGION),
+    _row("legion-node-left", str, "", "LEGION ACTION", LEGION),
+    _row("legion-attach-daemon", str, "command", "LEGION COMMAND", DAEMON),
+    _row("legion-smart-attach-daemon", str, "pidfile", "LEGION PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row("legion-smart-attach-daemon2", str, "daemonize", "LEGION PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row("cron", lazy("daemon.cron.read", ""), "", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND", CRON),
+    _row(
+        "unique-cron",
+        lazy("daemon.cron.read", "unique"),
+        "",
+        "MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
+        CRON,
+    ),
+    _row("cron2", lazy("daemon.cron.read", "keys"), "", "[KEY=VALUE,...] COMMAND", CRON),
+    _row(
+        "legion-cron cron-legion",
+        lazy("daemon.cron.read", "legion"),
+        "",
+        "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
+        CRON,
+    ),
     _row(
         "unique-legion-cron unique-cron-legion",
-        CRON,
-        "legion",
+        lazy("daemon.cron.read", "legion"),
+        "",
         "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
+        CRON,
     ),
-    _row("cron-harakiri", CRON, "harakiri", "SECONDS"),
-    _row("legion-etcd", LEGION, "", "LEGION URL[,URL...] [TTL]"),
-    _row("legion-etcd-valor", LEGION, "", "LEGION VALOR"),
-    _row("legion-etcd-ca", LEGION, "", "LEGION PATH"),
-    _row("legion-etcd-cert", LEGION, "", "LEGION PATH"),
-    _row("legion-etcd-key", LEGION, "", "LEGION PATH"),
-    _row("legion-etcd-user", LEGION, "", "LEGION USER:PASSWORD"),
-    _row("legion-user", TEXT, "legion_user", values.USER),
-    _row("multicast-ttl", LEGION, "", values.INTEGER),
-    _row("kill-domain", KILL_DOMAIN, "kill_domain", "auto|cgroup|shim"),
-    _row("binsh", BINSH, "", values.PATH),
-    _row("ignore-options", IGNORE, "", values.NAMES),
+    _row("cron-harakiri", parse_seconds, "harakiri", "SECONDS", CRON),
+    _row("legion-etcd", str, "", "LEGION URL[,URL...] [TTL]", LEGION),
+    _row("legion-etcd-valor", str, "", "LEGION VALOR", LEGION),
+    _row("legion-etcd-ca", str, "", "LEGION PATH", LEGION),
+    _row("legion-etcd-cert", str, "", "LEGION PATH", LEGION),
+    _row("legion-etcd-key", str, "", "LEGION PATH", LEGION),
+    _row("legion-etcd-user", str, "", "LEGION USER:PASSWORD", LEGION),
+    _row("legion-user", parse_text, "legion_user", values.USER),
+    _row("multicast-ttl", str, "", values.INTEGER, LEGION),
+    _row("kill-domain", parse_kill_domain, "kill_domain", "auto|cgroup|shim"),
+    _row("binsh", str, "binsh", values.PATH, COMPAT),
+    _row("ignore-options", str, "", values.NAMES),
     _row(
         "re-fork re-fork-as-root re-fork-post-jail refork refork-as-root refork-post-jail",
-        ACCEPTED,
+        parse_bool,
         "",
         values.BOOLEAN,
     ),
 )
 """All master options that lowsuper implements."""
 
-HOOK_KINDS = (*(HOOK, MOUNT_HOOK, UMOUNT_HOOK, EXEC_HOOK, HOOK_SHORTHAND, TOUCH_HOOK, TOUCH_EXEC),)
-"""The hook kinds, in the order in which they run within a phase, as in uWSGI."""
-
-COMPAT_KINDS = (LIMIT, LOGGER, LOG_FILE, WAIT, WAIT_TIMEOUT, BINSH, JAILED)
-"""The option kinds handled by `uwsgi_compat`."""
-
-DAEMON_KINDS = frozenset((DAEMON, DAEMON2, SMART, LEGION_DAEMON, LEGION_SMART, CRON))
-FLAG_KINDS = frozenset((FLAG, ACCEPTED, JAILED, LOG_PREFIX))
-OPTIONAL_KINDS = frozenset((LOG_DATE, STATS_MODE))
-"""Option kinds with an optional argument, which must be attached, as in `-C666`."""
+_OPTIONAL_ARGUMENT = ("log-date", "chmod-socket")
+"""Options with an optional argument, which must be attached, as in `-C666`."""
 
 READER_OPTIONS = {
     "ini": True,
@@ -380,12 +439,13 @@ def explain_unsupported(name: str) -> tuple[str, str] | None:
 
 def ignored_category(name: str) -> str:
     """Return the `IGNORED_*` category of an ignored uWSGI option, otherwise ""."""
-    from lowsuper.config.advice.uwsgi_options import APPLICATION, CRON, LOCKS, LOGS
+    from lowsuper.config.advice.uwsgi_options import APPLICATION, LOCKS, LOGS
+    from lowsuper.config.advice.uwsgi_options import CRON as URL_CRON
 
     for kind, names in (
         (IGNORED_APPLICATION, APPLICATION),
         (IGNORED_LOG, LOGS),
-        (IGNORED_CRON, CRON),
+        (IGNORED_CRON, URL_CRON),
         (IGNORED_LOCK, LOCKS),
     ):
         if name in names or normalize(name) in names:
@@ -396,12 +456,12 @@ def ignored_category(name: str) -> str:
 def is_daemon(name: str) -> bool:
     """Return whether an option defines a daemon."""
     row = find_row(name)
-    return row is not None and row.kind in DAEMON_KINDS
+    return row is not None and row.target in (DAEMON, CRON)
 
 
 def needs_compat_warning(row: OptionDefinition, name: str) -> bool:
     """Return whether an option may be meant only for uWSGI and needs a startup warning."""
-    return row.kind in (LIMIT, LOG_FILE) or normalize(name).startswith("fs-")
+    return row.target == LIMIT or normalize(name).startswith(("logfile-", "fs-"))
 
 
 def is_option(name: str) -> bool:
@@ -429,9 +489,15 @@ def list_implemented() -> list[str]:
 
 def list_names() -> list[str]:
     """Return all known option names, with the implemented options first."""
-    from lowsuper.config.advice.uwsgi_options import APPLICATION, CRON, LOCKS, LOGS, UNSUPPORTED
+    from lowsuper.config.advice.uwsgi_options import APPLICATION, LOCKS, LOGS, UNSUPPORTED
+    from lowsuper.config.advice.uwsgi_options import CRON as URL_CRON
 
-    return [*list_implemented(), *UNSUPPORTED, *sorted(CRON | LOGS | LOCKS), *sorted(APPLICATION)]
+    return [
+        *list_implemented(),
+        *UNSUPPORTED,
+        *sorted(URL_CRON | LOGS | LOCKS),
+        *sorted(APPLICATION),
+    ]
 
 
 def find_short(letter: str) -> str:
@@ -448,20 +514,21 @@ _IGNORED_IF_EMPTY = frozenset(
     (
         *("add-gid", "touch-reload", "touch-logrotate", "touch-logreopen", "reload-mercy"),
         *("procname-master", "procname-prefix", "procname-append"),
-        *(EXEC_HOOK, TOUCH_EXEC, DAEMON, UNENV, STATS),
+        *("touch-exec", "attach-daemon", "attach-control-daemon", "unenv", "stats", "metrics"),
     )
 )
-"""Names and kinds of options for which uWSGI tolerates an empty value."""
+"""Options for which uWSGI tolerates an empty value, in addition to exec-PHASE."""
 
 
 def is_ignored_if_empty(row: OptionDefinition) -> bool:
     """Return whether an empty value, common in templated files, disables the option."""
-    return row.names[0] in _IGNORED_IF_EMPTY or row.kind in _IGNORED_IF_EMPTY
+    return row.names[0] in _IGNORED_IF_EMPTY or row.names[0].startswith("exec-")
 
 
-def is_flag(row: OptionDefinition) -> bool:
-    """Return whether an option is a boolean flag."""
-    return row.kind in FLAG_KINDS or row.names[0] == "logfile-chown"
+def takes_text(row: OptionDefinition) -> bool:
+    """Return whether an option accepts free-form text, such as a path or a user name."""
+    parsers = (parse_text, parse_list_item, parse_directory, parse_env, parse_envdir)
+    return row.target == SPEC and row.parse in parsers
 
 
 def takes_argument(name: str) -> bool:
@@ -470,7 +537,7 @@ def takes_argument(name: str) -> bool:
 
     row = find_row(name)
     if row is not None:
-        return not is_flag(row) and row.kind not in OPTIONAL_KINDS
+        return not row.is_flag and row.names[0] not in _OPTIONAL_ARGUMENT
     if name in WITHOUT_ARGUMENT:
         return False
     name = normalize(name)
@@ -480,7 +547,7 @@ def takes_argument(name: str) -> bool:
 def may_take_argument(name: str) -> bool:
     """Return whether a short option accepts an optional attached argument."""
     row = find_row(name)
-    return row is not None and row.kind in OPTIONAL_KINDS
+    return row is not None and row.names[0] in _OPTIONAL_ARGUMENT
 
 
 def find_by_prefix(prefix: str) -> list[str]:

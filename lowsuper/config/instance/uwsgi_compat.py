@@ -10,10 +10,7 @@ from lowsuper.config.instance import options
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import (
     SECOND,
-    parse_bool,
-    parse_duration,
     parse_int,
-    parse_mode,
     parse_size,
 )
 from lowsuper.core.spec.hook import Exec
@@ -63,7 +60,7 @@ class UwsgiCompatOptions:
 
     def is_ignored(self, row: OptionDefinition) -> bool:
         """Return whether an option is disabled by, or is itself, `ignore-options`."""
-        return row.kind == options.IGNORE or (
+        return row.names[0] == options.IGNORE or (
             self._ignored is not None and row.names[0] in self._ignored
         )
 
@@ -73,24 +70,22 @@ class UwsgiCompatOptions:
 
     def add_option(self, row: OptionDefinition, option: Option) -> None:
         """Record a compatibility option; raise ValueError if its value is invalid."""
-        match row.kind:
-            case options.LIMIT:
-                self._add_limit(row.field, option)
-            case options.LOG_FILE:
-                if row.field == "chmod":
-                    parse_mode(option.value)
-                if row.field == "chmod" or parse_bool(option.value):
+        value = row.parse(option.value)
+        match row.field:
+            case "chmod" | "chown":
+                if value is not False:
                     self._log_file[row.field] = option
-            case options.LOGGER:
+            case "logger":
                 self._add_logger(option)
-            case options.WAIT:
-                self._waits.append((row.field, option))
-            case options.WAIT_TIMEOUT:
-                self._timeout[row.field] = parse_duration(option.value) // SECOND
-            case options.BINSH:
+            case "interface_timeout" | "fs_timeout":
+                assert isinstance(value, int)
+                self._timeout[row.field] = value // SECOND
+            case "binsh":
                 self._shell = self._shell or option.value
-            case _:
+            case "jailed":
                 self._jailed = True
+            case subject:
+                self._waits.append((subject, option))
 
     def _add_logger(self, option: Option) -> None:
         """Record the first `file:` logger and warn about any other logger."""
@@ -112,7 +107,8 @@ class UwsgiCompatOptions:
         origin = option.origin.replace(key="logto", value=path)
         return spec.replace(logto=path, origins=(*spec.origins, origin))
 
-    def _add_limit(self, field: str, option: Option) -> None:
+    def add_limit(self, field: str, option: Option) -> None:
+        """Record a limit for all daemons."""
         try:
             self._limits[field] = parse_limit(field, option.value)
         except ValueError as error:
@@ -128,7 +124,7 @@ class UwsgiCompatOptions:
         hooks = []
         for subject, option in self._waits:
             group = "interface" if subject == "interface" else "fs"
-            timeout = self._timeout.get(group) or _WAIT_TIMEOUT
+            timeout = self._timeout.get(f"{group}_timeout") or _WAIT_TIMEOUT
             hooks.append(create_wait_hook(subject, timeout, option.origin))
         early = spec.daemonize or spec.daemonize2 or spec.logto
         is_rotated = spec.log_maxsize is not None or spec.log_max_age is not None

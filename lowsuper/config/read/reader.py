@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 _SECTIONS = ("uwsgi", "lowsuper")
 _SEPARATORS = {INI: "\n%", YAML: "\n%,:", JSON: "\n%,:[", XML: "\n%<>"}
 """The characters whose count estimates the effort of parsing a file."""
+_LOG_OPTIONS = ("log", "log-format", "log-maxsize", "log-max-age", "log-backups", "log-backupname")
 _MAX_OPTIONS = 100_000
 _PROBLEMS_AT_LIMIT = 5  # earlier problems that are reported along with an exceeded size limit
 _MAX_REPEATS = 2_000
@@ -578,7 +579,7 @@ class ConfigReader:
         value = self._expand_references(option, "%", find)
         row = options.find_row(option.name)
         # uWSGI's request log format uses %(...) for its own variables.
-        if option.daemon or (row is not None and row.kind != options.LOG):
+        if option.daemon or (row is not None and row.names[0] not in _LOG_OPTIONS):
             if unknown:
                 reason = f"undefined placeholder %({unknown[0]}) is left unexpanded"
                 self._warn(option.origin, reason, self._suggest(unknown[0], indexes))

@@ -1,12 +1,14 @@
 """Building master and daemon specifications from options."""
 
+import contextlib
 import sys
 
 import pytest
 
 from lowsuper.config.advice.uwsgi_options import APPLICATION, CRON, LOGS, UNSUPPORTED
-from lowsuper.config.handlers import DEFAULT_LOG_DATE
+from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
+from lowsuper.config.instance.parsers import DEFAULT_LOG_DATE, UwsgiValueError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import HOOK_PHASES, MasterSpec
@@ -67,14 +69,23 @@ def test_option_sets_its_field(line, field, value):
     assert getattr(load_lines(line), field) == value
 
 
-def test_every_row_goes_somewhere():
-    fields = {*MasterSpec.__match_args__, *JailSpec.__match_args__, *HOOK_PHASES, "", "control"}
-    fields |= {"namespace", "chroot", "pivot-root", "unshare", "unshare2", "setns"}
+def test_every_option_has_a_valid_field():
+    jail_roots = ("namespace", "chroot", "pivot-root", "unshare", "unshare2", "setns")
+    fields = {
+        options.SPEC: {*MasterSpec.__match_args__, "envdir", ""},
+        options.TITLE: MasterSpec.__match_args__,
+        options.CGROUP: MasterSpec.__match_args__,
+        options.JAIL: {*JailSpec.__match_args__, *jail_roots},
+        options.HOOK: HOOK_PHASES,
+    }
     for row in options.OPTIONS:
-        if row.kind == options.HOOK_SHORTHAND:
-            assert row.field.partition(" ")[0] in HOOK_PHASES
-        elif row.kind not in (*options.COMPAT_KINDS, options.CRON):
-            assert row.field in fields
+        assert row.target not in fields or row.field in fields[row.target]
+
+
+def test_every_parser_returns_a_value_or_rejects_the_text():
+    for row in (*options.OPTIONS, *keys.KEYS):
+        with contextlib.suppress(ValueError, UwsgiValueError):
+            row.parse("1")  # a misspelled lazy parser raises another exception
 
 
 def test_names_are_known_in_one_way_only():

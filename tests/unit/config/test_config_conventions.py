@@ -2,7 +2,7 @@
 
 import pytest
 
-from lowsuper.config.handlers import DEFAULT_LOG_DATE
+from lowsuper.config.instance.parsers import DEFAULT_LOG_DATE
 from lowsuper.config.instance.stats import parse_endpoint
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.hook import ChangeDirectory, WriteFile
