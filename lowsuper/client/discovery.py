@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import os
+from stat import S_ISSOCK
 from time import CLOCK_BOOTTIME, clock_gettime, monotonic, sleep
 
 from lowsuper.client.connection import ClientError, NoMasterError, UnknownNameError
 from lowsuper.client.master import Client
+from lowsuper.control import discovery
+from lowsuper.control.discovery import (
+    NO_SOCKET,
+    RUN_MASTER_VARIABLE,
+    SOCKET_VARIABLE,
+    RunningMaster,
+)
 from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.control.discovery import RunningMaster
+    from collections.abc import Iterator, Sequence
 
 STARTUP_GRACE = 3.0  # seconds during which a new master may not have a control socket yet
 RETRY_INTERVAL = 0.03  # seconds between connection attempts
@@ -32,7 +38,8 @@ def connect(
         target: An instance name, a configuration file (containing a slash or ending in .ini) or the
             path of a control socket. Defaults to LOWSUPER_SOCKET, then LOWSUPER_INSTANCE, then the
             only running master. Among several masters, the one that has all of `names` is chosen,
-            and then the one whose configuration file is in the working directory.
+            then the one that started this process, and then the one whose configuration file is in
+            the working directory.
         names: Daemon names, used to choose among several masters.
         patience: Seconds to wait for the master to start.
         end: Deadline for all requests, as a `time.monotonic` value. If None, only per-request
@@ -61,10 +68,13 @@ def find_masters(target: str | None = None) -> list[RunningMaster]:
     Raises:
         NoMasterError: No master matches.
     """
-    if target is None:
-        path, target = os.environ.get("LOWSUPER_SOCKET"), os.environ.get("LOWSUPER_INSTANCE")
+    if not target:
+        path, target = os.environ.get(SOCKET_VARIABLE), os.environ.get("LOWSUPER_INSTANCE")
+        if path == NO_SOCKET:
+            text = f"the master has no control socket ({SOCKET_VARIABLE}={NO_SOCKET})"
+            raise NoMasterError("no-master", text)
         if path:
-            return [_at_socket(path)]
+            return [_find_run_master(path) or RunningMaster("", 0, "", path)]
     if target and ("/" in target or target.endswith(".ini")):
         return _find_by_path(target)
     found = list_instances()
@@ -83,8 +93,6 @@ def list_instances() -> list[RunningMaster]:
 
     The current user's masters come first, followed by root's masters that the user can access.
     """
-    from lowsuper.control import discovery
-
     found = discovery.find_instances()
     for directory in discovery.find_other_directories(os.environ):
         found += discovery.find_instances(directory)
@@ -94,20 +102,35 @@ def list_instances() -> list[RunningMaster]:
     return found
 
 
-def _at_socket(path: str) -> RunningMaster:
-    from lowsuper.control.discovery import RunningMaster
+def _find_run_master(path: str) -> RunningMaster | None:
+    """Return the master of the enclosing `lowsuper run`, if `path` is its control socket."""
+    pid, _, socket = os.environ.get(RUN_MASTER_VARIABLE, "").partition(":")
+    return RunningMaster("", int(pid), "", path) if socket == path and pid.isdecimal() else None
 
-    return RunningMaster("", 0, "", path)
+
+class _RunClient(Client):
+    """A connection to the master of `lowsuper run`, and never to another one on the same path."""
+
+    def __init__(self, instance: RunningMaster, deadline: float | None) -> None:
+        super().__init__(instance.socket, end=deadline)
+        self._instance = instance
+        if self.pid not in (0, instance.pid):  # 0: the master is outside our PID namespace
+            self.close()
+            raise NoMasterError(
+                "no-master",
+                f"{self.path} belongs to another master (pid {self.pid}), not to that of "
+                f"lowsuper run (pid {instance.pid}); use -n to select it",
+            )
+
+    def open_another(self) -> Client:
+        """Open a new connection to the same master. The caller must close it."""
+        return _RunClient(self._instance, self._deadline)
 
 
 def _find_by_path(path: str) -> list[RunningMaster]:
-    from stat import S_ISSOCK
-
-    from lowsuper.control import discovery
-
     try:
         if S_ISSOCK(os.stat(path).st_mode):
-            return [_at_socket(path)]
+            return [RunningMaster("", 0, "", path)]
     except OSError:
         pass  # a master may still be running a file that was deleted
     found = discovery.select(list_instances(), path)
@@ -122,7 +145,12 @@ def _choose(
     target: str | None,
     deadline: float | None,
 ) -> RunningMaster:
-    """Select one of several masters by daemon names, then by working directory."""
+    """Select one of several masters by daemon names, then by ancestry and working directory."""
+    ancestors = list(_list_ancestors())
+    # Programs such as tox and env -i drop the variables that `lowsuper run` sets.
+    runs = {_find_front_process(each.pid): each for each in candidates}
+    if run := next((runs[pid] for pid in ancestors if pid in runs), None):
+        return run
     # Additional runs of the same file are named NAME-PID. Skip them: their commands find them
     # through LOWSUPER_SOCKET.
     candidates = [
@@ -130,6 +158,9 @@ def _choose(
     ] or candidates
     if len(candidates) > 1 and names and "*" not in names:
         candidates = _find_owners(candidates, names, deadline)
+    masters = {each.pid: each for each in candidates}
+    if parent := next((masters[pid] for pid in ancestors if pid in masters), None):
+        return parent
     if len(candidates) > 1:
         cwd = os.getcwd()
         candidates = [
@@ -143,6 +174,27 @@ def _choose(
         )
         raise NoMasterError("several-masters", message)
     return candidates[0]
+
+
+def _list_ancestors() -> Iterator[int]:
+    """Yield the PIDs of the visible ancestors of this process, nearest first."""
+    pid = os.getppid()
+    while pid:
+        yield pid
+        try:
+            pid = proc.stat(pid).ppid
+        except OSError:
+            return
+
+
+def _find_front_process(master: int) -> int:
+    """Return the PID of the `lowsuper run` process that forked a master, or 0."""
+    try:
+        parent = proc.stat(master).ppid
+        first, second = (proc.read_file(f"/proc/{pid}/cmdline") for pid in (parent, master))
+    except OSError:
+        return 0
+    return parent if first == second else 0
 
 
 def _find_owners(
@@ -177,15 +229,23 @@ def connect_instance(instance: RunningMaster, deadline: float | None = None) -> 
         # file may be missing, not yet listening, or left over from an earlier master.
         if instance.socket:
             try:
-                return Client(instance.socket, instance.name, end=deadline)
+                return _open(instance, deadline)
             except NoMasterError:
                 pass
         sleep(0.01)
-        instance = next((each for each in list_instances() if each.pid == instance.pid), instance)
+        if not instance.socket:
+            listed = (each for each in list_instances() if each.pid == instance.pid)
+            instance = next(listed, instance)
     if not instance.socket:
         label = f"master {instance.name} (pid {instance.pid})"
         text = f"cannot find the control socket of {label}; set LOWSUPER_SOCKET to its path"
         raise NoMasterError("no-master", text)
+    return _open(instance, deadline)
+
+
+def _open(instance: RunningMaster, deadline: float | None) -> Client:
+    if instance == _find_run_master(instance.socket):
+        return _RunClient(instance, deadline)
     return Client(instance.socket, instance.name, end=deadline)
 
 

@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 
 RUNTIME_DIR_VARIABLE = "LOWSUPER_RUNTIME_DIR"
 ROOT_RUNTIME_DIR = "/run/lowsuper"
+SOCKET_VARIABLE = "LOWSUPER_SOCKET"
+NO_SOCKET = "none"  # as the value of control-socket or LOWSUPER_SOCKET
+RUN_MASTER_VARIABLE = "LOWSUPER_RUN_MASTER"
+"""PID:PATH, set by `lowsuper run`: the only process that may respond on the socket PATH."""
 
 MAX_SOCKET_PATH = 107  # see unix(7)
 LOCK_TIMEOUT = 2.0  # seconds to wait for an exiting master to release its lock

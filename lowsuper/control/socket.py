@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.control.discovery import NO_SOCKET
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux.listener import ConnectionAcceptor, Listener
@@ -19,7 +20,13 @@ if TYPE_CHECKING:
 
 MODE = 0o660
 PUBLIC_MODE = 0o666  # with control-allow; the server checks each client's credentials
-DISABLED = "none"  # the value of control-socket that disables the socket
+
+
+def find_socket_path(spec: MasterSpec, instance_lock: InstanceLock) -> str:
+    """Return the path of a master's control socket, or NO_SOCKET."""
+    if not instance_lock.directory:
+        return NO_SOCKET
+    return spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
 
 
 def open_control_socket(
@@ -41,7 +48,8 @@ def open_control_socket(
         server: Returns the server. It is not called until a client connects.
         identity: The user that the master will switch to, if any.
     """
-    if not instance_lock.directory or spec.control_socket == DISABLED:
+    path = find_socket_path(spec, instance_lock)
+    if path == NO_SOCKET:
         return None
     owner = -1, -1
     if identity is not None or spec.control_owner is not None:
@@ -51,7 +59,6 @@ def open_control_socket(
     mode = PUBLIC_MODE if spec.control_allow else MODE
     if spec.control_mode is not None:
         mode = spec.control_mode
-    path = spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
     endpoint = Endpoint(path, "unix", path)
     try:
         return ConnectionAcceptor(

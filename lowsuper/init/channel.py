@@ -175,6 +175,10 @@ class InitChannel:
         """Decline to rename the instance, because a system has only one boot master."""
         return False
 
+    def on_locked(self, spec: MasterSpec, _instance_lock: object) -> MasterSpec:
+        """Return the configuration unchanged."""
+        return spec
+
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Validate a configuration for `lowsuper boot` and disable daemonizing.
 

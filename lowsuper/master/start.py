@@ -40,6 +40,9 @@ if TYPE_CHECKING:
         def rename(self, name: str) -> bool:
             """Choose another instance name after a conflict; return False if not allowed."""
 
+        def on_locked(self, spec: MasterSpec, instance_lock: InstanceLock, /) -> MasterSpec:
+            """Return the configuration with the overrides that depend on the instance lock."""
+
         def report_jailed(self) -> None:
             """Report that this process supervises a jail and is controlled by signals."""
 
@@ -80,6 +83,8 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
         spec = files.load()
         instance_lock = lock_instance(spec, os.environ, arguments)
     try:
+        if controller is not None:
+            spec = controller.on_locked(spec, instance_lock)
         return _run_with_lock(spec, files, instance_lock, controller)
     finally:
         instance_lock.close()

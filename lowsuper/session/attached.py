@@ -12,6 +12,8 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 
+from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.control.discovery import RUN_MASTER_VARIABLE
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.session.channel import RunnerChannel
@@ -98,7 +100,9 @@ class AttachedRunner(CommandRunner):
                 super()._perform(action)
 
     def _export(self, name: str, value: str) -> None:
-        self._send("export", name, value)
+        # The socket path is never reused, and the client may reach it through a proxy.
+        if name != RUN_MASTER_VARIABLE:
+            self._send("export", name, value)
 
     def _report_failure(self, name: str, text: str, reason: str) -> None:
         super()._report_failure(name, text, reason)
@@ -122,8 +126,6 @@ def save_stdin_config(directory: str) -> str:
 
 def _instance_stem(arguments: list[str]) -> str:
     """Derive an instance name, usable in a socket path, from the configuration's file name."""
-    from lowsuper.config.daemon.keys import sanitize_name  # the master imports this module anyway
-
     files = [each for each in arguments if not each.startswith("-")]
     stem = os.path.splitext(os.path.basename(files[0]))[0] if files else ""
     return sanitize_name(stem) or "lowsuper"

@@ -15,7 +15,8 @@ import os
 
 from lowsuper.config.daemon.keys import is_variable_name
 from lowsuper.control import describe
-from lowsuper.control.discovery import find_directory
+from lowsuper.control.discovery import NO_SOCKET, RUN_MASTER_VARIABLE, SOCKET_VARIABLE
+from lowsuper.control.socket import find_socket_path
 from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
@@ -25,13 +26,14 @@ from lowsuper.core.master import BOOTING, ENDED, STOPPING, is_inactive, is_ready
 from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonAdopted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, OutputTarget
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, EnvChange, OutputTarget
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.master.shutdown import OrderedShutdown
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.master.master import MasterProcess
@@ -85,6 +87,7 @@ class RunnerChannel:
         ] = {}  # by daemon: first seen, and the probe's result
         self._shutdown: OrderedShutdown | None = None
         self._exports: tuple[str, ...] = ()  # variables for the command's environment
+        self._selection: tuple[EnvChange, ...] = ()  # variables that select this master
         self.overrides: dict[str, object] = {}
         """MasterSpec fields that override the configuration."""
         self.directory = ""  # the run's temporary directory, if any
@@ -94,9 +97,25 @@ class RunnerChannel:
         self.overrides["name"] = f"{name}-{os.getpid()}"
         return True
 
+    def on_locked(self, spec: MasterSpec, instance_lock: InstanceLock) -> MasterSpec:
+        """Direct the command, the daemons and the hooks to this master.
+
+        The path alone is insufficient: another master may hold a configured `control-socket`, or
+        take over the path after this one has exited.
+        """
+        path = find_socket_path(spec, instance_lock)
+        if path != NO_SOCKET:
+            path = os.path.abspath(path)
+        self._selection = (
+            EnvChange(SOCKET_VARIABLE, path),
+            EnvChange(RUN_MASTER_VARIABLE, f"{os.getpid()}:{path}"),
+        )
+        return spec.replace(env=(*self._selection, *spec.env))
+
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Return the configuration with the overrides of `lowsuper run` applied."""
         spec = spec.replace(daemonize=None, daemonize2=None, **self.overrides)
+        spec = spec.replace(env=(*self._selection, *spec.env))
         validate_exports(spec)
         self._exports = spec.exports
         pidfiles = [daemon.pidfile for daemon in spec.daemons if daemon.pidfile is not None]
@@ -108,10 +127,6 @@ class RunnerChannel:
             # With an explicit instance name, only the name must be unique, not the file.
             origin = ConfigOrigin("run", 0, "instance", spec.name)
             spec = spec.replace(origins=(*spec.origins, origin))
-            # The command does not know the generated name, so export the socket path.
-            directory = find_directory(os.environ, spec.runtime_dir).rstrip("/")
-            path = spec.control_socket or f"{directory}/{spec.name}.sock"
-            self._exports += (f"LOWSUPER_SOCKET={path}",)
         if self._log_directory is None and not self._quiet:
             return spec
         is_jailed = spec.jail is not None
@@ -273,6 +288,8 @@ class RunnerChannel:
         else:
             for text in self._exports:
                 self._send("export", text)
+            for variable in self._selection:
+                self._send("export", f"{variable.name}={variable.value}")
             self._send("ready")
             self._address_conflicts.clear()
         self._startup_reported = True

@@ -33,6 +33,7 @@ _INTERNAL = frozenset(
         "UWSGI_JAIL_PID",
         "UWSGI_ORIGINAL_PROC_NAME",
         "LOWSUPER_SOCKET",
+        "LOWSUPER_RUN_MASTER",
     )
 )
 
