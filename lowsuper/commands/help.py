@@ -38,7 +38,9 @@ def load_entries() -> list[HelpEntry]:
     """Read the entries that docs/generate.py extracted from the manual."""
     import lowsuper
 
-    with open(os.path.join(lowsuper.__path__[0], "commands", "help.json"), encoding="utf-8") as file:
+    with open(
+        os.path.join(lowsuper.__path__[0], "commands", "help.json"), encoding="utf-8"
+    ) as file:
         return [HelpEntry(**fields) for fields in json.load(file)["entries"]]
 
 

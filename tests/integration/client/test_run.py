@@ -164,7 +164,8 @@ def test_command_inherits_caller_state(run, tmp_path):
             check=True,
             preexec_fn=prepare,
         )
-    assert found.stdout == plain.stdout
+    selection = re.compile(r"^LOWSUPER_(?:SOCKET|RUN_MASTER)=.*\n", re.MULTILINE)
+    assert selection.subn("", found.stdout) == (plain.stdout, 2)
 
 
 def test_pytest_finds_the_daemons_ready(run, tmp_path):
