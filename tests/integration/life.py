@@ -535,7 +535,7 @@ def main() -> int:
     add("--only", choices=("combinations", "faults"), help="run only this campaign")
     add = parser.add_argument_group("combination campaign").add_argument
     add("--program", type=Path, help="the lowsuper to test; implies --only combinations")
-    add("--previous", type=Path, help="the lowsuper to upgrade from; default: built from git")
+    add("--previous", type=Path, nargs="+", help="programs to upgrade from; default: releases")
     add("--jobs", type=int, default=4, help="scenarios to run in parallel; default: 4")
     add("--logs", type=Path, help="write the details of each violation to LOGS/SEED.log")
     arguments = parser.parse_args()

@@ -23,8 +23,11 @@ from packaging.requirements import Requirement
 import lowsuper
 from tests.support.masters import ROOT, Master, need
 
-RELEASES = ("d3a341e", "22378cb")
+RELEASES = ("d3a341e", "22378cb", "e581b87")
 """The commits of all supported releases, oldest first."""
+
+REEXEC_RELEASES = RELEASES[1:]
+"""The releases that have `lowsuper reexec`."""
 
 WHEEL_TAG = f"cp311-abi3-linux_{os.uname().machine}"
 

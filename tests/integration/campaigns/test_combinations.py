@@ -73,11 +73,11 @@ def test_damaged_output_is_detected():
 
 
 @pytest.fixture
-def previous(tmp_path, tmp_path_factory, needs_compiler) -> Path:
+def previous(tmp_path, tmp_path_factory, needs_compiler) -> list[Path]:
     return runner.install_previous(tmp_path, find_place(tmp_path_factory.getbasetemp()))
 
 
-KNOWN_FAULTS = (  # of the previous release: invariant, features, state, operation
+KNOWN_FAULTS = (  # of 22378cb: invariant, features, state, operation
     (1, ["every"], "working", "reexec"),
     (2, ["credential", "health-exec"], "ready", "remove-files"),
     (2, ["pidfile"], "starting", "fill-disk"),
@@ -91,7 +91,7 @@ KNOWN_FAULTS = (  # of the previous release: invariant, features, state, operati
 @needs_root
 def test_the_checker_finds_known_faults(tmp_path, previous):
     """Some faults depend on timing, so a busy machine may hide two of them."""
-    campaign = runner.Campaign(tmp_path, previous, previous)
+    campaign = runner.Campaign(tmp_path, previous[0], previous)
     scenarios = [
         plan.Scenario(
             seed=seed,
@@ -116,7 +116,7 @@ def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, ne
         plan.Daemon(features=["on-demand"], state="quitting", is_cold=False),
     ]
     scenario = plan.Scenario(seed=0, options={}, daemons=daemons, operations=["touch"])
-    result = runner.Campaign(tmp_path, runner.PROGRAM, runner.PROGRAM).play(scenario)
+    result = runner.Campaign(tmp_path, runner.PROGRAM, [runner.PROGRAM]).play(scenario)
     assert not result["violation"], result["details"]
 
 

@@ -34,6 +34,9 @@ NEW_FEATURES = {
 }
 """The features that the release before an upgrade does not have."""
 
+UPGRADE_PERIOD = 12
+"""At least one of this many scenarios begins with an upgrade."""
+
 _MASTER_OPTIONS = {
     "kill-domain": "shim",
     "log-prefix": "true",
@@ -95,7 +98,7 @@ class _Planner:
 
     def scenario(self, seed: int) -> Scenario:
         # The upgrade can only come first, so it gets additional turns.
-        operations = ["upgrade" if seed % 12 == 5 else self.choose(OPERATIONS, "first")]
+        operations = ["upgrade" if seed % UPGRADE_PERIOD == 5 else self.choose(OPERATIONS, "first")]
         while len(operations) < STEPS:
             choices = [name for name in OPERATIONS if can_follow(operations, name)]
             operations.append(self.choose(choices, "after", operations[-1]))

@@ -14,12 +14,11 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 
 from tests.integration.combinations.features import FEATURES
-from tests.integration.combinations.plan import NEW_FEATURES, Scenario
+from tests.integration.combinations.plan import NEW_FEATURES, UPGRADE_PERIOD, Scenario
 from tests.integration.combinations.report import Coverage
 from tests.support.masters import DAEMONS, own_cgroup
-from tests.support.releases import find_source, install_release
+from tests.support.releases import REEXEC_RELEASES, find_source, install_release
 
-PREVIOUS_RELEASE = "22378cb"
 PROGRAM = Path(sys.executable).with_name("lowsuper")
 SCENARIO_TIMEOUT = 600
 
@@ -28,9 +27,12 @@ _UNSHARE = ("unshare", "--pid", "--kill-child", "--mount-proc", "--net")
 _INIT = 'echo 0 >"$1" && "$2" -m tests.integration.combinations.scenario; exit $?'
 
 
-def install_previous(directory: Path, cache: Path) -> Path:
-    """Build the release that upgrades start from, and return its program."""
-    return install_release(find_source(PREVIOUS_RELEASE, cache), directory / "previous").program
+def install_previous(directory: Path, cache: Path) -> list[Path]:
+    """Build the releases that upgrades start from, and return their programs, oldest first."""
+    return [
+        install_release(find_source(commit, cache), directory / commit).program
+        for commit in REEXEC_RELEASES
+    ]
 
 
 @contextlib.contextmanager
@@ -53,9 +55,12 @@ def _private_cgroup() -> Iterator[str]:
 
 
 class Campaign:
-    def __init__(self, directory: Path, program: Path, previous: Path, logs: Path | None = None):
+    def __init__(
+        self, directory: Path, program: Path, previous: list[Path], logs: Path | None = None
+    ):
         """Prepare a campaign. Without `logs`, the details of a violation are printed."""
         self.logs = logs
+        self._previous = [str(each.absolute()) for each in previous]
         self.coverage = Coverage()
         self.violations: dict[int, str] = {}
         self.count = 0
@@ -65,16 +70,18 @@ class Campaign:
         self._settings = {
             "subject": str(subject),
             "program": str(program.absolute()),
-            "previous": str(previous.absolute()),
             "unknown_keys": [] if program == PROGRAM else _find_unknown_keys(program),
         }
 
     def play(self, scenario: Scenario) -> dict:
+        # Successive upgrades start from each release in turn.
+        previous = self._previous[scenario["seed"] // UPGRADE_PERIOD % len(self._previous)]
+        job = {"scenario": scenario, "previous": previous, **self._settings}
         with tempfile.TemporaryDirectory(prefix="lowsuper-") as base, _private_cgroup() as cgroup:
             try:
                 process = subprocess.run(
                     [*_UNSHARE, "sh", "-c", _INIT, "init", cgroup, sys.executable],
-                    input=json.dumps({"scenario": scenario, "base": base, **self._settings}),
+                    input=json.dumps(job | {"base": base}),
                     cwd=Path(__file__).parents[3],
                     capture_output=True,
                     text=True,

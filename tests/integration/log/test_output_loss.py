@@ -26,7 +26,7 @@ from tests.support.masters import (
     send,
     wait_gone,
 )
-from tests.support.releases import find_place, find_source, install_release
+from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 from tests.support.spawning import poll_fd, read_all
 
 pytestmark = needs_root
@@ -66,8 +66,11 @@ def test_exit_waits_for_a_paused_reader(piped):
     check_paused_reader(*piped(WRITER))
 
 
-def test_exit_waits_with_the_tee_of_an_earlier_release(masters, piped, tmp_path, tmp_path_factory):
-    source = find_source("22378cb", find_place(tmp_path_factory.getbasetemp()))
+@pytest.mark.parametrize("commit", REEXEC_RELEASES)
+def test_exit_waits_with_the_tee_of_an_earlier_release(
+    masters, piped, tmp_path, tmp_path_factory, commit
+):
+    source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
     release = install_release(source, tmp_path / "old")
     program = tmp_path / "installed"
     program.symlink_to(release.program)

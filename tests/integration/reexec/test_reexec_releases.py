@@ -10,12 +10,12 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.installed import install
 from tests.support.masters import RUNTIME, kill_all, needs_root
-from tests.support.releases import find_place, find_source, install_release
+from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
 pytestmark = needs_root
 
-RELEASES = ("3f165d8", "e20d1b5", "22378cb")
-"""Commits whose masters hand over states of version 1 and 2: see `master.reexec.VERSION`."""
+SNAPSHOTS = ("3f165d8", "e20d1b5")
+"""Commits before the second release that save older states: see `master.reexec.VERSION`."""
 
 CONFIG = """
 attach-daemon2 = name=web,cmd=sh -c "echo hello; exec sleep 1000",max_throttle=20ms
@@ -29,7 +29,7 @@ stats = {T}/stats.socket
 """
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
 def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factory, commit):
     masters.allow_survivors()
     source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))

@@ -26,14 +26,14 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
-from tests.support.releases import find_place, find_source, install_release
+from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
 pytestmark = needs_root
 
 STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
 IN_REAL_RUN = "import os\nif os.environ['LOWSUPER_REEXEC'].startswith('resume'):\n"
 BREAK_HISTORY = "from lowsuper.master.report import EventReporter; EventReporter.resume = None\n"
-from_both = pytest.mark.parametrize("start", ["current", "22378cb"], indirect=True)
+from_each_release = pytest.mark.parametrize("start", ["current", *REEXEC_RELEASES], indirect=True)
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def reexec_unnoticed(client):
     assert all(is_alive(pid) for _, pid, _ in before.values() if pid)
 
 
-@from_both
+@from_each_release
 def test_running_jobs_continue(start):
     text = """
 [daemon:timer]
@@ -103,7 +103,7 @@ start = manual
         reexec_unnoticed(client)
 
 
-@from_both
+@from_each_release
 @pytest.mark.parametrize("change", ["rename", "remove"])
 def test_no_file_is_needed(start, tmp_path, change):
     app = tmp_path / "app"
@@ -153,7 +153,7 @@ start = manual
         wait_gone(pid)
 
 
-@from_both
+@from_each_release
 def test_unavailable_addresses_are_no_obstacle(start, masters):
     with start(STEADY) as client, socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -205,7 +205,7 @@ def test_caller_of_a_background_master_keeps_waiting(masters, tmp_path):
     assert caller.wait() == 0
 
 
-@from_both
+@from_each_release
 def test_start_command_keeps_waiting(start, masters, tmp_path):
     with (
         start(STEADY + "ready = file:{T}/go\nstart = manual\n") as client,
@@ -256,7 +256,7 @@ def test_deadlines_carry_over(start, tmp_path):
     assert deadlines[0] == deadlines[1]
 
 
-@from_both
+@from_each_release
 def test_dry_run_finds_an_error_in_restoring_a_daemon(start, tmp_path):
     with start(STEADY) as client:
         (before,) = client.wait("ready", "steady")
