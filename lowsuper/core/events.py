@@ -191,6 +191,7 @@ class ProcessNotFound(Record):
     has_processes: bool  # the kill domain is not empty; `KillDomainEmpty` follows
     should_log: bool  # worth logging: the problem is more than a missing pidfile
     main_exited: bool = False  # the daemon did run, and only its descendants remain
+    launcher_status: int | None = None  # the wait status of the start command, if it is known
 
 
 class LookupFailed(Record):

@@ -29,6 +29,7 @@ from lowsuper.pidfile.domain import (
     find_launched_pid,
 )
 from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
+from lowsuper.pidfile.launcher import LauncherTracker
 from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
 from lowsuper.pidfile.smart_run import SmartDaemonRun
 from lowsuper.pidfile.verify import (
@@ -86,6 +87,7 @@ class SmartDaemonManager:
         self._domain_finder = KillDomainFinder(domains)
         self._entries: dict[str, SmartDaemonEntry] = {}
         self._registry = PidfileRegistry(loop, watcher, post, log_line)
+        self._launchers = LauncherTracker(loop, self._registry, post)
         self._identities: Mapping[str, UserIdentity] = {}
         self._search_path: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
@@ -130,6 +132,7 @@ class SmartDaemonManager:
         for entry in self._entries.values():
             entry.release_lock()
         self._entries.clear()
+        self._launchers.close()
         if self._adoptions is not None:
             self._adoptions.close()
         self._registry.close()
@@ -289,6 +292,10 @@ class SmartDaemonManager:
             except (LowsuperError, OSError) as error:
                 self._log_line(f"{spec.name}: {error}")
         elif not is_over:
+            try:
+                self._launchers.update(entry, is_released=True)
+            except (LowsuperError, OSError) as error:
+                self._log_line(f"{spec.name}: {error}")
             self._registry.detach(entry)
         entry.release_lock()
 
@@ -529,6 +536,7 @@ class SmartDaemonManager:
             has_remaining,
             decision.noteworthy,
             has_remaining and has_exited,
+            self._launchers.update(entry) if has_remaining else None,
         )
 
     def _adopt(
@@ -574,8 +582,14 @@ class SmartDaemonManager:
             self._children[process.id.pid] = daemon_run.on_main_exit
         before = entry.record or DaemonRecord(entry.path, "")
         record = before.replace(
-            boot_id=records.boot_id(), main=process.id, exe=process.exe, stale_pid=None
+            boot_id=records.boot_id(),
+            main=process.id,
+            exe=process.exe,
+            stale_pid=None,
+            launcher=None,
+            launcher_status=None,
         )
+        self._launchers.forget(entry.path)
         if record != entry.record or not (entry.is_saved and entry.survives):
             self._registry.save(entry, record)
         started_at = procfs.monotonic_start_time(process.id.start)

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 VERSION = "lowsuper-record 1"
 END = "end"
 KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
-READY_FILE, STALE_PID = "ready_file", "stale_pid"  # optional lines, in this order
+# Optional lines, in this order.
+READY_FILE, STALE_PID, LAUNCHER, STATUS = "ready_file", "stale_pid", "launcher", "launcher_status"
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
@@ -93,11 +94,15 @@ def render(recorded: DaemonRecord) -> str:
         elif value is None:
             lines.append(f"{key} ")
         else:
-            lines.append(f"{key} {value.pid} {value.start} {value.inode}")
+            lines.append(f"{key} {_format_process(value)}")
     if recorded.ready_file:
         lines.append(" ".join(map(str, (READY_FILE, *recorded.ready_file))))
     if recorded.stale_pid is not None:
         lines.append(f"{STALE_PID} {recorded.stale_pid}")
+    if recorded.launcher is not None:
+        lines.append(f"{LAUNCHER} {_format_process(recorded.launcher)}")
+    if recorded.launcher_status is not None:
+        lines.append(f"{STATUS} {recorded.launcher_status}")
     return "\n".join((*lines, END, ""))
 
 
@@ -114,6 +119,7 @@ def parse(text: str) -> DaemonRecord:
             "has an unsupported version" if is_other else "has an invalid format"
         )
     ready_file, stale_pid = _pop_numbers(lines, READY_FILE), _pop_numbers(lines, STALE_PID)
+    launcher, status = _pop_value(lines, LAUNCHER), _pop_numbers(lines, STATUS)
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
     values = []
@@ -135,15 +141,22 @@ def parse(text: str) -> DaemonRecord:
         keeper=_parse_process(keeper),
         ready_file=ready_file,
         stale_pid=stale_pid[0] if stale_pid else None,
+        launcher=_parse_process(launcher or ""),
+        launcher_status=status[0] if status else None,
     )
 
 
-def _pop_numbers(lines: list[str], key: str) -> tuple[int, ...] | None:
-    """Remove the optional line that follows the required keys, and return its values."""
+def _pop_value(lines: list[str], key: str) -> str | None:
+    """Remove the optional line that follows the required keys, and return its value."""
     if len(lines) <= len(KEYS) or not lines[len(KEYS)].startswith(f"{key} "):
         return None
+    return lines.pop(len(KEYS)).partition(" ")[2]
+
+
+def _pop_numbers(lines: list[str], key: str) -> tuple[int, ...] | None:
+    value = _pop_value(lines, key)
     try:
-        return tuple(map(int, lines.pop(len(KEYS)).split(" ")[1:]))
+        return None if value is None else tuple(map(int, value.split(" ")))
     except ValueError:
         raise InvalidRecordError(f"contains an invalid {key} field") from None
 
@@ -157,6 +170,10 @@ def _unescape(text: str) -> str:
     if any("\\" in part for part in parts):
         raise InvalidRecordError("contains an invalid escape sequence")
     return "\\".join(parts)
+
+
+def _format_process(process: ProcessId) -> str:
+    return f"{process.pid} {process.start} {process.inode}"
 
 
 def _parse_process(text: str) -> ProcessId | None:

@@ -13,6 +13,7 @@ from lowsuper.core.base.signals import SIGCONT, SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
 from lowsuper.core.spec.identity import ProcessId
+from lowsuper.linux import procfs
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, has_exited, may_report_status, signal_non_child
 from lowsuper.pidfile.domain import CgroupKillDomain, KeeperKillDomain
@@ -107,6 +108,7 @@ class SmartDaemonRun:
         "_status_source",
         "_timeout",
         "identity",
+        "launcher_status",
         "name",
         "over",
         "reaped_pid",
@@ -146,6 +148,7 @@ class SmartDaemonRun:
         self._reaping = False  # waiting for its parent to reap it
         self._status_pending = False  # Reaped may follow, even after `release`
         self._released = False
+        self.launcher_status: int | None = None  # of the launched process, once it has exited
         self.reaped_pid = 0  # the subject of the `Reaped` event
         self.over = False  # no process of the run remains
 
@@ -249,6 +252,8 @@ class SmartDaemonRun:
 
     def on_launch(self, event: DaemonEvent) -> None:
         """Handle an event from the launched process."""
+        if isinstance(event, Exited):
+            self.launcher_status = event.status
         match event:
             case Exited(has_processes=has_remaining) if self._exit_posted:
                 # The main process exited earlier; this is the launcher's exit.
@@ -445,8 +450,6 @@ class SmartDaemonRun:
             return False
         if not self._launch.keeper_pid:
             return self._launch.leaf is not None and self._launch.leaf.contains(pid)
-        from lowsuper.linux import procfs
-
         return procfs.is_descendant(pid, self._launch.keeper_pid)
 
     def take_leaf(self) -> None:

@@ -29,6 +29,9 @@ class DaemonRecord(Record):
     keeper: ProcessId | None = None
     ready_file: tuple[int, ...] | None = None  # signature of the `ready = file:` before the launch
     stale_pid: int | None = None  # in the pidfile before the launch, or 0; None once `main` is set
+    # The start command and its wait status, until `main` is set: see `pidfile.launcher`.
+    launcher: ProcessId | None = None
+    launcher_status: int | None = None
 
 
 class PidfileContents(Record):

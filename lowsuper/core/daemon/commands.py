@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonAction
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
 
 DEFAULT_START_TIMEOUT = 90 * SECOND  # as in systemd
@@ -105,13 +106,22 @@ def decide_alert(
             case Log(event=DaemonDied() | StartFailed() | PidfileWaitFailed() | StartTimedOut()):
                 history, entered = _count_failure(history, now)
                 if entered:
-                    reason, status = CRASH_LOOP, getattr(action.event, "status", None)
+                    reason, status = CRASH_LOOP, _status_of(action.event)
     recent = {each: at for each, at in history.alerts if now - at < ALERT_INTERVAL}
     if not reason or (reason in recent and reason != FAILED):
         return history, None
     at = max(now + ALERT_DELAY, history.last_start + ALERT_SPACING)
     history = history.replace(alerts=tuple((recent | {reason: now}).items()), last_start=at)
     return history, FailureAlert(reason, status, at)
+
+
+def _status_of(event: LogEvent) -> int | None:
+    """Return the wait status that a failure event reports, if any."""
+    match event:
+        case DaemonDied(status=status) | PidfileWaitFailed(launcher_status=status):
+            return status
+        case _:
+            return None
 
 
 def _count_failure(history: FailureHistory, now: Ns) -> tuple[FailureHistory, bool]:

@@ -7,8 +7,8 @@ main pid may change, as in an in-place upgrade, so the daemon counts as exited o
 identifies no successor.
 
 A slow start is not a failure. While a launch has live processes, `freq` only triggers a warning;
-only `start_timeout` stops them. The exception is a launch that has evidently crashed, because its
-remaining processes would never write the pidfile.
+only `start_timeout` stops them. The exception is a launch whose start command has failed or whose
+daemon has exited, because its remaining processes may never write the pidfile.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from lowsuper.core.daemon.transitions import (
     enter_post_stop,
     enter_up,
     handle_exit,
+    has_succeeded,
     remove_own_pidfile,
     report_failed_start,
     spawn,
@@ -263,11 +264,12 @@ def _on_not_running(
             0,
             first_attempt=state.first_attempt,
             exited=True,
+            status=event.launcher_status,
             logged=True,
             detail=event.detail,
             restart_times=state.restart_times,
         )
-        log_event = WaitingForPidfile(spec.name, 0, None, event.detail, spec.freq)
+        log_event = WaitingForPidfile(spec.name, 0, waiting.status, event.detail, spec.freq)
         return waiting, (SetTimer(state.run, deadline), Log(log_event))
     log = (Log(PidfileProblem(spec.name, event.detail)),) if event.should_log else ()
     starting, actions = spawn(
@@ -337,12 +339,16 @@ def _step_awaiting(  # noqa: C901, PLR0912
     match event:
         case ProcessFound():
             return _on_valid_pidfile(spec, state, event, now)
-        case ProcessNotFound() if state.expired and _has_launch_crashed(state, event):
-            return _fail_run(spec, state.replace(detail=event.detail), now)
-        case ProcessNotFound() | LookupFailed():
-            lookup_ok = isinstance(event, ProcessNotFound)
+        case ProcessNotFound():
+            state = state.replace(detail=event.detail)
+            if event.launcher_status is not None and not state.main_lost:
+                state = state.replace(status=event.launcher_status)
+            if _has_launch_failed(spec, state, event, now):
+                return _fail_run(spec, state, now)
+            return _on_invalid_pidfile(spec, state, now, lookup_ok=True)
+        case LookupFailed():
             return _on_invalid_pidfile(
-                spec, state.replace(detail=event.detail), now, lookup_ok=lookup_ok
+                spec, state.replace(detail=event.detail), now, lookup_ok=False
             )
         case PidfileWriteFailed():
             return _fail_run(spec, state.replace(detail=event.detail), now)
@@ -375,13 +381,19 @@ def _step_awaiting(  # noqa: C901, PLR0912
             return state, ()
 
 
-def _has_launch_crashed(state: AwaitingPidfile, event: ProcessNotFound) -> bool:
-    """Return whether the start command was killed, or the process in the new pidfile has exited.
+def _has_launch_failed(
+    spec: DaemonSpec, state: AwaitingPidfile, event: ProcessNotFound, now: Ns
+) -> bool:
+    """Return whether a launch without a valid pidfile has failed, whatever processes remain.
 
-    An exit status alone is no evidence: pg_ctl, for example, fails if the server starts slowly.
+    A failed start command does not end the wait: pg_ctl, for example, fails if the server is slow.
     """
-    was_killed = state.status is not None and bool(state.status & 0x7F)  # the signal number
-    return state.exited and not state.main_lost and (was_killed or event.main_exited)
+    if state.main_lost or not state.exited:
+        return False
+    if event.main_exited and state.expired:  # the process in the new pidfile has exited
+        return True
+    has_failed = state.status is not None and not has_succeeded(spec, state.status)
+    return has_failed and now >= state.since + max(spec.freq, spec.start_timeout or 0)
 
 
 def _cancel_wait(

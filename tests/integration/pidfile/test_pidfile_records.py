@@ -105,8 +105,14 @@ def test_any_text_goes_through_a_record():
 
 
 def test_record_has_every_field():
-    assert DaemonRecord.__match_args__ == (*records.KEYS, "ready_file", "stale_pid")
-    record = RUNNING.replace(ready_file=(1, 2, 0, -4), stale_pid=0)
+    optional = {
+        "ready_file": (1, 2, 0, -4),
+        "stale_pid": 0,
+        "launcher": RUNNING.main,
+        "launcher_status": 0,
+    }
+    assert DaemonRecord.__match_args__ == (*records.KEYS, *optional)
+    record = RUNNING.replace(**optional)
     assert records.parse(records.render(record)) == record
 
 

@@ -6,8 +6,9 @@ import signal
 
 import pytest
 
+from tests.integration.sdnotify.test_notify import LINUX
 from tests.support.control import Client, socket_of, wait_listening
-from tests.support.masters import DOMAIN_TYPES, domain_type_options, replace_file, wait_text
+from tests.support.masters import DOMAIN_TYPES, domain_type_options, need, replace_file, wait_text
 from tests.support.smart_daemons import wait_until
 
 DOMAINS = {name: (name, keys) for name, keys in DOMAIN_TYPES.items()}
@@ -142,11 +143,52 @@ def test_next_master_restarts_a_crashed_launch(masters):
     assert app.finish_start() == 2
 
 
-@pytest.mark.parametrize("status", [0, 1])
-def test_stale_pidfile_and_exit_of_the_launcher_are_no_crash(masters, status):
+@each_domain
+@pytest.mark.parametrize("daemonize", ["false", "true"])
+def test_failed_launcher_is_retried_without_its_worker(masters, domain, daemonize):
+    script = "exec 9> lock; flock -n 9 || echo overlap >> starts\n" + CRASH.format(":", "exit 1")
+    app = SlowDaemon(masters, domain, "freq = 100ms", f"daemonize = {daemonize}", script=script)
+    app.wait_starts(2)
+    assert app.finish_start() == 2
+
+
+def test_failed_launcher_follows_the_restart_policy_and_raises_an_alert(masters):
+    alert = "on_failure = echo $FAILED_REASON $FAILED_EXIT_STATUS > alert"
+    script = CRASH.format(":", "exit 7")
+    app = SlowDaemon(masters, "shim", "freq = 100ms", "restart = never", alert, script=script)
+    wait_text(masters.directory / "alert", "failed 7\n")
+    assert app.state() == "failed"
+
+
+@pytest.mark.parametrize("domain", ["cgroup", "shim", "pidns"])
+@pytest.mark.parametrize("verb", ["reload", "reexec"])
+def test_failure_of_the_launcher_is_remembered(masters, domain, verb):
+    app = SlowDaemon(masters, domain, "freq = 1h", script=CRASH.format(":", "exit 1"))
+    (record,) = masters.directory.glob("state/*.record")
+    wait_until(lambda: "launcher_status" in record.read_text(), "the exit was not recorded")
+    app.request(verb)
+    masters.write(app.config.replace("1h", "100ms"))
+    app.request("reload")
+    app.wait_starts(2)
+    assert app.finish_start() == 2
+
+
+@pytest.mark.parametrize("domain", ["cgroup", "shim", "pidns"])
+@pytest.mark.parametrize("verb", ["reload", "reexec"])
+def test_launcher_fails_after_a_reload_or_reexec(masters, domain, verb):
+    need(domain == "cgroup" or LINUX >= (6, 15), "Linux 6.15")
+    app = SlowDaemon(masters, domain, "freq = 100ms", script="sleep 1000 &\n" + SCRIPT)
+    app.master.wait_ready()
+    app.request(verb)
+    replace_file(masters.directory / "fail", "")
+    app.wait_starts(2)
+    assert app.finish_start() == 2
+
+
+def test_stale_pidfile_and_successful_exit_of_the_launcher_are_no_crash(masters):
     replace_file(masters.directory / "app.pid", "4194000\n")
     replace_file(masters.directory / "server.sh", SCRIPT)
-    script = f"touch app.pid; sh server.sh & exit {status}"
+    script = "touch app.pid; sh server.sh & exit 0"
     app = SlowDaemon(masters, "cgroup", "freq = 500ms", script=script)
     app.master.wait_ready()  # after freq
     app.master.signal(signal.SIGKILL)

@@ -716,6 +716,29 @@ def test_launcher_exits_before_exec_is_reported():
     assert [type(note) for note in notes(play.done)] == [DaemonStarted]
 
 
+@pytest.mark.parametrize("status", [1 << 8, 9])
+@pytest.mark.parametrize("start_timeout", [None, 3 * FREQ])
+def test_failed_launcher_fails_the_start_after_the_longer_timeout(status, start_timeout):
+    play = Play(SPEC.replace(start_timeout=start_timeout)).launch()
+    play.exited(status, left=True).absent(left=True)
+    while play.kind == AwaitingPidfile and play.now < NOW + 10 * FREQ:
+        play(TimerExpired(RUN), after=play.state.deadline - play.now).absent(left=True)
+    waited = start_timeout or FREQ
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, status, waited, True, None)]
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
+    assert play(KillDomainEmpty(RUN)).state == Backoff(RUN, 1, NOW + waited + SECOND)
+
+
+@pytest.mark.parametrize(
+    ("status", "kind"),
+    [(1 << 8, Stopping), (0, AwaitingPidfile), (2 << 8, AwaitingPidfile), (None, AwaitingPidfile)],
+)
+def test_exit_of_an_overdue_launcher_decides_the_start(status, kind):
+    play = Play(SPEC.replace(start_timeout=None, success_codes=(0, 2))).launch()
+    play(TimerExpired(RUN), after=FREQ).absent(left=True)
+    assert play(Exited(RUN, status, True), after=SECOND).absent(left=True).kind == kind
+
+
 def ask_elsewhere(spec=SPEC):
     """The launcher exits with 0 and leaves no process; it may have called another service."""
     return Play(spec).launch().exited().absent()
