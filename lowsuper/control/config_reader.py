@@ -1,7 +1,7 @@
 """Reread the configuration in a worker process and pass the result to the master.
 
 Reading files, running commands and parsing thousands of daemons must not block the event loop. The
-worker is a fork (see `control.worker`), so it has the active configuration and sends only the name
+worker is a fork (see `process.worker`), so it has the active configuration and sends only the name
 of each unchanged daemon. The master deserializes the result in batches between other events.
 """
 
@@ -12,7 +12,7 @@ import os
 from _io import BytesIO
 from _pickle import Unpickler, UnpicklingError, dumps
 
-from lowsuper.control.worker import WorkerProcess, timeout_message
+from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.names import keep_names
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.worker import Worker
 
     ReadConfig = Callable[[], MasterSpec]
     ResultCallback = Callable[[MasterSpec | None, list[str]], None]
@@ -86,7 +87,7 @@ class ConfigReader:
             on_result: Receives the configuration and its warnings, or None and the errors.
         """
         self._loop, self._read, self._on_result = loop, read, on_result
-        self._worker: WorkerProcess | None = None
+        self._worker: Worker | None = None
         self._worker_count = 0  # workers that have not exited
         self._parts: list[bytes] = []
         self._current: dict[str, DaemonSpec] = {}
@@ -112,7 +113,7 @@ class ConfigReader:
             )
             return
         try:
-            self._worker = WorkerProcess(self._loop, work, self._on_output, self._on_worker_exit)
+            self._worker = start_task(self._loop, work, self._on_output, self._on_worker_exit)
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
             # process even though that blocks the event loop.
@@ -136,7 +137,7 @@ class ConfigReader:
     def _on_timeout(self) -> None:
         self._finish(None, [f"cannot read the configuration: {timeout_message(TIMEOUT)}"])
 
-    def _on_worker_exit(self) -> None:
+    def _on_worker_exit(self, _status: int) -> None:
         self._worker_count -= 1
 
     def _on_output(self) -> None:

@@ -1,25 +1,21 @@
 """Worker processes for control requests that read files.
 
 A configuration or log file may be on an unresponsive file system, which must not block the master.
-A worker is a fork without exec, so it has the master's state, privileges, directory and namespaces,
-and needs no executable. It keeps only a pipe to the master, and is killed when the master exits.
+See `process.worker` for the processes themselves.
 """
 
 from __future__ import annotations
 
 import os
-from errno import EAGAIN
 
 from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_response
 from lowsuper.control.server import LATER, PARK
-from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.errors import ConfigError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux import pidfd
-from lowsuper.linux.fork import CHANNEL_FD, fork_worker
-from lowsuper.linux.loop import READ, EventLoop
-from lowsuper.linux.native import move_high
+from lowsuper.linux.fork import CHANNEL_FD
+from lowsuper.linux.loop import EventLoop
+from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,78 +31,19 @@ if TYPE_CHECKING:
 
 MAX_WORKERS = 8  # short-lived workers; further requests wait for a free slot
 MAX_STREAMS = 32  # workers that run until their client disconnects
-CHUNK_SIZE = 64 * 1024
 MAX_OUTPUT_BYTES = 16 << 20  # limits the result of `gather`
 TIMEOUT: Ns = 9 * SECOND  # shorter than the lowsuper client's timeout
 
 
-class WorkerProcess:
-    """A forked worker process and the pipe that carries its output."""
+def start_task(
+    loop: EventLoop, work: WorkerTask, wake: Callable[[], None], on_exit: Callable[[int], None]
+) -> Worker:
+    """Fork a worker that runs a task. See `Worker` for the callbacks.
 
-    __slots__ = ("_exit_callback", "_loop", "_pidfd", "_read_fd", "_wake")
-
-    def __init__(
-        self,
-        loop: EventLoop,
-        work: WorkerTask,
-        wake: Callable[[], None],
-        on_exit: Callable[[], None],
-    ) -> None:
-        """Fork a worker that runs `work`.
-
-        Args:
-            wake: Called when output is available to `read`.
-            on_exit: Called once after the worker exits.
-
-        Raises:
-            KernelError: The pipe or the process cannot be created.
-        """
-        self._loop, self._wake, self._exit_callback = loop, wake, on_exit
-        try:
-            self._read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
-        except OSError as error:
-            raise KernelError("pipe2", error.errno or EAGAIN) from None
-        self._read_fd = move_high(self._read_fd)
-        os.set_blocking(self._read_fd, False)
-        try:
-            _, self._pidfd = fork_worker(lambda: _run_task(work), write_fd)
-        except KernelError:
-            os.close(self._read_fd)
-            raise
-        loop.watch(self._pidfd, READ, self._on_exit)
-        loop.watch(self._read_fd, READ, self._on_output)
-
-    def read(self) -> bytes | None:
-        """Return a chunk of output, b"" if none is available yet, or None at end of file."""
-        if self._read_fd < 0:
-            return None
-        try:
-            data = os.read(self._read_fd, CHUNK_SIZE)
-        except BlockingIOError:
-            self._loop.unwatch(self._read_fd)
-            self._loop.watch(self._read_fd, READ, self._on_output)
-            return b""
-        return data or None
-
-    def close(self) -> None:
-        """Close the pipe and kill the worker, without waiting for it to exit."""
-        if self._read_fd >= 0:
-            self._loop.unwatch(self._read_fd)
-            os.close(self._read_fd)
-            self._read_fd = -1
-        if self._pidfd >= 0:
-            pidfd.send_signal(self._pidfd, SIGKILL)
-
-    def _on_output(self) -> None:
-        self._loop.unwatch(self._read_fd)  # until `read` has drained the pipe
-        self._wake()
-
-    def _on_exit(self) -> None:
-        # The event loop reaps the worker when it handles SIGCHLD.
-        self._loop.unwatch(self._pidfd)
-        os.close(self._pidfd)
-        self._pidfd = -1
-        self._exit_callback()
+    Raises:
+        KernelError: The pipe or the process cannot be created.
+    """
+    return Worker(loop, fork(lambda: _run_task(work)), wake=wake, on_exit=on_exit)
 
 
 def _run_task(work: WorkerTask) -> int:
@@ -152,7 +89,7 @@ class WorkerPool:
         if self._streams >= MAX_STREAMS:
             reason = f"too many clients are following logs (maximum {MAX_STREAMS}); try again later"
             raise RequestError(TOO_MANY, reason)
-        worker = WorkerProcess(self._loop, work, connection.wake, self._on_stream_exit)
+        worker = start_task(self._loop, work, connection.wake, self._on_stream_exit)
         self._streams += 1
         yield from self._relay_output(worker, connection)
 
@@ -163,7 +100,7 @@ class WorkerPool:
             RequestError: The wait for a free slot or for the first output timed out.
         """
         yield from self._wait_for_slot(connection)
-        worker = WorkerProcess(self._loop, work, connection.wake, self._on_worker_exit)
+        worker = start_task(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
         yield from self._relay_output(worker, connection)
 
@@ -172,7 +109,7 @@ class WorkerPool:
     ) -> Generator[bytes | int, None, bytes | None]:
         """Return a worker's complete output, or None if it times out or is too large."""
         yield from self._wait_for_slot(connection)
-        worker = WorkerProcess(self._loop, work, connection.wake, self._on_worker_exit)
+        worker = start_task(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
         key, deadline = _timer_key(connection), self._loop.now() + timeout
         self._loop.set_timer(key, deadline, connection.wake)
@@ -204,7 +141,7 @@ class WorkerPool:
         finally:
             self._loop.cancel_timer(key)
 
-    def _relay_output(self, worker: WorkerProcess, connection: ClientConnection) -> ResponseJob:
+    def _relay_output(self, worker: Worker, connection: ClientConnection) -> ResponseJob:
         """Yield a worker's output. The timeout applies only to the first chunk."""
         key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
         self._loop.set_timer(key, deadline, connection.wake)
@@ -227,13 +164,13 @@ class WorkerPool:
         if not last.endswith(b"\n"):
             connection.is_closing = True  # the worker was killed in the middle of a line
 
-    def _on_worker_exit(self) -> None:
+    def _on_worker_exit(self, _status: int) -> None:
         self._count -= 1
         waiters, self._slot_waiters = self._slot_waiters, []
         for wake in waiters:
             wake()
 
-    def _on_stream_exit(self) -> None:
+    def _on_stream_exit(self, _status: int) -> None:
         self._streams -= 1
 
 

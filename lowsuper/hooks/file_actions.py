@@ -1,9 +1,7 @@
 """File and mount actions of hooks, each run in a worker process.
 
 An unresponsive file server, a FIFO without a reader or a failed disk can block these calls forever,
-so the master never makes them itself. The worker is a plain fork: it has the master's privileges,
-working directory, umask and namespaces, and needs no executable inside a jail. It closes the
-master's descriptors and is killed when the master exits.
+so the master never makes them itself: see `process.worker`.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from errno import ENODEV, ENXIO, EPERM
 from stat import S_IMODE
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
-from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.spec.hook import (
     ChangeMode,
     ChangeOwner,
@@ -24,19 +21,14 @@ from lowsuper.core.spec.hook import (
     WriteFifo,
     WriteFile,
 )
-from lowsuper.linux import pidfd
-from lowsuper.linux.fork import CHANNEL_FD, fork_worker
-from lowsuper.linux.loop import READ
+from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.native import lib
 from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from lowsuper.core.spec.hook import FileAction
-    from lowsuper.linux.loop import EventLoop
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
@@ -48,59 +40,8 @@ AT_FDCWD = -100
 AT_RECURSIVE = 0x8000
 
 
-class FileActionWorker:
-    """A worker process that performs one file or mount action of a hook."""
-
-    __slots__ = ("_done", "_loop", "_on_done", "_pidfd", "_result_fd", "pid")
-
-    def __init__(
-        self, loop: EventLoop, action: FileAction, on_done: Callable[[int, str], None]
-    ) -> None:
-        """Start the worker.
-
-        `on_done` is called once with the wait status and a message: an error or, if the status is
-        0, an optional warning.
-
-        Raises:
-            KernelError: The process cannot be created.
-        """
-        self._loop, self._on_done, self._done = loop, on_done, False
-        self._result_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        try:
-            self.pid, self._pidfd = fork_worker(lambda: _worker_main(action), write_fd)
-        except KernelError:
-            os.close(self._result_fd)
-            raise
-        loop.watch(self._pidfd, READ, self.on_exit)
-
-    def on_exit(self) -> None:
-        """Report the worker's result. The SIGCHLD handler reaps the worker later."""
-        status = None if self._done else pidfd.peek_status(self._pidfd)
-        if status is None:
-            return
-        try:
-            text = os.read(self._result_fd, RESULT_BYTES)
-        except BlockingIOError:  # no message, and the killed worker's pipe is still open
-            text = b""
-        self.abandon()
-        self._on_done(status, text.decode("utf-8", "surrogateescape"))
-
-    def kill(self) -> None:
-        """Send SIGKILL to the worker."""
-        if not self._done:
-            pidfd.send_signal(self._pidfd, SIGKILL)
-
-    def abandon(self) -> None:
-        """Stop waiting for the worker and close its descriptors."""
-        if not self._done:
-            self._done = True
-            self._loop.unwatch(self._pidfd)
-            os.close(self._pidfd)
-            os.close(self._result_fd)
-
-
-def _worker_main(action: FileAction) -> int:
-    """Perform an action in the worker process and return the exit status."""
+def run_in_worker(action: FileAction) -> int:
+    """Perform an action, write any error or warning to the channel, and return the exit code."""
     try:
         text, status = perform_action(action), 0
     except LowsuperError as error:

@@ -15,9 +15,11 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ExecOk, Exited, HookFinished, KillDomainEmpty, SpawnFailed
 from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
+from lowsuper.hooks.file_actions import run_in_worker
 from lowsuper.process import spawn
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import SHIM, FdSource, build_plan
+from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import FileAction, Hook
-    from lowsuper.hooks.file_actions import FileActionWorker
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.plan import Environment, SpawnLimit
     from lowsuper.process.spawn import Spawner
@@ -85,7 +86,7 @@ class HookRunner:
         self._title = ""
         self._killed = False
         self._command_run: DaemonRun | None = None
-        self._worker: FileActionWorker | None = None
+        self._worker: Worker | None = None
 
     def run(self, hook: Hook, environment: Environment) -> None:
         """Start a hook. The owner receives the result, possibly before this call returns."""
@@ -187,17 +188,18 @@ class HookRunner:
     # File and mount actions.
 
     def _fork(self, action: FileAction) -> None:
-        from lowsuper.hooks.file_actions import FileActionWorker
-
-        def on_done(status: int, text: str) -> None:
-            if status == 0 and text:
-                self._owner.log_line(f"{self._title}: {text}")
-            self._finish(status, text if status else "")
-
         try:
-            process = FileActionWorker(self._loop, action, on_done)
+            child = fork(lambda: run_in_worker(action))
         except KernelError as error:
             self._finish(-1, str(error))
             return
-        self._worker = process
-        self._children[process.pid] = process.on_exit
+        self._worker = Worker(self._loop, child, on_exit=self._on_worker_exit)
+        self._children[child.pid] = self._worker.check_exit
+
+    def _on_worker_exit(self, status: int) -> None:
+        assert self._worker is not None, "an abandoned worker reports nothing"
+        text = (self._worker.read() or b"").decode("utf-8", "surrogateescape")
+        self._worker.close()
+        if status == 0 and text:
+            self._owner.log_line(f"{self._title}: {text}")
+        self._finish(status, text if status else "")

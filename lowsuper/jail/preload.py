@@ -145,6 +145,7 @@ DEFERRED = (
     "lowsuper.process.seccomp_filter",
     "lowsuper.process.signals",
     "lowsuper.process.spare",
+    "lowsuper.process.worker",
 )
 """Modules that are executed on first use. They must not access files when they are imported.
 

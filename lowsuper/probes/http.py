@@ -11,9 +11,9 @@ from struct import Struct
 
 from lowsuper.linux.native import lib
 from lowsuper.probes.runner import DAEMON_ERRNOS
-from lowsuper.probes.worker import ProbeWorker
 from lowsuper.process.plan import EXEC, SpawnPlan
 from lowsuper.process.spawn import pack
+from lowsuper.process.worker import Worker
 from lowsuper.sdnotify.receive import sanitize_status
 
 TYPE_CHECKING = False
@@ -43,7 +43,7 @@ class HttpWorker:
 
     def __init__(self, loop: EventLoop, spawner: Spawner) -> None:
         self._loop, self._spawner = loop, spawner
-        self._worker: ProbeWorker | None = None
+        self._worker: Worker | None = None
         self._pending: dict[int, ResultCallback] = {}
         self._count = 0
 
@@ -70,11 +70,11 @@ class HttpWorker:
         self._pending[self._count] = on_result
         return self._count
 
-    def _start(self) -> ProbeWorker:
+    def _start(self) -> Worker:
         plan = SpawnPlan(name="http", role=EXEC, programs=(), argv=(), envp=(), fds=())
         child = self._spawner.start_role(lib.LOWSUPER_ROLE_HTTP, pack(plan), plan.name)
         os.close(child.error_fd)  # end of file on the channel reports any failure
-        return ProbeWorker(self._loop, child.pidfd, child.channel_fd, self._on_message)
+        return Worker(self._loop, child, on_message=self._on_message)
 
     def cancel(self, request_id: int) -> None:
         """Discard the result of a pending request."""

@@ -14,9 +14,10 @@ from select import select
 from time import monotonic
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.fork import die_with
 from lowsuper.log.streams import read_ring
 from lowsuper.log.tail import open_file
-from lowsuper.probes.worker import MAX_MESSAGE, drop_to_nobody
+from lowsuper.process.worker import MAX_MESSAGE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.inotify import FileSignature
 
 BUDGET = 1.0  # seconds of CPU time for all matches of one start
+NOBODY = 65534
 BLOCK = 64 * 1024
 MAX_LINE = 4096  # characters of a line that are matched
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.25
@@ -67,6 +69,20 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
         elif number in jobs:
             jobs.pop(number).close()
         channel.send(b"%s%d" % (DONE, number))
+
+
+def drop_to_nobody() -> None:
+    """Switch from root to the user `nobody` before handling untrusted input."""
+    if os.geteuid() != 0:
+        return
+    master = os.getppid()
+    try:
+        os.setgroups(())
+        os.setresgid(NOBODY, NOBODY, NOBODY)
+        os.setresuid(NOBODY, NOBODY, NOBODY)
+    except OSError:
+        pass  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
+    die_with(master)
 
 
 def _preload_for_patterns() -> None:

@@ -6,15 +6,17 @@ from where it ended when the daemon was started. `probes.matcher` does the match
 
 from __future__ import annotations
 
+import _socket
 import marshal
 import os
 from functools import partial
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
 from lowsuper.log.streams import read_ring, uses_logger
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
-from lowsuper.probes.worker import ProbeWorker
+from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,8 +39,8 @@ class LogMatcher:
 
     def __init__(self, loop: EventLoop, *, opens_files: bool) -> None:
         """Create an idle matcher. Its worker stays privileged only if `opens_files` is set."""
-        self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
-        self._worker: ProbeWorker | None = None
+        self._loop, self._opens_files = loop, opens_files
+        self._worker: Worker | None = None
         self._probes: dict[int, OutputProbe] = {}
         self._queue: dict[int, None] = {}  # an ordered set of the jobs that have a request
         self._count = 0
@@ -51,10 +53,16 @@ class LogMatcher:
             OSError: the worker could not be started.
         """
         if self._worker is None:
-            self._worker = ProbeWorker.fork(self._loop, NAME, self._serve, self._on_reply)
+            child = fork(self._run_worker, has_messages=True)
+            self._worker = Worker(self._loop, child, on_message=self._on_reply)
         self._count += 1
         self._probes[self._count] = probe
         return self._count
+
+    def _run_worker(self) -> int:
+        set_name(NAME)
+        serve(_socket.socket(fileno=CHANNEL_FD), opens_files=self._opens_files)
+        return 0
 
     def remove(self, number: int) -> None:
         """Cancel a job, if it still exists."""

@@ -18,10 +18,10 @@ def run(script):
 def test_hook_worker_exits_when_it_cannot_write_its_result():
     script = """
 from lowsuper.hooks import file_actions
-from lowsuper.linux.loop import EventLoop
+from lowsuper.process.worker import fork
 file_actions.perform_action = lambda action: os.close(3) or "result"
 try:
-    worker = file_actions.FileActionWorker(EventLoop(), None, print)
+    worker = fork(lambda: file_actions.run_in_worker(None))
     print(os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1]))
 finally:
     print("master")
@@ -44,7 +44,7 @@ except OSError:
 
 def test_stopped_worker_dies_with_its_parent_after_dropping_privileges():
     script = """
-from lowsuper.probes.worker import drop_to_nobody
+from lowsuper.probes.matcher import drop_to_nobody
 fd = os.pipe()[1]
 pid, _ = fork_worker(lambda: drop_to_nobody() or os.kill(os.getpid(), signal.SIGSTOP), fd)
 print(pid, os.waitpid(pid, os.WUNTRACED)[1])
