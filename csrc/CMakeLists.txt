@@ -142,20 +142,6 @@ foreach(extension _native _record)
   install(TARGETS ${extension} LIBRARY DESTINATION ${package_dir})
 endforeach()
 
-# An archive of all modules. A running master keeps it open, so an upgrade cannot change its code.
-if(NOT SKBUILD_STATE STREQUAL "editable")
-  file(GLOB_RECURSE modules CONFIGURE_DEPENDS RELATIVE "${CMAKE_CURRENT_SOURCE_DIR}/.."
-    "${CMAKE_CURRENT_SOURCE_DIR}/../lowsuper/*.py")
-  add_custom_command(
-    OUTPUT release.zip
-    COMMAND "${CMAKE_COMMAND}" -E tar cf "${CMAKE_CURRENT_BINARY_DIR}/release.zip" --format=zip
-            -- ${modules}
-    WORKING_DIRECTORY "${CMAKE_CURRENT_SOURCE_DIR}/.."
-    VERBATIM)
-  add_custom_target(release ALL DEPENDS release.zip)
-  install(FILES "${CMAKE_CURRENT_BINARY_DIR}/release.zip" DESTINATION ${package_dir})
-endif()
-
 # Install a script instead of an entry point. The wrappers that older installers generate import re,
 # which takes longer than all of lowsuper's own imports for a control request.
 file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT "\

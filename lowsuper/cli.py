@@ -9,6 +9,7 @@ import os
 import sys
 
 import lowsuper
+from lowsuper import importer
 from lowsuper.core.base.errors import (
     EXIT_INTERNAL_ERROR,
     ConfigError,
@@ -71,15 +72,6 @@ See lowsuper(8) and lowsuper.conf(5).
 """
 
 
-def _install_importer() -> None:
-    """Use the fast module finder if this Python has the private interfaces that it needs."""
-    try:
-        from lowsuper import importer
-    except ImportError:
-        return
-    importer.install()
-
-
 def _undo_locale_coercion() -> None:
     """Remove the LC_CTYPE that Python sets in the C locale (PEP 538); daemons would inherit it."""
     if os.environ.get("LC_CTYPE") not in ("C.UTF-8", "C.utf8", "UTF-8"):
@@ -100,7 +92,7 @@ def _undo_locale_coercion() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run lowsuper with `arguments` (default: sys.argv) and return the exit code."""
-    _install_importer()
+    importer.install()
     _undo_locale_coercion()
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
         return _run_reporting_errors(_resume)

@@ -1,15 +1,14 @@
-"""An import hook that finds lowsuper's modules about twice as fast as the default finder.
+"""The import hook: loads pinned modules from memory, and lowsuper's other modules quickly.
 
-A master imports about a hundred modules at startup. For each one, the default finder lists
-directories and tries every file suffix. This finder checks only the source file and its bytecode
-cache, which it validates according to PEP 3147 and PEP 552. In any unexpected case it falls back to
-the default finder.
+`linux.pinning` fills `FINDER.pinned`, after which an import needs no access to the file system.
+Until then, the finder checks only a module's source file and bytecode cache, which takes half the
+time of the default finder. In any unexpected case it defers to the default finder.
 """
 
 from __future__ import annotations
 
 import sys
-from _frozen_importlib import ModuleSpec
+from _frozen_importlib import BuiltinImporter, FrozenImporter, ModuleSpec
 from _frozen_importlib_external import MAGIC_NUMBER, SourceFileLoader, cache_from_source
 from _imp import _fix_co_filename  # type: ignore[attr-defined]
 from marshal import loads
@@ -18,21 +17,24 @@ from posix import open as open_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
+    from importlib.abc import Loader
+    from os import stat_result
     from types import CodeType, ModuleType
 else:
     ModuleType = type(sys)  # importing `types` would take longer than loading this module
 
 PREFIX = "lowsuper."
-PYC_HEADER_SIZE = 16  # .pyc header: magic number, flags, source mtime and source size
+PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
 READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
+_CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 
 class BytecodeLoader(SourceFileLoader):
-    """Loads a module from bytecode that the finder has already read and validated."""
+    """Loads a module from the contents of a .pyc file that has already been validated."""
 
-    data: bytes | None = None  # contents of the .pyc file
+    data: bytes | memoryview | None = None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Create a module with its attributes preset, which is faster than importlib's way."""
@@ -50,77 +52,106 @@ class BytecodeLoader(SourceFileLoader):
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """Return the module's code object; the first call uses the preloaded bytecode."""
+        """Return the module's code object."""
         if self.data is None:
             return super().get_code(fullname)
         code: CodeType = loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
-        self.data = None
         _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
+    def exec_module(self, module: ModuleType) -> None:
+        """Execute the module. Its bytecode is kept after a failure, for the next attempt."""
+        super().exec_module(module)
+        self.data = None
 
-class BytecodeFinder:
-    """Meta path finder for lowsuper modules that have an up-to-date bytecode cache."""
 
-    def __init__(self, directory: str, suffix: str) -> None:
-        """Store the name of the cache directory and the suffix of bytecode files."""
-        self._directory, self._suffix = directory, suffix
+class Finder:
+    """The meta path finder. `FINDER` is its only instance."""
+
+    def __init__(self) -> None:
+        self.pinned: dict[str, tuple[Loader, str]] = {}
+        """The loader and file name of each module that can be imported from memory."""
+        self.before_search: Callable[[], None] | None = None
+        self.is_sealed = False
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the module's spec, or None to defer to the next finder."""
-        if not path or not name.startswith(PREFIX):
+        if self.before_search is not None:
+            self.before_search()
+        if name in self.pinned:
+            return _build_spec(name, *self.pinned[name])
+        if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
-        parent, basename = path[0], name.rpartition(".")[2]
-        package = None
-        source = f"{parent}/{basename}.py"
-        try:
-            source_stat = stat(source)
-        except OSError:
-            package, basename = [f"{parent}/{basename}"], "__init__"
-            parent = package[0]
-            source = f"{parent}/__init__.py"
+        stem = f"{path[0]}/{name.rpartition('.')[2]}"
+        for source in (f"{stem}.py", f"{stem}/__init__.py"):
             try:
-                source_stat = stat(source)
+                header = expected_header(stat(source))
+                data = read_file(cache_path(source))
             except OSError:
-                return None
-        compiled = f"{parent}/{self._directory}/{basename}{self._suffix}"
-        data = _read(compiled)
-        mtime, size = int(source_stat.st_mtime) & UINT32_MASK, source_stat.st_size & UINT32_MASK
-        header = MAGIC_NUMBER + bytes(4) + mtime.to_bytes(4, "little") + size.to_bytes(4, "little")
-        if data is None or not data.startswith(header):
-            return None
-        loader = BytecodeLoader(name, source)
-        loader.data = data
-        spec = ModuleSpec(name, loader, origin=source)
-        spec.submodule_search_locations = package
-        spec.cached = compiled
-        spec.has_location = True
-        return spec
-
-
-def _read(path: str) -> bytes | None:
-    """Return the contents of a file, or None if it cannot be read."""
-    try:
-        fd = open_file(path, O_RDONLY | O_CLOEXEC)
-    except OSError:
+                continue
+            if data.startswith(header):
+                loader = BytecodeLoader(name, source)
+                loader.data = data
+                return _build_spec(name, loader, source)
         return None
+
+
+FINDER = Finder()
+
+
+def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
+    spec = ModuleSpec(name, loader, origin=file)
+    directory, _, basename = file.rpartition("/")
+    if basename.startswith("__init__."):
+        spec.submodule_search_locations = [directory]
+    if basename.endswith(".py"):
+        spec.cached = cache_path(file)
+    spec.has_location = True
+    return spec
+
+
+def cache_path(source: str) -> str:
+    """Return the name of a source file's bytecode cache; see PEP 3147."""
+    if sys.pycache_prefix is not None:
+        return cache_from_source(source)
+    directory, _, basename = source.rpartition("/")
+    return f"{directory}/__pycache__/{basename[:-3]}{_CACHE_SUFFIX}"
+
+
+def expected_header(source: stat_result) -> bytes:
+    """Return the header of a .pyc file that is up to date with its source file."""
+    mtime, size = int(source.st_mtime) & UINT32_MASK, source.st_size & UINT32_MASK
+    return MAGIC_NUMBER + bytes(4) + mtime.to_bytes(4, "little") + size.to_bytes(4, "little")
+
+
+def read_file(path: str) -> bytes:
+    """Return the contents of a file."""
+    fd = open_file(path, O_RDONLY | O_CLOEXEC)
     try:
         data = b""
         while chunk := read(fd, READ_SIZE):  # cheaper than building a stat result for the size
             data += chunk
-    except OSError:
-        return None
     finally:
         close(fd)
     return data
 
 
 def install() -> None:
-    """Add the finder to sys.meta_path, unless bytecode is cached outside __pycache__."""
-    directory, _, name = cache_from_source("x.py").rpartition("/")
-    if directory == "__pycache__" and not any(
-        isinstance(each, BytecodeFinder) for each in sys.meta_path
-    ):
-        sys.meta_path.insert(0, BytecodeFinder(directory, name.removeprefix("x")))
+    """Add the finder to sys.meta_path."""
+    if FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, FINDER)
+
+
+def seal() -> None:
+    """Permanently restrict imports to pinned, built-in and frozen modules.
+
+    Call this before a change of root. `sys.path` lists host directories, and a file that the jail
+    has at such a path would otherwise be imported and run as root.
+    """
+    FINDER.is_sealed = True
+    sys.path[:] = []
+    sys.path_hooks[:] = []
+    sys.path_importer_cache.clear()
+    sys.meta_path[:] = [FINDER, BuiltinImporter, FrozenImporter]

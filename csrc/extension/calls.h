@@ -2,6 +2,7 @@
 #ifndef LOWSUPER_CALLS_H
 #define LOWSUPER_CALLS_H
 
+#include <stddef.h>
 #include <stdint.h>
 
 /* cffi:begin */
@@ -44,6 +45,8 @@ int lowsuper_set_child_subreaper(int on);
 int lowsuper_raise_ambient(int cap);
 int lowsuper_seccomp(const char *filter, int size);	/* struct sock_filter, size in bytes */
 int lowsuper_close_range(uint32_t first, uint32_t last, uint32_t flags);
+int lowsuper_map_file(int fd, size_t size, char **address);
+int lowsuper_unmap(const char *address, size_t size);
 int lowsuper_set_pdeathsig(int signo);
 int lowsuper_unshare(uint32_t flags);
 int lowsuper_setns(int fd, uint32_t kind);

@@ -38,7 +38,6 @@ from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
 from lowsuper.jail.handover import encode_daemons
-from lowsuper.jail.preload import list_modules
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
@@ -90,10 +89,7 @@ if TYPE_CHECKING:
 
 
 def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
-    """Return whether new daemons need modules, ports, cgroups or log files that the jail lacks."""
-    is_sealed = before.jail is not None and before.jail.has_separate_root
-    if is_sealed and set(list_modules(after)) - set(list_modules(before)):
-        return True
+    """Return whether new daemons need ports, cgroups or log files that the jail lacks."""
     if (
         before.jail is not None
         and not before.jail.has_cgroups
@@ -135,7 +131,8 @@ def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterat
         )
     if _needs_new_jail(before, new):
         reason = (
-            "the new daemons need features that the running jail was created without; use reload"
+            "the new daemons need a cgroup controller, privileged port or log file that the "
+            "running jail was created without; use reload"
         )
         raise RequestError(NOT_POSSIBLE, reason)
     yield config_reader.dump(encode_daemons(new.daemons))

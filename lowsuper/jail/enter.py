@@ -20,6 +20,7 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
+from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
@@ -379,7 +380,6 @@ def _join_and_fork(
 ) -> None:
     import prctl
 
-    from lowsuper.jail.preload import disable_imports
     from lowsuper.process.terminal import monitor_command
 
     # Block all signals, because this process must survive to reap the command.
@@ -389,7 +389,7 @@ def _join_and_fork(
     own_pidfd = native.pidfd_open(os.getpid())
     seccomp_filter = _build_filter(target.dropped_caps) if target.is_filtered else b""
     cgroup_fd = _open_cgroup(target.pid)
-    disable_imports()
+    importer.seal()
     _join(target)
     target.close()
     pid = os.fork()

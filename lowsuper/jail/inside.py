@@ -14,11 +14,12 @@ import os
 from errno import ESRCH
 from time import monotonic
 
+from lowsuper import importer
 from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
-from lowsuper.jail import preload, root
+from lowsuper.jail import root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
 from lowsuper.linux import mount, native, passwd
@@ -86,7 +87,7 @@ def run_jail(
         text, code = f"jail: {error}", error.exit_code
     except OSError as error:
         text, code = f"jail: {error}", EXIT_FAILED
-    except Exception as error:  # a bug; `traceback` may no longer be importable
+    except Exception as error:  # a bug
         text, code = f"jail: {format_traceback(error)}", EXIT_FAILED
     else:
         channel.send("finished", str(code))
@@ -120,17 +121,16 @@ def _enter_and_run(
     jail = spec.jail
     assert jail is not None
     if jail.has_separate_root:
-        preload.preload(spec)
+        importer.seal()
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     if jail.net or jail.netns is not None:
-        from lowsuper.network import namespace  # before imports are disabled
+        from lowsuper.network import namespace
 
         namespace.join_netns(jail)
 
     _enter(spec, channel, outer_pidfd, joined, lambda: _run_hooks(spec, spawner, null_fd))
     if jail.has_separate_root:
-        preload.disable_imports()
         passwd.use_files(passwd.read_files("/"))
     if jail.net:
         namespace.bring_up_loopback()

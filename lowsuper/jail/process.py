@@ -11,6 +11,7 @@ from lowsuper.jail import root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import JailExited
 from lowsuper.linux import mount, native, pidfd
+from lowsuper.linux.pinning import pin_modules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class JailProcess:
         Raises:
             OSError: The process cannot be created.
         """
+        pin_modules()
         self.jail = jail
         self.is_shared = any(each.kind == mount.NEWPID for each in joined)
         self.is_entered = False

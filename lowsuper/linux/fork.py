@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.pinning import pin_modules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ def fork_worker(work: Callable[[], int], channel_fd: int) -> tuple[int, int]:
     Raises:
         KernelError: the worker could not be started; no process is left behind.
     """
+    pin_modules()  # the worker may change its user
     parent = os.getpid()
     try:
         pid = os.fork()

@@ -36,6 +36,7 @@ _SEALS = 0xF  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_WRITE
 SIGNALS_PER_READ = 16
 MAX_GROUPS = 1 << 16  # NGROUPS_MAX, see credentials(7)
 _signals = ffi.new("struct lowsuper_signal[]", SIGNALS_PER_READ)
+_address = ffi.new("char **")
 _exit_info = ffi.new("struct lowsuper_exit_info *")
 
 
@@ -233,6 +234,19 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
     See close_range(2); Linux 5.9.
     """
     _check_result(lib.lowsuper_close_range(first, last, flags), "close_range")
+
+
+def map_file(fd: int) -> memoryview:
+    """Map a whole file read-only, until `unmap`. The descriptor may be closed. See mmap(2)."""
+    size = os.lseek(fd, 0, os.SEEK_END)
+    _check_result(lib.lowsuper_map_file(fd, size, _address), "mmap")
+    return memoryview(ffi.buffer(_address[0], size))
+
+
+def unmap(mapping: memoryview) -> None:
+    """Remove a mapping that `map_file` returned. No slice of it may be in use."""
+    _check_result(lib.lowsuper_unmap(ffi.from_buffer(mapping), len(mapping)), "munmap")
+    mapping.release()
 
 
 def close_all_but(*fds: int) -> None:

@@ -25,7 +25,7 @@ from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss  # a late import can hit EMFILE
+from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
 

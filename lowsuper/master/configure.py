@@ -106,27 +106,3 @@ class ConfigApplier:
         if spec.logto2:
             self._log.open(spec.logto2)
         self._logs.configure(spec, self._identities)
-
-
-def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None:
-    """Import the modules needed later, because the new user may be unable to read them."""
-    import traceback  # noqa: F401
-
-    import lowsuper.core.report.messages
-    import lowsuper.core.spec.hook
-    import lowsuper.core.spec.machine
-    import lowsuper.linux.unix
-    import lowsuper.master.relays
-    import lowsuper.process.auxiliary
-    import lowsuper.process.spare
-
-    if reads_config:  # needed to reload the configuration and report its errors
-        import lowsuper.config.advice.diagnostics
-        import lowsuper.config.daemon.pidfiles
-        import lowsuper.config.read.keyval
-        import lowsuper.control.config_reader
-
-    if has_control_socket:
-        import lowsuper.control.handlers
-        import lowsuper.control.permissions
-        import lowsuper.log.tail  # noqa: F401

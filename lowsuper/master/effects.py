@@ -10,7 +10,7 @@ from lowsuper.core.events import (
     LoadConfig,
 )
 from lowsuper.linux.loop import format_traceback
-from lowsuper.master.configure import preload_before_drop
+from lowsuper.master.runtime import finish_startup
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -117,10 +117,6 @@ class MasterEffects:
     def drop_privileges(self, spec: MasterSpec) -> None:
         """Switch permanently to the configured user and capabilities."""
         self._prepare_for_clients()
-        preload_before_drop(
-            reads_config=self._master.jail_channel is None,
-            has_control_socket=self._master.interfaces.has_control_socket,
-        )
         self._master.config.drop_privileges(spec)
 
     def reopen_logs(self, rotate: bool) -> None:
@@ -138,8 +134,6 @@ class MasterEffects:
 
     def announce_ready(self) -> None:
         """Notify the waiting parent process that startup is complete."""
-        from lowsuper.master.release import finish_startup
-
         finish_startup()
         # The notified process may immediately send a request or read the log.
         self._prepare_for_clients()

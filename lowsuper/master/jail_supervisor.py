@@ -39,7 +39,7 @@ from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.interfaces import MasterInterfaces
-from lowsuper.master.runtime import ProcessRuntime
+from lowsuper.master.runtime import ProcessRuntime, finish_startup
 from lowsuper.process.killdomain import (
     enter_master_cgroup,
     leave_master_cgroup,
@@ -365,8 +365,6 @@ class JailSupervisor:
             case LoadConfig():
                 self._load_config()
             case AnnounceReady():
-                from lowsuper.master.release import finish_startup
-
                 finish_startup()
                 self._log.flush()
                 self._on_started()

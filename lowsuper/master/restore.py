@@ -24,10 +24,11 @@ from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
 from lowsuper.linux.loop import format_traceback
 from lowsuper.log.master import MasterLog
-from lowsuper.master import background, release
+from lowsuper.master import background
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.master import MasterProcess
+from lowsuper.master.runtime import finish_startup
 from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False
@@ -173,7 +174,7 @@ class MasterRestorer:
         with self._step("the child processes"):
             master.runtime.reap()
         with self._step("the module archive"):
-            release.finish_startup()
+            finish_startup()
         old_version, new_version = self._snapshot.saved["release"], lowsuper.__version__
         change = (
             new_version

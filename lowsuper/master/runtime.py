@@ -13,6 +13,7 @@ from lowsuper.core.base.signals import SIGCHLD, SIGINT
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop, format_traceback
+from lowsuper.linux.pinning import pin_modules, reserve_descriptor
 from lowsuper.process.environment import ExecContext
 from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
@@ -86,6 +87,7 @@ class ProcessRuntime:
         """The exit callback of each child process, by PID."""
         self.exited: set[int] = set()
         """Children whose exit a pidfd has reported. They can be reaped without a search."""
+        reserve_descriptor()
         self.exec_context = ExecContext(log.put)
         self.loop = EventLoop(log.put)
         self.loop.watch_signals(SIGNALS, self._on_signal)
@@ -187,6 +189,8 @@ class ProcessRuntime:
             sleeps: Block if no event is pending.
         """
         try:
+            if sleeps:
+                pin_modules()
             self.loop.run_once(process_events, block=sleeps)
         except Exception as error:
             self.failures += 1
@@ -210,6 +214,12 @@ class ProcessRuntime:
         """Drain the log, and close the watcher, the spawner and the event loop."""
         self.attempt(self.watcher.close, self.spawner.close, self._log.drain, self.loop.close)
         os.close(self.null_fd)
+
+
+def finish_startup() -> None:
+    """Pin this release's modules, and freeze the objects created during startup."""
+    pin_modules()
+    gc.freeze()  # startup objects are permanent, so the collector can skip them
 
 
 def set_title(spec: MasterSpec) -> None:

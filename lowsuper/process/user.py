@@ -11,6 +11,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
+from lowsuper.linux.pinning import pin_modules
 from lowsuper.process.plan import UserIdentity
 
 TYPE_CHECKING = False
@@ -137,6 +138,7 @@ def drop_privileges(identity: UserIdentity | None, caps: tuple[int, ...] | None 
     Raises:
         KernelError: The kernel rejected the change or did not apply it.
     """
+    pin_modules()  # the new user may be unable to read them
     if caps is not None:
         from lowsuper.linux.capabilities import finish, prepare
 

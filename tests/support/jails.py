@@ -78,13 +78,17 @@ def own_mounts() -> Iterator[None]:
 
 RECORD = """
 import sys
-from lowsuper.jail import preload
+from lowsuper import importer
+from lowsuper.linux.pinning import LIBRARY_MODULES
+
+OPTIONAL = {*LIBRARY_MODULES.split(), "_hashlib", "_wmi", "msvcrt", "org"}
 
 class Recorder:
     def find_spec(self, name, path=None, target=None):
-        print("ASKED FOR", name, flush=True)
+        if name not in OPTIONAL:
+            print("ASKED FOR", name, flush=True)
 
-original = preload.disable_imports
+original = importer.seal
 
 def seal():
     original()
@@ -92,9 +96,9 @@ def seal():
     sys.meta_path.append(Recorder())
     print("SEALED", flush=True)
 
-preload.disable_imports = seal
+importer.seal = seal
 """
-"""Patch for `PatchedMaster` that prints `ASKED FOR` on each import inside the jail."""
+"""Patch for `PatchedMaster` that prints `ASKED FOR` if a jail needs a module that is not pinned."""
 
 
 class PatchedMaster(Master):

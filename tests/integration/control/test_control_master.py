@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import wait_fds
-from tests.support.jails import make_root
+from tests.support.jails import PatchedMaster, make_root
 from tests.support.masters import NOBODY, has_cgroups, is_alive, members_of, need, needs_root
 
 SLEEP = "attach-daemon2 = name={},cmd=sleep 1000{}\n"
@@ -319,12 +319,23 @@ def test_shutdown_kill_does_not_wait(masters):
     assert master.wait() == 0
 
 
+PRINT_IMPORTS = """
+import sys
+sys.addaudithook(
+    lambda event, args: event == "import" and not args[1] and print("IMPORT", args[0], flush=True)
+)
+"""
+
+
 def test_idle_master_imports_nothing_and_never_wakes(masters):
-    master = masters.start(sleeper("web"))
-    maps = Path(f"/proc/{master.pid}/maps").read_text()
-    assert "/_json." not in maps
+    path = masters.write(sleeper("web"))
+    master = masters.adopt(PatchedMaster(PRINT_IMPORTS, str(path), cwd=masters.directory))
+    master.wait_ready()
+    wait_asleep(master.pid)
+    assert not master.has_said("IMPORT _json")
     with Client(socket_of(masters)) as client:
         client.done("status")
+        master.wait_output("IMPORT _json")
         # An idle client does not wake the master.
         wait_asleep(master.pid)
         before = read_switches(master.pid)
@@ -469,7 +480,6 @@ def test_apply_in_jail_affects_only_changed_daemons(masters, jailed):
         assert client.daemon("web")["pid"] == web
     for more, reason in (
         ("umask = 077\n", "changes to umask"),
-        ("smart-attach-daemon = /x.pid /bin/sleep 3\n", "created without"),
         ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "unknown daemon key"),
     ):
         masters.write(text + new.format(2) + more)

@@ -9,12 +9,10 @@ import shutil
 import signal
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
 
-from lowsuper.master.release import ARCHIVE
 from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
 from tests.support.releases import (
     RELEASES,
@@ -174,9 +172,6 @@ def test_other_modules_in_its_place_leave_a_master_whole(masters, tmp_path, monk
     release = install_release(ROOT, tmp_path / "release")
     package = release.packages / "lowsuper"
     modules = [file.relative_to(package) for file in package.rglob("*.py")]
-    with zipfile.ZipFile(package / ARCHIVE, "w") as archive:
-        for module in modules:
-            archive.write(package / module, Path("lowsuper") / module)
     path = masters.write(CONFIG)
     environment = {RUNTIME: f"{tmp_path}/.run"}
     master = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()

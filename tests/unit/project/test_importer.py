@@ -11,9 +11,7 @@ from importlib.util import cache_from_source, module_from_spec
 
 import pytest
 
-from lowsuper.importer import BytecodeFinder
-
-ENDING = f".{sys.implementation.cache_tag}.pyc"
+from lowsuper.importer import Finder
 
 
 @pytest.fixture
@@ -28,7 +26,7 @@ def package(tmp_path):
 
 
 def find(package, name):
-    return BytecodeFinder("__pycache__", ENDING).find_spec(f"lowsuper.{name}", [str(package)])
+    return Finder().find_spec(f"lowsuper.{name}", [str(package)])
 
 
 @pytest.mark.parametrize("name", ["one", "inner"])
@@ -91,23 +89,21 @@ def test_unusual_cases_fall_back_to_the_standard_importer(package, accident):
 
 
 def test_other_packages_are_left_to_python(package):
-    assert BytecodeFinder("__pycache__", ENDING).find_spec("json.one", [str(package)]) is None
-    assert BytecodeFinder("__pycache__", ENDING).find_spec("lowsuper") is None
+    assert Finder().find_spec("json.one", [str(package)]) is None
+    assert Finder().find_spec("lowsuper") is None
 
 
-def test_compiled_files_kept_elsewhere_are_respected(tmp_path):
-    look = "import sys; from lowsuper import cli; cli.main(['--version']); print(sys.meta_path)"
-    for prefix, is_there in (("", True), (str(tmp_path), False)):
-        env = {**os.environ, "PYTHONPYCACHEPREFIX": prefix}
-        shown = subprocess.check_output([sys.executable, "-c", look], env=env, text=True)
-        assert ("importer.BytecodeFinder" in shown) == is_there
+def test_compiled_files_kept_elsewhere_are_respected(package, monkeypatch):
+    monkeypatch.setattr(sys, "pycache_prefix", str(package / "elsewhere"))
+    assert find(package, "one") is None
+    compiled = py_compile.compile(str(package / "one.py"))
+    assert find(package, "one").cached == compiled
 
 
-def test_commands_work_without_private_cpython_interfaces():
+def test_commands_work_without_the_record_extension():
     script = (
-        "import sys; sys.modules['_imp'] = sys.modules['lowsuper._record'] = None\n"
+        "import sys; sys.modules['lowsuper._record'] = None\n"
         "from lowsuper import cli\n"
         "assert cli.main(['check', '--attach-daemon', 'sleep 1']) == 0\n"
-        "assert 'lowsuper.importer' not in sys.modules"
     )
-    subprocess.run([sys.executable, "-c", script], check=True)
+    subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)

@@ -14,6 +14,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 
 LAYERS = (
+    "importer",
     *("core", "config"),  # pure decisions, no system calls
     "linux",  # makes system calls but no decisions
     *("cgroup", "process", "pidfile", "log", "hooks", "sdnotify", "probes"),
@@ -22,7 +23,7 @@ LAYERS = (
     *("stats", "image", "jail", "check", "convert"),
     *("master", "session", "init"),  # may use all subsystems
     *("client", "pytest_remote", "commands"),  # speak to a running master
-    *("importer", "cli", "__main__", "pytest_plugin"),
+    *("cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the only `config` module that reads files
 EXTENSIONS = {"_native", "_record"}  # built from csrc/

@@ -1,0 +1,253 @@
+"""Pin the modules that a master may still import, so that no later import needs a file.
+
+A master can lose access to its modules in four ways: another release is installed over them, it
+enters a jail, it changes its user, or it runs out of descriptors. `pin_modules` therefore maps
+their bytecode into memory without executing it. A mapping needs no descriptor, survives fork(2)
+and the removal of the file, and uses no memory beyond the page cache until the module is imported.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from _frozen_importlib import ModuleSpec
+from _frozen_importlib_external import (
+    EXTENSION_SUFFIXES,
+    MAGIC_NUMBER,
+    ExtensionFileLoader,
+    PathFinder,
+)
+
+import lowsuper
+from lowsuper import importer
+from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
+from lowsuper.linux import native
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from types import CodeType, ModuleType
+
+# tests/unit/project/test_pinning.py checks these lists against the code.
+CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_remote")
+"""The parts of lowsuper that a master never imports. All other parts are pinned."""
+
+LIBRARY_MODULES = """
+    _ast_unparse _bisect _blake2 _collections_abc _colorize _compat_pickle _contextvars _datetime
+    _heapq _json _md5 _opcode _opcode_metadata _pickle _posixsubprocess _prctl _py_warnings _random
+    _sha1 _sha2 _sha256 _sha3 _sha512 _socket _struct _sysconfig _sysconfigdata _typing
+    _weakrefset _zoneinfo annotationlib array ast base64 binascii bisect calendar codeop collections
+    contextlib copy copyreg cronsim dataclasses datetime difflib dis encodings.ascii encodings.idna
+    encodings.latin_1 encodings.punycode encodings.unicode_escape enum fcntl fnmatch functools glob
+    grp hashlib heapq importlib importlib._abc inspect ipaddress json keyword linecache locale math
+    opcode operator prctl pyexpat random re reprlib resource select selectors shlex shutil signal
+    stringprep struct subprocess sysconfig termios textwrap threading token tokenize traceback types
+    typing unicodedata warnings weakref xml xml.parsers yaml zlib zoneinfo
+"""
+"""The other modules to pin, for all supported Python versions. Missing ones are skipped.
+
+A package includes its submodules, unless some of them are listed.
+"""
+
+
+class _MappedLoader(BytecodeLoader):
+    """Loads a module from a mapping of its .pyc file."""
+
+    header = b""
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the module's code object, unless its file has been overwritten in place."""
+        if self.data is not None and self.data[:PYC_HEADER_SIZE] != self.header:
+            raise ImportError(f"the bytecode of {fullname} has been overwritten", name=fullname)
+        return super().get_code(fullname)
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Execute the module and release its mapping."""
+        mapping = self.data
+        super().exec_module(module)
+        if isinstance(mapping, memoryview):
+            del FINDER.pinned[self.name]
+            native.unmap(mapping)
+
+
+class _CopiedLoader(BytecodeLoader):
+    """Loads a module from a copy of its source, if its bytecode is missing, stale or hash-based.
+
+    A mapping would not do, because editors overwrite source files in place.
+    """
+
+    def __init__(self, name: str, path: str) -> None:
+        super().__init__(name, path)
+        self._status = os.stat(path)
+        self._files = {path: importer.read_file(path)}
+        cache = importer.cache_path(path)
+        if os.access(cache, os.R_OK):
+            self._files[cache] = importer.read_file(cache)  # the base class validates it
+
+    def path_stats(self, path: str) -> Mapping[str, float]:
+        """Return the status that the source had when it was copied."""
+        return {"mtime": self._status.st_mtime, "size": self._status.st_size}
+
+    def get_data(self, path: str) -> bytes:
+        """Return the copy of the source or its bytecode cache."""
+        if path not in self._files:
+            raise FileNotFoundError(path)
+        return self._files[path]
+
+    def _cache_bytecode(self, source_path: str, cache_path: str, data: bytes) -> None:
+        """Update the bytecode cache for the next start, if the same source is still installed."""
+        try:
+            if not FINDER.is_sealed and os.stat(source_path).st_ctime == self._status.st_ctime:
+                super()._cache_bytecode(source_path, cache_path, data)  # type: ignore[misc]
+        except OSError:
+            return
+
+
+class _OpenedLoader(ExtensionFileLoader):
+    """Loads an extension module whose shared object is already open."""
+
+    def __init__(self, name: str, path: str) -> None:
+        super().__init__(name, path)
+        self._module = super().create_module(ModuleSpec(name, self, origin=path))
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Return the module, which has not been executed yet."""
+        return self._module
+
+
+class _TolerantPathFinder(PathFinder):
+    """The default finder, which still serves the modules that are not pinned."""
+
+    @classmethod
+    def find_spec(
+        cls, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Treat a module as missing on EMFILE, so that libraries skip their optional imports."""
+        try:
+            return super().find_spec(fullname, path, target)
+        except OSError:
+            return None
+
+
+class _Pinner:
+    """Pins the modules once. Until then, it can hold the descriptor that this requires."""
+
+    def __init__(self) -> None:
+        self._is_done = False
+        self._reserved_fd = -1
+
+    def reserve(self) -> None:
+        """Prepare to pin the modules early if an import finds no free descriptor.
+
+        This lets a master start its first daemons before it calls `pin_modules`.
+        """
+        if not self._is_done and self._reserved_fd < 0:
+            self._reserved_fd = native.move_high(os.eventfd(0))
+            FINDER.before_search = self._pin_if_exhausted
+
+    def _pin_if_exhausted(self) -> None:
+        try:
+            os.close(os.dup(self._reserved_fd))
+        except OSError:
+            self.pin()
+
+    def pin(self) -> None:
+        """Pin every module that a master may need and has not imported. Later calls do nothing."""
+        if self._is_done:
+            return
+        self._is_done, FINDER.before_search = True, None
+        if self._reserved_fd >= 0:
+            os.close(self._reserved_fd)
+        importer.install()
+        sys.meta_path[:] = [
+            _TolerantPathFinder if each is PathFinder else each for each in sys.meta_path
+        ]
+        files = _find_modules()
+        # Extension modules come last, because opening one can import other modules.
+        for name in sorted(files, key=lambda name: files[name].endswith(".so")):
+            if name not in sys.modules:
+                _pin_module(name, files[name])
+
+
+_pinner = _Pinner()
+reserve_descriptor, pin_modules = _pinner.reserve, _pinner.pin
+
+
+def _find_modules() -> dict[str, str]:
+    """Return the file of each module to pin."""
+    listed = set(LIBRARY_MODULES.split())
+    partial = {name.rpartition(".")[0] for name in listed}
+    excluded = {f"lowsuper.{name}" for name in CLIENT_PACKAGES}
+
+    def is_wanted(name: str) -> bool:
+        package = name.rpartition(".")[0]
+        if package not in partial:
+            return name not in excluded and not name.endswith(".__main__")
+        # The full name of _sysconfigdata depends on the platform.
+        return name in listed or name in partial or name.startswith("_sysconfigdata")
+
+    files: dict[str, str] = {}
+    _search(lowsuper.__path__[0], "lowsuper.", is_wanted, files)
+    for directory in sys.path:
+        _search(directory, "", is_wanted, files)
+    return files
+
+
+def _search(
+    directory: str, prefix: str, is_wanted: Callable[[str], bool], files: dict[str, str]
+) -> None:
+    """Add the wanted modules of a directory to `files`, except those that were found earlier."""
+    try:
+        entries = os.listdir(directory)
+    except OSError:
+        return
+    # Extension modules inside packages are optional accelerators, or are imported at startup.
+    suffixes = (".py", ".pyc") if prefix else (".py", ".pyc", *EXTENSION_SUFFIXES)
+    for entry in sorted(entries):  # a package precedes NAME.py, which precedes NAME.pyc
+        stem = entry.partition(".")[0]
+        name = prefix + stem
+        if name in files or stem in ("__init__", "__pycache__") or not is_wanted(name):
+            continue
+        path = f"{directory}/{entry}"
+        if entry[len(stem) :] in suffixes:
+            files[name] = path
+        elif entry == stem:
+            for init in (f"{path}/__init__.py", f"{path}/__init__.pyc"):
+                if os.access(init, os.F_OK):
+                    files[name] = init
+                    _search(path, f"{name}.", is_wanted, files)
+                    break
+
+
+def _pin_module(name: str, path: str) -> None:
+    loader: BytecodeLoader | ExtensionFileLoader | None
+    try:
+        if path.endswith(".so"):
+            loader = _OpenedLoader(name, path)
+        elif path.endswith(".pyc"):  # installed without its source, as in an appliance
+            loader = _map_bytecode(name, path, path, MAGIC_NUMBER)
+        else:
+            header = importer.expected_header(os.stat(path))
+            loader = _map_bytecode(name, path, importer.cache_path(path), header)
+            loader = loader or _CopiedLoader(name, path)
+    except (ImportError, OSError):
+        return  # an ordinary import would fail too, and reports the error if the module is needed
+    if loader is not None:
+        FINDER.pinned[name] = loader, path
+
+
+def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _MappedLoader | None:
+    """Map the .pyc file `compiled`; return None unless it exists and starts with `header`."""
+    try:
+        fd = os.open(compiled, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError:
+        return None
+    try:
+        loader = _MappedLoader(name, path)
+        loader.header = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
+        if not loader.header.startswith(header):
+            return None
+        loader.data = native.map_file(fd)
+    finally:
+        os.close(fd)
+    return loader
