@@ -55,7 +55,9 @@ class SpecBuilder:
             ConfigError: The configuration is invalid; the exception also lists the warnings.
         """
         for option in self._config.options:
-            if options.normalize(option.name) == options.IGNORE and not option.daemon:
+            if options.normalize(option.name) == options.IGNORE and not (
+                option.daemon or option.placeholder
+            ):
                 self._draft.get_compat().ignore(option)
         for option in self._config.options:
             if option.daemon:
@@ -85,9 +87,7 @@ class SpecBuilder:
         if self._draft.default_log is not None:
             from lowsuper.config.daemon.logs import apply_default
 
-            spec = apply_default(
-                spec, self._draft.default_log, self._config.used, self._draft.problems
-            )
+            spec = apply_default(spec, self._draft.default_log, self._draft.problems)
         spec = _mark_devices(spec)
         SpecValidator(
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems

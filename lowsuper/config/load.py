@@ -5,10 +5,12 @@
 
 from __future__ import annotations
 
+from lowsuper.config import placeholders
 from lowsuper.config.build import build_spec
 from lowsuper.config.read.arguments import parse_arguments, parse_environment
 from lowsuper.config.read.reader import ConfigReader
 from lowsuper.config.read.requests import CheckPath, ReadDirectory, RequestFailure
+from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem, EnvChange
 
 TYPE_CHECKING = False
@@ -40,7 +42,20 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
     for option in config.options:
         if option.name == "envdir" and not option.daemon and option.value not in directories:
             directories[option.value] = yield from _read_directory(option, problems)
-    config = config.replace(problems=tuple(problems))
+    config = placeholders.mark_referenced(config.replace(problems=tuple(problems)))
+    while True:
+        try:
+            return (yield from _build(config, directories))
+        except ConfigError as error:
+            reduced = placeholders.mark_rejected(config, error)
+            if reduced is None:
+                raise
+            config = reduced
+
+
+def _build(
+    config: RawConfig, directories: Mapping[str, tuple[EnvChange, ...]]
+) -> RequestGenerator[MasterSpec]:
     if any("seccomp" in f"{option.name}={option.value}" for option in config.options):
         from lowsuper.config.daemon.seccomp import build_with_files  # lazy for fast startup
 

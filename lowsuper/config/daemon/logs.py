@@ -7,7 +7,7 @@ from lowsuper.core.spec.values import ConfigProblem, OutputTarget
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from lowsuper.config.read.option import Option
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -78,16 +78,11 @@ def parse_backup_name(text: str) -> str:
     return text
 
 
-def apply_default(
-    spec: MasterSpec, option: Option, used: Container[str], problems: list[ConfigProblem]
-) -> MasterSpec:
+def apply_default(spec: MasterSpec, option: Option, problems: list[ConfigProblem]) -> MasterSpec:
     """Apply the master's `log` option to every daemon that has no log destination.
 
-    Older files may use `log` as a placeholder. The option is therefore ignored if it is among the
-    `used` placeholders, and an invalid value is only a warning.
+    Older files may use `log` as a placeholder, so an invalid value is only a warning.
     """
-    if option.name in used:
-        return spec
     try:
         output = parse_output(option.value)
     except ValueError as error:

@@ -7,6 +7,7 @@ that lowsuper ignores or rejects (`config.advice.uwsgi_options`). Any other key 
 from __future__ import annotations
 
 from lowsuper.config import values
+from lowsuper.config.advice import uwsgi_options as uwsgi
 from lowsuper.config.daemon.keys import parse_lifecycle, parse_timeout
 from lowsuper.config.instance.parsers import (
     parse_directory,
@@ -419,6 +420,11 @@ def normalize(name: str) -> str:
     return name.replace("_", "-")
 
 
+def name_in_key(key: str) -> str:
+    """Return the normalized name in the key of a line, an argument or an environment variable."""
+    return normalize(key.lstrip("-").lower()).removeprefix("uwsgi-").removeprefix("lowsuper-")
+
+
 def find_row(name: str) -> OptionDefinition | None:
     """Look up a master option, treating hyphens and underscores as equivalent."""
     return NAMES.get(name) or NAMES.get(normalize(name))
@@ -432,21 +438,16 @@ def find_reader_option(name: str) -> str:
 
 def explain_unsupported(name: str) -> tuple[str, str] | None:
     """Return the error message and advice for a rejected uWSGI option, otherwise None."""
-    from lowsuper.config.advice.uwsgi_options import UNSUPPORTED  # lazy for fast startup
-
-    return UNSUPPORTED.get(normalize(name))
+    return uwsgi.UNSUPPORTED.get(normalize(name))
 
 
 def ignored_category(name: str) -> str:
     """Return the `IGNORED_*` category of an ignored uWSGI option, otherwise ""."""
-    from lowsuper.config.advice.uwsgi_options import APPLICATION, LOCKS, LOGS
-    from lowsuper.config.advice.uwsgi_options import CRON as URL_CRON
-
     for kind, names in (
-        (IGNORED_APPLICATION, APPLICATION),
-        (IGNORED_LOG, LOGS),
-        (IGNORED_CRON, URL_CRON),
-        (IGNORED_LOCK, LOCKS),
+        (IGNORED_APPLICATION, uwsgi.APPLICATION),
+        (IGNORED_LOG, uwsgi.LOGS),
+        (IGNORED_CRON, uwsgi.CRON),
+        (IGNORED_LOCK, uwsgi.LOCKS),
     ):
         if name in names or normalize(name) in names:
             return kind
@@ -474,12 +475,10 @@ def is_option(name: str) -> bool:
     )
 
 
-def is_reserved(name: str) -> bool:
-    """Return whether a name is an option and therefore cannot be a placeholder.
-
-    `log` is exempt because older files may use it as a placeholder.
-    """
-    return name != "log" and is_option(name)
+def is_extension(name: str) -> bool:
+    """Return whether lowsuper has an option or directive that uWSGI reads as a placeholder."""
+    name = normalize(name)
+    return (name in NAMES or name in READER_OPTIONS) and name not in uwsgi.IMPLEMENTED
 
 
 def list_implemented() -> list[str]:
@@ -489,25 +488,16 @@ def list_implemented() -> list[str]:
 
 def list_names() -> list[str]:
     """Return all known option names, with the implemented options first."""
-    from lowsuper.config.advice.uwsgi_options import APPLICATION, LOCKS, LOGS, UNSUPPORTED
-    from lowsuper.config.advice.uwsgi_options import CRON as URL_CRON
-
-    return [
-        *list_implemented(),
-        *UNSUPPORTED,
-        *sorted(URL_CRON | LOGS | LOCKS),
-        *sorted(APPLICATION),
-    ]
+    ignored = [*sorted(uwsgi.CRON | uwsgi.LOGS | uwsgi.LOCKS), *sorted(uwsgi.APPLICATION)]
+    return [*list_implemented(), *uwsgi.UNSUPPORTED, *ignored]
 
 
 def find_short(letter: str) -> str:
     """Return the long name of a short command-line option, or ""."""
-    from lowsuper.config.advice.uwsgi_options import SHORT
-
     for row in OPTIONS:
         if row.short == letter:
             return row.names[0]
-    return {"S": "set"}.get(letter) or SHORT.get(letter, "")
+    return {"S": "set"}.get(letter) or uwsgi.SHORT.get(letter, "")
 
 
 _IGNORED_IF_EMPTY = frozenset(
@@ -533,15 +523,13 @@ def takes_text(row: OptionDefinition) -> bool:
 
 def takes_argument(name: str) -> bool:
     """Return whether a known option requires an argument on the command line."""
-    from lowsuper.config.advice.uwsgi_options import WITHOUT_ARGUMENT
-
     row = find_row(name)
     if row is not None:
         return not row.is_flag and row.names[0] not in _OPTIONAL_ARGUMENT
-    if name in WITHOUT_ARGUMENT:
+    if name in uwsgi.WITHOUT_ARGUMENT:
         return False
     name = normalize(name)
-    return READER_OPTIONS.get(name, name not in WITHOUT_ARGUMENT)
+    return READER_OPTIONS.get(name, name not in uwsgi.WITHOUT_ARGUMENT)
 
 
 def may_take_argument(name: str) -> bool:

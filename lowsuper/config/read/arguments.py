@@ -167,6 +167,6 @@ def parse_environment(environ: Mapping[str, str]) -> tuple[Option, ...]:
         if variable.startswith(_PREFIXES) and variable not in _INTERNAL:
             name = variable.partition("_")[2].lower().replace("_", "-")
             origin = ConfigOrigin(ENVIRONMENT, 0, variable, value)
-            is_option = options.is_reserved(name)
+            is_option = options.is_option(name) and name != "log"  # as in all releases
             result.append(Option(name, value, origin, placeholder=not is_option))
     return tuple(result)

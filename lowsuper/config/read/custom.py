@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.instance import options
+from lowsuper.config.placeholders import is_reserved
 from lowsuper.config.read.expand import LimitError
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -31,7 +32,7 @@ class CustomOptions:
         name, equals, template = option.value.partition("=")
         if not equals:
             self._error(option, "expected NAME=template")
-        elif options.is_reserved(name):
+        elif is_reserved(name):
             reason = f"ignored because {name} is a built-in option"
             self._problems.append(ConfigProblem(option.origin, reason, is_error=False))
         else:
@@ -46,7 +47,7 @@ class CustomOptions:
         `outer` lists the options being expanded, to detect cycles.
         """
         template = self._templates.get(option.name)
-        if template is None or option.daemon or options.is_reserved(option.name):
+        if template is None or option.daemon or is_reserved(option.name):
             return [option]
         self.used.add(option.name)
         if option.name in outer:

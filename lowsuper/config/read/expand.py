@@ -85,6 +85,11 @@ def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, 
     return found
 
 
+def list_placeholders(value: str) -> list[str]:
+    """Return the names and operators inside each `%(...)` in a value."""
+    return [word for part in value.split("%(")[1:] for word in part.partition(")")[0].split()]
+
+
 def replace_references(value: str, symbol: str, look_up: LookUp, budget: SizeBudget) -> str:
     """Replace each `symbol(name)` with `look_up(name)`, unless that returns None.
 

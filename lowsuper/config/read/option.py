@@ -27,5 +27,6 @@ class RawConfig(Record):
     files: tuple[str, ...]  # absolute paths, in read order
     empty: tuple[str, ...]  # the files that are empty
     used: frozenset[str]  # names referenced by %(name) or if-opt
+    mentioned: frozenset[str]  # also those in skipped blocks and unread sections
     unread_sections: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
     foreign_format: str = ""  # description of another tool's file format, if detected

@@ -74,6 +74,8 @@ class ConfigReader:
         self._problems: list[ConfigProblem] = []
         self._files: dict[str, bool] = {}  # in read order; True if not empty
         self._used: set[str] = set()
+        self._mentioned: set[str] = set()
+        self._stray: list[Option] = []  # block markers with a value, outside a block
         self._unset: set[str] = set()  # unset environment variables already reported
         self._custom: CustomOptions | None = None  # created by the first `declare-option`
         self._facts: dict[str, str] = {}
@@ -111,6 +113,7 @@ class ConfigReader:
             tuple(self._files),
             tuple(path for path, has_text in self._files.items() if not has_text),
             frozenset(self._used),
+            frozenset(self._mentioned),
             tuple(dict.fromkeys(self._unread_sections)),
             self._foreign_format,
         )
@@ -131,6 +134,10 @@ class ConfigReader:
             self._options = [each for options_ in expanded for each in options_]
             self._used |= self._custom.used
         self._replicate(self._find_first)  # for inherited files and custom options
+        self._mentioned |= self._used
+        for option in self._stray:
+            if option.name not in self._mentioned:
+                self._error(option.origin, "no open block to close")
 
     # Error reporting and lookups.
 
@@ -168,9 +175,7 @@ class ConfigReader:
         """Add an option and execute it if it is a directive, like uWSGI's add_exported_option."""
         self._position = option.origin
         self._budget.charge(len(option.daemon) + len(option.name) + len(option.value), 0)
-        keyword = "" if option.placeholder else options.find_reader_option(option.name)
-        if option.daemon and not blocks.is_block_line(option.name):
-            keyword = ""
+        keyword = self._find_directive(option)
         if not in_block:
             if keyword in blocks.END_MARKERS:
                 self._end_block(option)
@@ -190,6 +195,17 @@ class ConfigReader:
             self._first.setdefault(options.normalize(option.name), option)
         if keyword:
             yield from self._run_directive(keyword, option, in_block=in_block)
+
+    def _find_directive(self, option: Option) -> str:
+        """Return the name of the directive that a line executes, or ""."""
+        if option.placeholder or (option.daemon and not blocks.is_block_line(option.name)):
+            return ""
+        keyword = options.find_reader_option(option.name)
+        is_outside = self._opener is None and not self._unopened_ends and not option.daemon
+        if is_outside and option.value and options.is_extension(keyword):
+            self._stray.append(option)  # as in uWSGI, `end = 10` can define a placeholder
+            return ""
+        return keyword
 
     def _require_capacity(self, count: int) -> None:
         """Raise LimitError unless `count` more options fit the limit."""
@@ -290,7 +306,7 @@ class ConfigReader:
         if not equals:
             self._error(option.origin, "expected NAME=value")
             return
-        if only_placeholder and options.is_reserved(name):
+        if only_placeholder and options.is_option(name) and not options.is_extension(name):
             self._error(option.origin, f"{name} is an option and cannot be a placeholder")
             return
         new = Option(
@@ -391,6 +407,8 @@ class ConfigReader:
         for issue in parsed.issues:
             origin = ConfigOrigin(path, issue.number, issue.text, "")
             (self._error if issue.is_error else self._warn)(origin, issue.reason, issue.advice)
+        for line in parsed.lines:
+            self._mentioned.update(expand.list_placeholders(line.value))
         wanted = (section,) if section else _SECTIONS
         self._check_sections(option, path, parsed, wanted)
         with_daemons = not section or len(self._chain) == 1
