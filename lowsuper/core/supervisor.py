@@ -63,6 +63,7 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
+from lowsuper.core.master import rollout
 from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
 from lowsuper.core.spec.replicas import follow_scaling
@@ -287,7 +288,7 @@ class Supervisor:
         Args:
             daemons: Each daemon's last started specification and its state, in file order.
         """
-        self.master = state
+        self.master = rollout.restore(state)
         for spec, daemon_state in daemons:
             daemon = self._daemons.setdefault(spec.name, DaemonEntry(spec))
             daemon.spec, daemon.state = spec, daemon_state

@@ -1,8 +1,8 @@
 """The state machine of a single daemon.
 
 `step` is a pure function that maps a specification, a state, an event and the current time to a new
-state and actions. It accepts any event in any state. `states` defines the states, `plain` and
-`smart` handle events for each kind of daemon, and `transitions` contains the code they share.
+state and actions. It accepts any event in any state. `states` defines the states. `event_table`
+passes each event to `plain`, `smart` or `lifecycle`, which share the code in `transitions`.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ also ignores events that belong to a different run.
 from __future__ import annotations
 
 from lowsuper.core import events
-from lowsuper.core.daemon import lifecycle
-from lowsuper.core.daemon.plain import dispatch
+from lowsuper.core.daemon import lifecycle, plain, smart
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     Backoff,
@@ -20,6 +19,7 @@ from lowsuper.core.daemon.states import (
     Stopping,
     Up,
 )
+from lowsuper.core.daemon.transitions import is_smart
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -81,10 +81,26 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
         or getattr(event, "run", state.run) != state.run
     ):
         return state, ()
+    new_state, actions = _dispatch(spec, state, event, now)
     if (
-        spec.pre_start
-        or spec.post_stop
-        or (isinstance(state, Starting | Stopping) and state.command)
+        spec.post_stop
+        and isinstance(new_state, Stopping)
+        and isinstance(event, events.Kill | events.Reload)
     ):
-        return lifecycle.step(spec, state, event, now)
-    return dispatch(spec, state, event, now)
+        # A forced reload is Kill followed by Reload. Only a forced shutdown skips `post_stop`.
+        new_state = new_state.replace(forced=isinstance(event, events.Kill))
+    return new_state, actions
+
+
+def _dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
+    """Pass an event of the current run to the most specific module that handles it."""
+    if isinstance(state, CheckingPidfile | AwaitingPidfile) or (
+        isinstance(state, Up) and is_smart(spec)
+    ):
+        return smart.step(spec, state, event, now)
+    result = None
+    if isinstance(state, Starting | Stopping) and state.command:
+        result = lifecycle.step(spec, state, event, now)
+    if result is None and is_smart(spec):
+        result = smart.step_shared(spec, state, event, now)
+    return result or plain.step(spec, state, event, now)

@@ -12,16 +12,14 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import running, smart
+from lowsuper.core.daemon import running
 from lowsuper.core.daemon.states import (
     DOWN,
     KILL_TIMEOUT,
     RELOADED,
     RESTART,
     UNREADY,
-    AwaitingPidfile,
     Backoff,
-    CheckingPidfile,
     Down,
     Finished,
     SpawnAborted,
@@ -33,25 +31,24 @@ from lowsuper.core.daemon.transitions import (
     ONESHOT,
     apply_decision,
     decide_restart,
+    ended_run,
     enter_down,
     enter_post_stop,
     enter_up,
     handle_exit,
-    is_smart,
     kill_now,
     launch,
-    remove_own_pidfile,
+    on_stopped,
     report_failed_start,
     send_stop_signal,
+    start_afresh,
     start_run,
-    status_or_failure,
     step_after_stop,
     stop_for_reload,
     stop_run,
 )
 from lowsuper.core.events import (
     CancelTimer,
-    ControlDaemonExited,
     DependenciesReady,
     ExecOk,
     Exited,
@@ -67,7 +64,6 @@ from lowsuper.core.events import (
     SpawnFailed,
     Start,
     Stop,
-    StopIfRunning,
     Terminate,
     TimerExpired,
 )
@@ -75,7 +71,6 @@ from lowsuper.core.report.log_events import (
     DaemonInBackground,
     DaemonKilled,
     DaemonStarted,
-    DaemonStopped,
     DaemonStuck,
     SpawnStalled,
     StartFailed,
@@ -84,7 +79,6 @@ from lowsuper.core.report.log_events import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.states import State
     from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
@@ -96,12 +90,13 @@ Its main process must exit with 0 within this time and leave other processes run
 """
 
 
-def dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
-    """Pass an event of the current run to the handler for the daemon's state."""
-    if isinstance(state, CheckingPidfile | AwaitingPidfile) or (
-        isinstance(state, Up) and is_smart(spec)
-    ):
-        return smart.step(spec, state, event, now)
+def step(
+    spec: DaemonSpec,
+    state: Down | Starting | SpawnAborted | Up | Stopping | Backoff | Finished,
+    event: DaemonEvent,
+    now: Ns,
+) -> Result:
+    """Handle an event of the current run; return the new state and the ordered actions."""
     match state:
         case Down():
             return _step_down(spec, state, event, now)
@@ -122,20 +117,14 @@ def dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Res
 
 
 def _step_down(spec: DaemonSpec, state: Down, event: DaemonEvent, now: Ns) -> Result:
-    match event:
-        case Start():
-            return start_run(spec, state.run, 0, now, first_attempt=True)
-        case StopIfRunning(reason=reason) if is_smart(spec):
-            return smart.stop_if_running(state.run, reason)
-        case _:
-            return state, ()
+    if isinstance(event, Start):
+        return start_afresh(spec, state, now, first_attempt=True)
+    return state, ()
 
 
 def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: Ns) -> Result:
     match event:
         case ExecOk():
-            if is_smart(spec):
-                return smart.on_exec_ok(spec, state, event.pid, now)
             up = Up(
                 state.run, state.since, state.spawns, event.pid, restart_times=state.restart_times
             )
@@ -159,7 +148,7 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
             return _on_early_exit(spec, state, event, now)
         case Stop() | Terminate() | Reload() | Kill() | Restart():
             # The program is not running yet, so a graceful stop is pointless.
-            stopping, actions = kill_now(state, state.spawns, 0, step_after_stop(event), now)
+            stopping, actions = kill_now(state, step_after_stop(event), now)
             return stopping, (*actions, *report_failed_start(spec, state.first_attempt))
         case TimerExpired():
             # A hung spawn must not block the master's startup or the next reload.
@@ -174,8 +163,6 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
 
 def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
     """Handle an exit that arrives before ExecOk."""
-    if is_smart(spec):
-        return smart.on_early_exit(spec, state, event, now)
     up = Up(state.run, state.since, state.spawns, 0, restart_times=state.restart_times)
     up, report = enter_up(spec, up, first_attempt=state.first_attempt, adopted=False, now=now)
     new_state, actions = _on_main_exit(spec, up, event, now)
@@ -192,24 +179,15 @@ def _on_spawn_failure(
     spec: DaemonSpec, state: Starting | SpawnAborted, failure: SpawnFailed, now: Ns
 ) -> Result:
     """Log a spawn failure and apply the restart policy."""
-    decision = decide_restart(
-        spec,
-        None,
-        spawns=state.spawns,
-        restart_times=state.restart_times,
-        age=now - state.since,
-        now=now,
-    )
+    ended = ended_run(state, UNREADY, now).replace(started_at=state.since)
+    decision = decide_restart(spec, ended, now)
     log_event = StartFailed(
         spec.name, failure.step, failure.errno, failure.subject, decision.delay, failure.advice
     )
     if spec.post_stop:
-        stopped = Stopping(state.run, now, now, state.since, state.spawns, 0, UNREADY)
-        new_state, actions = enter_post_stop(
-            spec, stopped.replace(restart_times=state.restart_times), now
-        )
+        new_state, actions = enter_post_stop(spec, ended, now)
     else:
-        new_state, actions = apply_decision(spec, state.run, state.spawns, decision, now)
+        new_state, actions = apply_decision(spec, ended, decision, now)
     return new_state, (Log(log_event), *actions)
 
 
@@ -227,7 +205,7 @@ def _step_spawn_aborted(
             # The helper is about to exit anyway, but a stop must not depend on that.
             failure = state.failure
             log_event = StartFailed(spec.name, failure.step, failure.errno, failure.subject, None)
-            stopping, actions = kill_now(state, state.spawns, 0, step_after_stop(event), now)
+            stopping, actions = kill_now(state, step_after_stop(event), now)
             return stopping.replace(main_exited=state.main_exited), (*actions, Log(log_event))
         case ResetFailures():
             return state.replace(spawns=1, restart_times=()), ()
@@ -243,13 +221,13 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
         case Exited() if not state.background:
             return _on_main_exit(spec, state, event, now)
         case KillDomainEmpty() if state.background:
-            return _on_run_exit(spec, state, Exited(state.run, None, False), now)
+            return handle_exit(spec, state, Exited(state.run, None, False), now)
         case Stop():
             return stop_run(spec, state, "stop", DOWN, now)
         case Reload():
             return stop_for_reload(spec, state, now)
         case Kill():
-            stopping, actions = kill_now(state, state.spawns, state.pid, DOWN, now)
+            stopping, actions = kill_now(state, DOWN, now)
             stopping = stopping.replace(main_exited=state.background)
             killed = Log(DaemonKilled(spec.name, state.pid, 0))
             return stopping, (*actions, killed, *report_failed_start(spec, state.first_attempt))
@@ -265,24 +243,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
         # Stopping the remaining processes and restarting the daemon would loop forever.
         log_event = DaemonInBackground(spec.name, state.pid, age)
         return state.replace(background=True), (Log(log_event),)
-    return _on_run_exit(spec, state, event, now)
-
-
-def _on_run_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
-    return handle_exit(
-        spec,
-        state.run,
-        state.pid,
-        started_at=state.since,
-        spawns=state.spawns,
-        status=event.status,
-        has_processes=event.has_processes,
-        now=now,
-        first_attempt=state.first_attempt,
-        restart_times=state.restart_times,
-        oom=event.oom,
-        unconfirmed=bool(state.confirm_at),
-    )
+    return handle_exit(spec, state, event, now)
 
 
 def _step_stopping(  # noqa: C901, PLR0912
@@ -363,37 +324,6 @@ def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     )
 
 
-def on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
-    """Take the step in `state.then` now that the daemon's last process has exited."""
-    stopped = DaemonStopped(spec.name, state.pid, state.status, now - state.since)
-    cleanup = remove_own_pidfile(spec, state.run)
-    match state.then:
-        case "again":
-            new_state, actions = start_run(spec, state.run, 0, now)
-            return new_state, (Log(stopped.replace(retry_delay=0)), *cleanup, *actions)
-        case "crashed" if spec.control:
-            down, actions = enter_down(spec, state.run)
-            exited = ControlDaemonExited(spec.name, status_or_failure(state.status))
-            return down, (Log(stopped), *cleanup, exited, *actions)
-        case "crashed" | "unready":
-            decision = decide_restart(
-                spec,
-                None if state.then == UNREADY else state.status,
-                spawns=state.spawns,
-                restart_times=state.restart_times,
-                age=state.since - state.started_at,
-                now=now,
-            )
-            status = state.status
-            new_state, actions = apply_decision(
-                spec, state.run, state.spawns, decision, now, status=status
-            )
-            return new_state, (Log(stopped.replace(retry_delay=decision.delay)), *cleanup, *actions)
-        case _:
-            down, actions = enter_down(spec, state.run)
-            return down, (Log(stopped), *cleanup, *actions)
-
-
 def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns) -> Result:
     match event:
         case SpawnFailed():
@@ -402,11 +332,11 @@ def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns)
             )
             return state, (Log(log_event),)
         case DependenciesReady() if state.awaits_dependencies:
-            return launch(spec, state.run, state.spawns, now, restart_times=state.restart_times)
+            return launch(spec, state, now)
         case TimerExpired() if now >= state.until and not state.awaits_dependencies:
-            return start_run(spec, state.run, state.spawns, now, restart_times=state.restart_times)
+            return start_run(spec, state, now)
         case Start() | Restart():
-            return start_run(spec, state.run, 0, now)
+            return start_afresh(spec, state, now)
         case Stop() | Terminate() | Reload() | Kill():
             return enter_down(spec, state.run)
         case ResetFailures():
@@ -418,9 +348,7 @@ def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns)
 def _step_finished(spec: DaemonSpec, state: Finished, event: DaemonEvent, now: Ns) -> Result:
     match event:
         case Start():
-            return start_run(spec, state.run, 0, now, first_attempt=True)
-        case StopIfRunning(reason=reason) if is_smart(spec):
-            return smart.stop_if_running(state.run, reason)
+            return start_afresh(spec, state, now, first_attempt=True)
         case Stop() | Terminate() | Reload() | Kill() | ResetFailures():
             return Down(state.run), ()  # no DaemonDown: the master already counts it as inactive
         case _:

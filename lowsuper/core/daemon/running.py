@@ -42,6 +42,7 @@ from lowsuper.core.report.log_events import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon.states import AfterStop
     from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
@@ -71,7 +72,7 @@ def step(  # noqa: PLR0911  # one case per event
             return _on_health_event(spec, state, event, now)
         case WatchdogMissed():
             log_event = WatchdogExpired(spec.name, state.pid, event.silence)
-            then = CRASHED if spec.control else UNREADY  # a failure even if it exits with 0
+            then: AfterStop = CRASHED if spec.control else UNREADY  # even if it exits with 0
             return _stop_faulty(spec, state, SIGABRT, then, log_event, reason="watchdog", now=now)
         case Ready() | NotReady():
             return state, ()
@@ -147,7 +148,7 @@ def _stop_faulty(
     spec: DaemonSpec,
     state: Up,
     signal: int | None,
-    then: str,
+    then: AfterStop,
     log_event: StartTimedOut | WatchdogExpired | HealthCheckFailed,
     *,
     reason: str,

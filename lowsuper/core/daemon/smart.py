@@ -32,29 +32,32 @@ from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     Backoff,
     CheckingPidfile,
+    Down,
+    Finished,
     Starting,
-    Stopping,
     Up,
 )
 from lowsuper.core.daemon.transitions import (
     apply_decision,
+    complete_stop,
     decide_restart,
+    ended_run,
     enter_down,
     enter_post_stop,
+    enter_starting,
     enter_up,
     handle_exit,
     has_succeeded,
     remove_own_pidfile,
     report_failed_start,
-    spawn,
-    start_run,
+    start_afresh,
     stop_for_reload,
     stop_remaining,
     stop_run,
 )
 from lowsuper.core.events import (
     CancelTimer,
-    ControlDaemonExited,
+    ExecOk,
     Exited,
     FindRunning,
     KillDomainEmpty,
@@ -73,6 +76,7 @@ from lowsuper.core.events import (
     SetTimer,
     Start,
     Stop,
+    StopIfRunning,
     Terminate,
     TimerExpired,
     WriteDaemonPidfile,
@@ -92,7 +96,7 @@ from lowsuper.core.report.log_events import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
+    from lowsuper.core.daemon.states import State
     from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonAction, DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
@@ -139,6 +143,18 @@ def step(
             assert_never(state)
 
 
+def step_shared(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result | None:
+    """Handle an event in a state that plain daemons share; return None if `plain` must do so."""
+    if isinstance(state, Down | Finished) and isinstance(event, StopIfRunning):
+        checking = CheckingPidfile(state.run + 1, 0, stop_reason=event.reason)
+        return checking, (CancelTimer(), FindRunning(checking.run))
+    if isinstance(state, Starting) and isinstance(event, ExecOk):
+        return _on_exec_ok(spec, state, event.pid, now)
+    if isinstance(state, Starting) and isinstance(event, Exited):
+        return _on_early_exit(spec, state, event, now)
+    return None
+
+
 def _step_checking(spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent, now: Ns) -> Result:
     """Handle an event while checking whether the daemon is already running."""
     match event:
@@ -171,11 +187,6 @@ def _step_checking(spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent,
             return state, ()
 
 
-def stop_if_running(run: RunId, reason: str) -> Result:
-    """Look for a running instance of the daemon in order to stop it."""
-    return CheckingPidfile(run + 1, 0, stop_reason=reason), (CancelTimer(), FindRunning(run + 1))
-
-
 def _step_checking_to_stop(
     spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent, now: Ns
 ) -> Result:
@@ -189,17 +200,7 @@ def _step_checking_to_stop(
             return new_state, (*logs, *more)
         case ProcessNotFound(has_processes=True):
             log_event = PidfileProblem(spec.name, f"{event.detail}; {state.stop_reason}")
-            stopping, more = stop_remaining(
-                spec,
-                state.run,
-                0,
-                started_at=now,
-                spawns=0,
-                status=None,
-                main_exited=True,
-                then=DOWN,
-                now=now,
-            )
+            stopping, more = stop_remaining(spec, ended_run(state, DOWN, now))
             return stopping, (Log(log_event), *more)
         case LookupFailed():
             down, actions = enter_down(spec, state.run)
@@ -240,18 +241,7 @@ def _on_not_running(
     if event.has_processes and event.main_exited:
         # The leftover processes will never write a pidfile, and may hold the daemon's port.
         problem = PidfileProblem(spec.name, f"{event.detail}; stopping leftover processes first")
-        stopping, actions = stop_remaining(
-            spec,
-            state.run,
-            0,
-            started_at=now,
-            spawns=state.spawns,
-            status=None,
-            main_exited=True,
-            then=RESTART,
-            now=now,
-            restart_times=state.restart_times,
-        )
+        stopping, actions = stop_remaining(spec, ended_run(state, RESTART, now))
         return stopping, (Log(problem), *actions, *report_failed_start(spec, state.first_attempt))
     if event.has_processes:
         deadline = _next_check(spec, now, now + spec.freq)
@@ -272,24 +262,19 @@ def _on_not_running(
         log_event = WaitingForPidfile(spec.name, 0, waiting.status, event.detail, spec.freq)
         return waiting, (SetTimer(state.run, deadline), Log(log_event))
     log = (Log(PidfileProblem(spec.name, event.detail)),) if event.should_log else ()
-    starting, actions = spawn(
-        state.run,
-        state.spawns,
-        now,
-        first_attempt=state.first_attempt,
-        restart_times=state.restart_times,
-    )
-    return starting, (*log, *actions)
+    starting = Starting(state.run, now, state.spawns + 1, state.first_attempt, state.restart_times)
+    new_state, actions = enter_starting(spec, starting)
+    return new_state, (*log, *actions)
 
 
-def on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
+def _on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
     """Wait for the pidfile, or write it, after the start command was executed."""
     waiting = _awaiting_state(spec, state, pid, now)
     action = WriteDaemonPidfile(state.run) if spec.daemonize else FindRunning(state.run)
     return waiting, (SetTimer(state.run, waiting.deadline), action)
 
 
-def on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
+def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
     """Handle an exit of the start command that arrives before ExecOk."""
     waiting = _awaiting_state(spec, state, 0, now)
     new_state, actions = _step_awaiting(spec, waiting, event, now)
@@ -401,7 +386,7 @@ def _cancel_wait(
 ) -> Result:
     """Stop waiting for the pidfile of a daemon that has no processes left."""
     if isinstance(event, Restart):
-        new_state, actions = start_run(spec, state.run, 0, now)
+        new_state, actions = start_afresh(spec, state, now)
         return new_state, (CancelTimer(), *report_failed_start(spec, state.first_attempt), *actions)
     down, actions = enter_down(spec, state.run)
     return down, (*report_failed_start(spec, state.first_attempt), *actions)
@@ -446,7 +431,9 @@ def _on_invalid_pidfile(
     has_failed = state.main_lost and bool(state.status) and lookup_ok
     owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
     if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
-        return _on_no_successor(spec, state, now, lookup_ok=lookup_ok)
+        # No CancelTimer is needed: every following state sets or cancels the timer itself.
+        exited = Exited(state.run, state.status, not state.empty, state.oom)
+        return handle_exit(spec, state, exited, now, lookup_ok=lookup_ok)
     if not state.main_lost and not state.empty:
         return _still_starting(spec, state, now, lookup_ok=lookup_ok)
     if state.expired or (state.empty and not state.delegated):
@@ -493,27 +480,6 @@ def _still_starting(
     return new_state, (SetTimer(state.run, at), *warn, *report_failed_start(spec, report_outcome))
 
 
-def _on_no_successor(
-    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
-) -> Result:
-    new_state, actions = handle_exit(
-        spec,
-        state.run,
-        state.pid,
-        started_at=state.started_at,
-        spawns=state.spawns,
-        status=state.status,
-        has_processes=not state.empty,
-        now=now,
-        lookup_ok=lookup_ok,
-        first_attempt=state.first_attempt,
-        restart_times=state.restart_times,
-        oom=state.oom,
-    )
-    # No CancelTimer is needed: every following state sets or cancels the timer itself.
-    return new_state, actions
-
-
 def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
     """Fail a run that timed out or exited without a valid pidfile.
 
@@ -524,52 +490,35 @@ def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
     spawns = max(count_spawns(state.spawns, now - started_at), 1)
     waited = max(0, now - state.since)
     launcher = state.status if state.exited else None
+    ended = ended_run(state, UNREADY, now).replace(spawns=spawns, status=launcher)
+    report = report_failed_start(spec, state.first_attempt)
     if not state.empty:
-        log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, True, None)
-        new_state, actions = stop_remaining(
-            spec,
-            state.run,
-            state.pid,
+        ended = ended.replace(
             started_at=started_at,
-            spawns=spawns,
-            status=state.status,
+            pid=state.pid,
             main_exited=state.exited,
             then=CRASHED if state.main_lost else UNREADY,
-            now=now,
-            restart_times=state.restart_times,
         )
-        return new_state, (
-            Log(log_event),
-            *actions,
-            *report_failed_start(spec, state.first_attempt),
-        )
-    decision = decide_restart(
-        spec, None, spawns=spawns, restart_times=state.restart_times, age=Ns(0), now=now
-    )
-    stops_master = spec.control and launcher is not None
-    delay = None if stops_master else decision.delay
-    log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, delay)
-    if spec.post_stop:
-        stopped = Stopping(
-            state.run, now, now, now, spawns, 0, CRASHED if stops_master else UNREADY
-        )
-        stopped = stopped.replace(status=launcher, restart_times=state.restart_times)
-        new_state, actions = enter_post_stop(spec, stopped, now)
-        report = report_failed_start(spec, state.first_attempt)
-        return new_state, (Log(log_event), *remove_own_pidfile(spec, state.run), *actions, *report)
+        new_state, actions = stop_remaining(spec, ended)
+        log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, True, None))
+        return new_state, (log, *actions, *report)
+    decision = decide_restart(spec, ended, now)
+    delay = decision.delay
     if spec.control and launcher is not None:
         # The control daemon has exited completely, so the master exits with its status.
-        down, actions = enter_down(spec, state.run)
-        cleanup = (
-            *remove_own_pidfile(spec, state.run),
-            *report_failed_start(spec, state.first_attempt),
-            ControlDaemonExited(spec.name, launcher),
+        ended, delay = ended.replace(then=CRASHED), None
+    if spec.post_stop:
+        new_state, actions = enter_post_stop(spec, ended, now)
+        actions = (*actions, *report)
+    elif ended.then == CRASHED:
+        new_state, actions = complete_stop(spec, ended, now)
+        actions = (*report, *actions)
+    else:
+        new_state, actions = apply_decision(
+            spec, ended, decision, now, first_attempt=state.first_attempt
         )
-        return down, (Log(log_event), *cleanup, *actions)
-    new_state, actions = apply_decision(
-        spec, state.run, spawns, decision, now, status=launcher, first_attempt=state.first_attempt
-    )
-    return new_state, (Log(log_event), *remove_own_pidfile(spec, state.run), *actions)
+    log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, delay))
+    return new_state, (log, *remove_own_pidfile(spec, state.run), *actions)
 
 
 def _step_up(  # noqa: C901

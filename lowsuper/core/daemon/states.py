@@ -34,28 +34,27 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns, RunId
 from lowsuper.core.events import SpawnFailed
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final, Literal
+
+    AfterStop = Literal["down", "reloaded", "again", "crashed", "unready"]
+    Outcome = Literal["done", "exited", "failed"]
+
 SLOW_SPAWN_TIMEOUT = 10 * SECOND  # warn if the spawn helper has not reached execve by then
-KILL_TIMEOUT = (
-    10 * SECOND
-)  # warn about, and later abandon, processes that survive SIGKILL this long
+KILL_TIMEOUT = 10 * SECOND  # warn about, and later abandon, processes that survive SIGKILL
 
-DOWN, RELOADED, RESTART, CRASHED, UNREADY = "down", "reloaded", "again", "crashed", "unready"
-"""The values of `Stopping.then`, which selects the next step after a stop.
+# The values of `Stopping.then`, which selects the next step after a stop.
+DOWN: Final = "down"  # stay stopped; only in this case are unkillable processes abandoned
+RELOADED: Final = "reloaded"  # stay stopped until the master starts the new configuration
+RESTART: Final = "again"  # start again immediately
+CRASHED: Final = "crashed"  # apply the restart policy; a control daemon shuts the master down
+UNREADY: Final = "unready"  # apply the restart policy, counting the run as a failure
 
-- DOWN: stay stopped. Only in this case are unkillable processes eventually abandoned.
-- RELOADED: stay stopped until the master starts the daemon with the new configuration.
-- RESTART: start again immediately.
-- CRASHED: apply the restart policy, or shut the master down if this is a control daemon.
-- UNREADY: apply the restart policy, counting the run as a failure.
-"""
-
-DONE, EXITED, FAILED = "done", "exited", "failed"
-"""The values of `Finished.outcome`.
-
-- DONE: a oneshot completed successfully.
-- EXITED: the daemon exited successfully and its policy requires no restart.
-- FAILED: the daemon failed and its policy allows no further restart.
-"""
+# The values of `Finished.outcome`.
+DONE: Final = "done"  # a oneshot completed successfully
+EXITED: Final = "exited"  # the daemon exited successfully and its policy requires no restart
+FAILED: Final = "failed"  # the daemon failed and its policy allows no further restart
 
 (
     PIDFILE_OK,
@@ -220,7 +219,7 @@ class Stopping(Record):
     started_at: Ns
     spawns: int
     pid: int  # 0: the program was never executed
-    then: str  # DOWN, RELOADED, RESTART, CRASHED or UNREADY
+    then: AfterStop
     main_exited: bool = False
     status: int | None = None  # wait status of the main process, once it has exited
     killed: bool = False
@@ -252,7 +251,7 @@ class Finished(Record):
     wire_name = "Over"
 
     run: RunId
-    outcome: str  # DONE, EXITED or FAILED
+    outcome: Outcome
     status: int | None  # the last wait status; None: unknown, or the program never ran
 
 

@@ -1,8 +1,10 @@
 """Start, stop and restart transitions shared by plain and smart daemons.
 
-Common parameters: `spawns` counts the starts since the last stable run, `restart_times` lists the
-restarts within the `max_restarts` window, and `first_attempt` means that the master state machine
-is waiting for the outcome of this start.
+Two states also describe the time between runs. A Backoff state holds the counters from which the
+next run starts. A Stopping state describes a run that has ended, even if no process is left to wait
+for; see `ended_run`.
+
+`first_attempt` means that the master state machine is waiting for the outcome of this start.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon.backoff import count_spawns, restart_delay
+from lowsuper.core.daemon.commands import start_timeout
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -20,6 +23,7 @@ from lowsuper.core.daemon.states import (
     RELOADED,
     RESTART,
     SLOW_SPAWN_TIMEOUT,
+    UNREADY,
     AwaitingPidfile,
     Backoff,
     CheckingPidfile,
@@ -55,19 +59,20 @@ from lowsuper.core.report.log_events import (
     DaemonCompleted,
     DaemonDied,
     DaemonFailed,
+    DaemonStopped,
     DaemonStopping,
 )
+from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
 from lowsuper.core.spec.model import is_scheduled, min_uptime_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.events import DaemonAction, Kill, Stop, Terminate
+    from lowsuper.core.daemon.states import AfterStop, Outcome, State
+    from lowsuper.core.events import DaemonAction, Exited, Kill, Stop, Terminate
     from lowsuper.core.spec.model import DaemonSpec
 
     Actions = tuple[DaemonAction, ...]
-    Times = tuple[Ns, ...]
     Result = tuple[State, Actions]
 
 
@@ -82,23 +87,20 @@ def is_smart(spec: DaemonSpec) -> bool:
     return spec.pidfile is not None
 
 
-def start_run(
-    spec: DaemonSpec,
-    run: RunId,
-    spawns: int,
-    now: Ns,
-    *,
-    first_attempt: bool = False,
-    restart_times: Times = (),
-) -> Result:
-    """Start the run that follows `run`, once the daemon's dependencies are ready.
+def start_afresh(spec: DaemonSpec, state: State, now: Ns, *, first_attempt: bool = False) -> Result:
+    """Start the next run with the failure counters reset."""
+    return start_run(spec, Backoff(state.run, 0, now), now, first_attempt=first_attempt)
+
+
+def start_run(spec: DaemonSpec, state: Backoff, now: Ns, *, first_attempt: bool = False) -> Result:
+    """Start the next run once the daemon's dependencies are ready.
 
     For a first attempt, the master state machine has already checked the dependencies.
     """
     if not first_attempt and has_dependencies(spec):
-        waiting = Backoff(run, spawns, now, restart_times, awaits_dependencies=True)
+        waiting = state.replace(until=now, awaits_dependencies=True)
         return waiting, (CancelTimer(), AwaitDependencies(spec.name))
-    return launch(spec, run, spawns, now, first_attempt=first_attempt, restart_times=restart_times)
+    return launch(spec, state, now, first_attempt=first_attempt)
 
 
 def has_dependencies(spec: DaemonSpec) -> bool:
@@ -106,103 +108,103 @@ def has_dependencies(spec: DaemonSpec) -> bool:
     return bool(spec.requires or spec.wants)
 
 
-def launch(
-    spec: DaemonSpec,
-    run: RunId,
-    spawns: int,
-    now: Ns,
-    *,
-    first_attempt: bool = False,
-    restart_times: Times = (),
-) -> Result:
-    """Start the run that follows `run`; for a smart daemon, check the pidfile first."""
+def launch(spec: DaemonSpec, state: Backoff, now: Ns, *, first_attempt: bool = False) -> Result:
+    """Start the next run; for a smart daemon, check the pidfile first."""
+    run = state.run + 1
     if is_smart(spec):
-        checking = CheckingPidfile(run + 1, spawns, first_attempt, restart_times=restart_times)
-        return checking, (CancelTimer(), FindRunning(run + 1))
-    return spawn(run + 1, spawns, now, first_attempt=first_attempt, restart_times=restart_times)
-
-
-def spawn(
-    run: RunId, spawns: int, now: Ns, *, first_attempt: bool = False, restart_times: Times = ()
-) -> Result:
-    """Spawn the program with run id `run`; `spawns` counts the earlier starts."""
-    return (
-        Starting(run, now, spawns + 1, first_attempt, restart_times),
-        (Spawn(run), SetTimer(run, now + SLOW_SPAWN_TIMEOUT)),
+        checking = CheckingPidfile(
+            run, state.spawns, first_attempt, restart_times=state.restart_times
+        )
+        return checking, (CancelTimer(), FindRunning(run))
+    return enter_starting(
+        spec, Starting(run, now, state.spawns + 1, first_attempt, state.restart_times)
     )
 
 
-def retry(
-    spec: DaemonSpec, run: RunId, spawns: int, delay: Ns, now: Ns, *, restart_times: Times = ()
-) -> Result:
-    """Start the run that follows `run` after `delay`, which may be 0."""
-    if delay == 0:
-        return start_run(spec, run, spawns, now, restart_times=restart_times)
-    return Backoff(run, spawns, now + delay, restart_times), (SetTimer(run, now + delay),)
+def enter_starting(spec: DaemonSpec, state: Starting) -> Result:
+    """Run `pre_start` if the daemon has one, and otherwise spawn the program."""
+    if not spec.pre_start:
+        return spawn(state)
+    commands = RunCommands(state.run, PRE_START, state.since + start_timeout(spec))
+    return state.replace(command=PRE_START), (CancelTimer(), commands)
+
+
+def spawn(state: Starting) -> Result:
+    """Spawn the program."""
+    return state, (Spawn(state.run), SetTimer(state.run, state.since + SLOW_SPAWN_TIMEOUT))
+
+
+def ended_run(
+    state: CheckingPidfile | Starting | SpawnAborted | AwaitingPidfile | Up,
+    then: AfterStop,
+    now: Ns,
+) -> Stopping:
+    """Describe a run that ends now, without a main process and with no uptime."""
+    return Stopping(
+        state.run,
+        now,
+        now,
+        now,
+        state.spawns,
+        0,
+        then,
+        main_exited=True,
+        restart_times=state.restart_times,
+    )
 
 
 class RestartDecision(Record):
     """The result of applying the restart policy to a daemon that has exited."""
 
-    outcome: str  # RESTART, or as in Finished
     delay: Ns | None = None  # None: no restart
     restart_times: tuple[Ns, ...] = ()
+    outcome: Outcome | None = None  # None: the daemon restarts
     reason: str = ""  # why the daemon is marked as failed
 
 
-def decide_restart(
-    spec: DaemonSpec, status: int | None, *, spawns: int, restart_times: Times, age: Ns, now: Ns
-) -> RestartDecision:
-    """Apply the restart policy to a daemon that has exited.
-
-    Args:
-        status: The wait status; None if it is unknown or the start failed.
-        age: The duration of the run, which affects the restart delay.
-    """
+def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecision:
+    """Apply the restart policy to a run that has ended."""
     is_oneshot = spec.kind == ONESHOT
-    if has_succeeded(spec, status) and (is_oneshot or spec.restart != "always"):
-        return RestartDecision(DONE if is_oneshot else EXITED)
+    is_success = ended.then != UNREADY and has_succeeded(spec, ended.status)
+    if is_success and (is_oneshot or spec.restart != "always"):
+        return RestartDecision(outcome=DONE if is_oneshot else EXITED)
     if spec.restart == "never":
-        return RestartDecision(FAILED, reason="restart = never")
+        return RestartDecision(outcome=FAILED, reason="restart = never")
+    # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
+    restart_times = ended.restart_times
     if spec.max_restarts is not None:
         limit, window = spec.max_restarts
         restart_times = tuple(at for at in restart_times if now - at < window)
         if len(restart_times) >= limit:
             times = f"{limit} time{'' if limit == 1 else 's'} within {format_duration(window)}"
-            return RestartDecision(FAILED, reason=f"restarted {times} (max_restarts)")
+            return RestartDecision(outcome=FAILED, reason=f"restarted {times} (max_restarts)")
         restart_times = (*restart_times, now)
-    return RestartDecision(RESTART, restart_delay(spec, spawns, age), restart_times)
+    uptime = max(0, ended.since - ended.started_at)
+    return RestartDecision(restart_delay(spec, ended.spawns, uptime), restart_times)
 
 
 def apply_decision(
     spec: DaemonSpec,
-    run: RunId,
-    spawns: int,
+    ended: Stopping,
     decision: RestartDecision,
     now: Ns,
     *,
-    status: int | None = None,
     first_attempt: bool = False,
 ) -> Result:
-    """Carry out a restart decision after the last process of `run` has exited."""
+    """Carry out a restart decision after the last process of a run has exited."""
     if decision.delay is None:
-        return finish(spec, run, decision, status, first_attempt=first_attempt)
-    new_state, actions = retry(
-        spec, run, spawns, decision.delay, now, restart_times=decision.restart_times
-    )
-    return new_state, (*actions, *report_failed_start(spec, first_attempt))
+        return _finish(spec, ended, decision, first_attempt=first_attempt)
+    backoff = Backoff(ended.run, ended.spawns, now + decision.delay, decision.restart_times)
+    report = report_failed_start(spec, first_attempt)
+    if decision.delay:
+        return backoff, (SetTimer(ended.run, backoff.until), *report)
+    new_state, actions = start_run(spec, backoff, now)
+    return new_state, (*actions, *report)
 
 
 def has_succeeded(spec: DaemonSpec, status: int | None) -> bool:
     """Return whether a wait status is an exit with one of the daemon's `success_codes`."""
     return status is not None and not status & 0x7F and (status >> 8) & 0xFF in spec.success_codes
-
-
-def enter_finished(spec: DaemonSpec, run: RunId, outcome: str, status: int | None) -> Result:
-    """Enter the Finished state and notify the master state machine."""
-    release = (ReleaseDaemon(run),) if is_smart(spec) else ()
-    finished = Finished(run, outcome, status)
-    return finished, (CancelTimer(), *release, DaemonFinished(spec.name, outcome == FAILED, status))
 
 
 def enter_up(
@@ -268,7 +270,7 @@ def report_failed_start(spec: DaemonSpec, first_attempt: bool) -> Actions:
     return (StartOutcome(spec.name, False, True),) if first_attempt else ()
 
 
-def step_after_stop(event: Stop | Terminate | Reload | Kill | Restart) -> str:
+def step_after_stop(event: Stop | Terminate | Reload | Kill | Restart) -> AfterStop:
     """Return the `Stopping.then` value for a stop caused by this event."""
     match event:
         case Reload():
@@ -289,7 +291,7 @@ def stop_run(
     spec: DaemonSpec,
     state: Up | AwaitingPidfile,
     reason: str,
-    then: str,
+    then: AfterStop,
     now: Ns,
     *,
     signal: int | None = None,
@@ -306,11 +308,11 @@ def stop_run(
     if signal is None and spec.stop_command and isinstance(state, Up):
         if spec.legion is not None:
             timeout //= 2  # leaves time for the stop signal
-        return stopping.replace(command="stop_command"), (
+        return stopping.replace(command=STOP_COMMAND), (
             *report_failed_start(spec, state.first_attempt),
             CancelTimer(),
             Log(DaemonStopping(spec.name, state.pid, 0, timeout, reason)),
-            RunCommands(state.run, "stop_command", now + timeout, state.pid),
+            RunCommands(state.run, STOP_COMMAND, now + timeout, state.pid),
         )
     signal = spec.stop_signal if signal is None else signal
     return stopping, (
@@ -344,7 +346,7 @@ def enter_post_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Run `post_stop` for a run that has no processes left; `state.then` follows."""
     deadline = now + stop_timeout(spec)
     state = state.replace(
-        command="post_stop",
+        command=POST_STOP,
         deadline=deadline,
         pid=0,
         main_exited=True,
@@ -355,162 +357,137 @@ def enter_post_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
 
 
 def kill_now(
-    state: Starting | SpawnAborted | Up, spawns: int, pid: int, then: str, now: Ns
+    state: Starting | SpawnAborted | Up, then: AfterStop, now: Ns
 ) -> tuple[Stopping, Actions]:
     """Send SIGKILL without a graceful stop and enter the Stopping state."""
-    deadline = now + KILL_TIMEOUT
-    stopping = Stopping(
-        state.run,
-        now,
-        deadline,
-        state.since,
-        spawns,
-        pid,
-        then,
+    stopping = ended_run(state, then, now).replace(
+        deadline=now + KILL_TIMEOUT,
+        started_at=state.since,
+        pid=state.pid if isinstance(state, Up) else 0,
+        main_exited=False,
         killed=True,
-        restart_times=state.restart_times,
     )
-    return stopping, (KillProcesses(state.run), SetTimer(state.run, deadline))
+    return stopping, (KillProcesses(state.run), SetTimer(state.run, stopping.deadline))
 
 
-def stop_remaining(
-    spec: DaemonSpec,
-    run: RunId,
-    pid: int,
-    *,
-    started_at: Ns,
-    spawns: int,
-    status: int | None,
-    main_exited: bool,
-    then: str,
-    now: Ns,
-    restart_times: Times = (),
-) -> Result:
-    """Gracefully stop the remaining processes of a daemon.
+def stop_remaining(spec: DaemonSpec, ended: Stopping) -> Result:
+    """Gracefully stop the remaining processes of a run that has just ended.
 
     They may still hold the daemon's port, so they must exit before the next run starts.
     """
-    deadline = now + stop_timeout(spec)
-    stopping = Stopping(
-        run,
-        now,
-        deadline,
-        started_at,
-        spawns,
-        pid,
-        then,
-        main_exited=main_exited,
-        status=status,
-        restart_times=restart_times,
-    )
-    return stopping, (SendSignal(run, spec.stop_signal), SetTimer(run, deadline))
+    deadline = ended.since + stop_timeout(spec)
+    actions = SendSignal(ended.run, spec.stop_signal), SetTimer(ended.run, deadline)
+    return ended.replace(deadline=deadline), actions
 
 
 def handle_exit(
-    spec: DaemonSpec,
-    run: RunId,
-    pid: int,
-    *,
-    started_at: Ns,
-    spawns: int,
-    status: int | None,
-    has_processes: bool,
-    now: Ns,
-    lookup_ok: bool = True,
-    first_attempt: bool = False,
-    restart_times: Times = (),
-    oom: str = "",
-    unconfirmed: bool = False,
+    spec: DaemonSpec, state: Up | AwaitingPidfile, event: Exited, now: Ns, *, lookup_ok: bool = True
 ) -> Result:
     """Handle the exit of a daemon's main process that was not asked to stop.
 
     Args:
         lookup_ok: False if the search for a smart daemon's new main process failed, and must be
             repeated before the next start.
-        unconfirmed: The process had not reached `min_uptime`.
     """
-    age = uptime = max(0, now - started_at)
-    if unconfirmed or age < min_uptime_of(spec):
-        started_at, uptime = now, 0  # a failed start does not shorten the restart delay
-    spawns = count_spawns(spawns, uptime)
-    counted_uptime = uptime if lookup_ok else 0
-    decision = decide_restart(
-        spec, status, spawns=spawns, restart_times=restart_times, age=counted_uptime, now=now
+    started_at = state.since if isinstance(state, Up) else state.started_at
+    age = max(0, now - started_at)
+    if age < min_uptime_of(spec) or (isinstance(state, Up) and state.confirm_at):
+        started_at = now  # a failed start does not shorten the restart delay
+    ended = ended_run(state, CRASHED, now).replace(
+        started_at=started_at,
+        spawns=count_spawns(state.spawns, now - started_at),
+        pid=state.pid,
+        status=event.status,
     )
+    decision = decide_restart(spec, ended if lookup_ok else ended.replace(started_at=now), now)
     delay = None if spec.control else decision.delay
-    log = Log(DaemonDied(spec.name, pid, status, age, has_processes, delay, spec.control, oom))
-    if has_processes:
-        stopping, actions = stop_remaining(
-            spec,
-            run,
-            pid,
-            started_at=started_at,
-            spawns=spawns,
-            status=status,
-            main_exited=True,
-            then=CRASHED,
-            now=now,
-            restart_times=restart_times,
+    log = Log(
+        DaemonDied(
+            spec.name,
+            state.pid,
+            event.status,
+            age,
+            event.has_processes,
+            delay,
+            spec.control,
+            event.oom,
         )
-        return stopping, (log, *actions, *report_failed_start(spec, first_attempt))
-    cleanup = remove_own_pidfile(spec, run)
+    )
+    report = report_failed_start(spec, state.first_attempt)
+    if event.has_processes:
+        new_state, actions = stop_remaining(spec, ended)
+        return new_state, (log, *actions, *report)
+    cleanup = remove_own_pidfile(spec, state.run)
     is_done = decision.outcome == DONE and not spec.control
     if decision.outcome in (DONE, EXITED) and not spec.control:
-        log = Log(DaemonCompleted(spec.name, pid, status_or_failure(status), age, is_done))
+        log = Log(
+            DaemonCompleted(spec.name, state.pid, status_or_failure(event.status), age, is_done)
+        )
     if spec.post_stop:
-        stopped = Stopping(run, now, now, started_at, spawns, pid, CRASHED, status=status).replace(
-            restart_times=restart_times, first_attempt=first_attempt and is_done
-        )
-        new_state, actions = enter_post_stop(spec, stopped, now)
-        report = report_failed_start(spec, first_attempt and not is_done)
-        return new_state, (log, *cleanup, *actions, *report)
+        ended = ended.replace(first_attempt=state.first_attempt and is_done)
+        new_state, actions = enter_post_stop(spec, ended, now)
+        return new_state, (log, *cleanup, *actions, *(() if is_done else report))
     if spec.control:
-        down, actions = enter_down(spec, run)
-        return down, (
-            log,
-            *cleanup,
-            ControlDaemonExited(spec.name, status_or_failure(status)),
-            *report_failed_start(spec, first_attempt),
-            *actions,
-        )
-    if delay is None:
-        new_state, actions = finish(spec, run, decision, status, first_attempt=first_attempt)
-        return new_state, (log, *cleanup, *actions)
-    # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
-    if delay == 0 and not has_dependencies(spec):
-        new_state, actions = spawn(run + 1, spawns, now, restart_times=decision.restart_times)
-    else:
-        new_state, actions = retry(
-            spec, run, spawns, delay, now, restart_times=decision.restart_times
-        )
-    actions = (*actions, *report_failed_start(spec, first_attempt))
-    # Spawn before logging, to minimize restart latency.
-    return new_state, (*cleanup, *actions, log)
-
-
-def finish(
-    spec: DaemonSpec,
-    run: RunId,
-    decision: RestartDecision,
-    status: int | None,
-    *,
-    first_attempt: bool,
-) -> Result:
-    """Enter the Finished state, report the start outcome, and log a permanent failure."""
-    finished, actions = enter_finished(spec, run, decision.outcome, status)
-    if decision.outcome == FAILED:
-        # The failure of a scheduled daemon is not permanent: its next run still takes place.
-        log = () if is_scheduled(spec) else (Log(DaemonFailed(spec.name, decision.reason)),)
-        return finished, (
-            *log,
-            *report_failed_start(spec, first_attempt),
-            *actions,
-        )
-    # Daemons that depend on a oneshot wait for its completion.
-    report = (
-        (StartOutcome(spec.name, decision.outcome == DONE, first_attempt),) if first_attempt else ()
+        down, actions = enter_down(spec, state.run)
+        exited = ControlDaemonExited(spec.name, status_or_failure(event.status))
+        return down, (log, *cleanup, exited, *report, *actions)
+    if delay == 0 and not has_dependencies(spec):  # a smart daemon's pidfile was just checked
+        starting = Starting(state.run + 1, now, ended.spawns + 1, False, decision.restart_times)
+        new_state, actions = enter_starting(spec, starting)
+        # Spawn before logging, to minimize restart latency.
+        return new_state, (*cleanup, *actions, *report, log)
+    new_state, actions = apply_decision(
+        spec, ended, decision, now, first_attempt=state.first_attempt
     )
-    return finished, (*report, *actions)
+    return new_state, (log, *cleanup, *actions) if delay is None else (*cleanup, *actions, log)
+
+
+def on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Log that the daemon's last process has exited, and run `post_stop` or complete the stop."""
+    delay = 0 if state.then == RESTART else None
+    if _follows_restart_policy(spec, state):
+        delay = decide_restart(spec, state, now).delay
+    log = Log(DaemonStopped(spec.name, state.pid, state.status, now - state.since, delay))
+    proceed = enter_post_stop if spec.post_stop and not state.forced else complete_stop
+    new_state, actions = proceed(spec, state, now)
+    return new_state, (log, *remove_own_pidfile(spec, state.run), *actions)
+
+
+def complete_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Take the step in `state.then`."""
+    if state.then == RESTART:
+        return start_afresh(spec, state, now)
+    if _follows_restart_policy(spec, state):
+        return apply_decision(spec, state, decide_restart(spec, state, now), now)
+    down, actions = enter_down(spec, state.run)
+    if state.then == CRASHED:
+        return down, (ControlDaemonExited(spec.name, status_or_failure(state.status)), *actions)
+    return down, actions
+
+
+def _follows_restart_policy(spec: DaemonSpec, state: Stopping) -> bool:
+    return state.then == UNREADY or (state.then == CRASHED and not spec.control)
+
+
+def _finish(
+    spec: DaemonSpec, ended: Stopping, decision: RestartDecision, *, first_attempt: bool
+) -> Result:
+    """Enter the Finished state, log a permanent failure, and notify the master state machine."""
+    assert decision.outcome is not None
+    has_failed = decision.outcome == FAILED
+    # The failure of a scheduled daemon is not permanent: its next run still takes place.
+    is_permanent = has_failed and not is_scheduled(spec)
+    log = (Log(DaemonFailed(spec.name, decision.reason)),) if is_permanent else ()
+    # Daemons that depend on a oneshot wait for its completion.
+    report = (StartOutcome(spec.name, decision.outcome == DONE, True),) if first_attempt else ()
+    release = (ReleaseDaemon(ended.run),) if is_smart(spec) else ()
+    return Finished(ended.run, decision.outcome, ended.status), (
+        *log,
+        *report,
+        CancelTimer(),
+        *release,
+        DaemonFinished(spec.name, has_failed, ended.status),
+    )
 
 
 def remove_own_pidfile(spec: DaemonSpec, run: RunId) -> Actions:

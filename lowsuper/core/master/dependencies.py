@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Stopping, Up
-from lowsuper.core.daemon.states import DOWN, FAILED
+from lowsuper.core.daemon.states import DONE, DOWN, FAILED
 from lowsuper.core.events import (
     DependenciesReady,
     Dispatch,
@@ -103,7 +103,7 @@ def is_ready(state: State) -> bool:
 
 def has_finished(state: State | None) -> bool:
     """Return whether a daemon is a oneshot that has exited successfully."""
-    return isinstance(state, Finished) and state.outcome == "done"
+    return isinstance(state, Finished) and state.outcome == DONE
 
 
 def is_inactive(state: State) -> bool:

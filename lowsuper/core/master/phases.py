@@ -96,7 +96,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction, MasterEvent
-    from lowsuper.core.master.states import Actions, Daemons, Result
+    from lowsuper.core.master.states import Actions, Daemons, Result, Task
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
@@ -233,7 +233,7 @@ def _handle_event(  # noqa: C901, PLR0912
             assert_never(event)
 
 
-def _startup_tasks(spec: MasterSpec) -> tuple[str | Hook, ...]:
+def _startup_tasks(spec: MasterSpec) -> tuple[Task | Hook, ...]:
     # As in uWSGI, in-jail hooks also run without a jail. The jail setup runs the post-jail hooks.
     return (
         *find_hooks(spec, "asap", "pre-jail", "in-jail"),
@@ -304,7 +304,7 @@ def _describe_hook(hook: Hook) -> tuple[str, str]:
 
 
 def _perform_task(
-    spec: MasterSpec, state: MasterState, task: str, daemons: Daemons, now: Ns
+    spec: MasterSpec, state: MasterState, task: Task, daemons: Daemons, now: Ns
 ) -> Result:
     """Perform one task whose preconditions are met."""
     match task:
@@ -336,8 +336,10 @@ def _perform_task(
                 Log(ShutdownCompleted(state.code)),
                 ExitMaster(state.code),
             )
-        case _:
+        case "drain":
             return state, ()
+        case _:
+            assert_never(task)
 
 
 def _drops_privileges(spec: MasterSpec) -> bool:

@@ -10,18 +10,24 @@ from lowsuper.core.daemon import AwaitingPidfile, Backoff, CheckingPidfile, Down
 from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import Log
 from lowsuper.core.master import dependencies, legion, overlap, requests, throttle
+from lowsuper.core.master.states import Rollout
 from lowsuper.core.report.log_events import RolloutFinished
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result, Rollout
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-NOT_STARTED = -1
-"""The previous run of a rollout whose first daemon has not been touched yet."""
+
+def restore(state: MasterState) -> MasterState:
+    """Convert the rollouts in a state saved by version 0.3.0, which stored plain tuples."""
+    saved: tuple[Rollout | tuple[Names, RunId, Ns], ...] = state.rollouts
+    return state.replace(
+        rollouts=tuple(each if isinstance(each, Rollout) else Rollout(*each) for each in saved)
+    )
 
 
 def request(state: MasterState, names: Names, daemons: Daemons) -> MasterState:
@@ -57,18 +63,18 @@ def _enqueue(state: MasterState, names: Names, scope: Names, daemons: Daemons) -
     """Add a rollout of `names` that absorbs the active rollouts of any daemon in `scope`."""
     if not names:
         return state
-    merged = [each for each in state.rollouts if not set(scope).isdisjoint(each[0])]
+    merged = [each for each in state.rollouts if not set(scope).isdisjoint(each.names)]
     others = tuple(each for each in state.rollouts if each not in merged)
-    suspects = {name for name, _ in state.failed_rollouts}.union(each[0][0] for each in merged)
-    queue = dict.fromkeys((*names, *(name for each in merged for name in each[0])))
+    suspects = {name for name, _ in state.failed_rollouts}.union(each.names[0] for each in merged)
+    queue = dict.fromkeys((*names, *(name for each in merged for name in each.names)))
     # Try the release where there is least to lose: on daemons that are down or unproven.
     ordered = sorted(
         queue, key=lambda name: (name not in suspects, dependencies.is_serving(daemons.get(name)))
     )
-    rollout: Rollout = (tuple(ordered), NOT_STARTED, 0)
-    if len(merged) == 1 and (current := merged[0][0][0]) not in names:
+    rollout = Rollout(tuple(ordered))
+    if len(merged) == 1 and (current := merged[0].names[0]) not in names:
         ordered.remove(current)  # let its restart continue
-        rollout = ((current, *ordered), *merged[0][1:])
+        rollout = merged[0].replace(names=(current, *ordered))
     return forget_failures(state, names).replace(rollouts=(*others, rollout))
 
 
@@ -89,8 +95,8 @@ def find_stages(state: MasterState) -> dict[str, str]:
     stages: dict[str, str] = {}
     for failed, skipped in state.failed_rollouts:
         stages |= dict.fromkeys(skipped, "skipped") | {failed: "failed"}
-    for names, _, _ in state.rollouts:
-        stages |= dict.fromkeys(names, "queued") | {names[0]: "active"}
+    for each in state.rollouts:
+        stages |= dict.fromkeys(each.names, "queued") | {each.names[0]: "active"}
     return stages
 
 
@@ -99,16 +105,14 @@ def advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> 
     specs = {each.name: each for each in spec.daemons}
     actions: Actions = ()
     rollouts, state = state.rollouts, state.replace(rollouts=())
-    for names, previous_run, confirm_at in rollouts:
-        queue = [specs[name] for name in names if name in specs]
+    for rollout in rollouts:
+        queue = [specs[name] for name in rollout.names if name in specs]
         if not queue:
             continue
-        if previous_run == NOT_STARTED or names[0] not in specs:
+        if rollout.previous_run < 0 or rollout.names[0] not in specs:
             state, more = _restart_first(spec, state, queue, daemons)
         else:
-            state, more = _check_first(
-                spec, state, queue, daemons, now, previous_run=previous_run, confirm_at=confirm_at
-            )
+            state, more = _check_first(spec, state, queue, daemons, now, rollout=rollout)
         actions = (*actions, *more)
     return state, actions
 
@@ -138,11 +142,10 @@ def _check_first(
     daemons: Daemons,
     now: Ns,
     *,
-    previous_run: int,
-    confirm_at: Ns,
+    rollout: Rollout,
 ) -> Result:
     """Wait for the first daemon's new run to succeed or fail."""
-    daemon = queue[0]
+    daemon, previous_run, confirm_at = queue[0], rollout.previous_run, rollout.confirm_at
     name, current = daemon.name, daemons.get(daemon.name, Down())
     if name in state.restarting or (name in state.waiting and name not in state.blocked):
         return _keep(state, queue, current.run, 0), ()
@@ -168,9 +171,9 @@ def _check_first(
 
 
 def _keep(
-    state: MasterState, queue: list[DaemonSpec], previous_run: int, confirm_at: Ns
+    state: MasterState, queue: list[DaemonSpec], previous_run: RunId, confirm_at: Ns
 ) -> MasterState:
-    rollout = tuple(each.name for each in queue), previous_run, confirm_at
+    rollout = Rollout(tuple(each.name for each in queue), previous_run, confirm_at)
     return state.replace(rollouts=(*state.rollouts, rollout))
 
 

@@ -7,8 +7,9 @@ from lowsuper.core.base.record import Record
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from typing import Final, Literal
 
-    from lowsuper.core.base.units import Ns
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
     from lowsuper.core.reload.succession import Successions
@@ -17,30 +18,37 @@ if TYPE_CHECKING:
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]
     Names = tuple[str, ...]
-    Rollout = tuple[Names, int, Ns]
-    """The remaining daemons, the first one's previous run, and when its new run is proven."""
+    Phase = Literal["booting", "running", "reloading", "stopping", "ended"]
+    Task = Literal["pidfiles", "drop", "pidfiles2", "start", "drain", "started", "finish"]
 
-BOOTING, RUNNING, RELOADING, STOPPING, ENDED = (
-    "booting",
-    "running",
-    "reloading",
-    "stopping",
-    "ended",
-)
+# The values of `MasterState.phase`.
+BOOTING: Final = "booting"
+RUNNING: Final = "running"
+RELOADING: Final = "reloading"
+STOPPING: Final = "stopping"
+ENDED: Final = "ended"
 
 # The entries of `MasterState.tasks` other than hooks.
-PIDFILES, DROP_PRIVILEGES, PIDFILES2, START, DRAIN, STARTED, FINISH = (
-    "pidfiles",
-    "drop",
-    "pidfiles2",
-    "start",
-    "drain",
-    "started",
-    "finish",
-)
+PIDFILES: Final = "pidfiles"  # write the pidfiles that are due before privileges are dropped
+DROP_PRIVILEGES: Final = "drop"
+PIDFILES2: Final = "pidfiles2"  # write the remaining pidfiles
+START: Final = "start"  # start the daemons
+DRAIN: Final = "drain"  # wait until the daemons have stopped
+STARTED: Final = "started"  # wait until every daemon has had its first start attempt
+FINISH: Final = "finish"  # exit
 
 STOP, RELOAD, TERMINATE = "stop", "reload", "halt"
 """Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
+
+
+class Rollout(Record):
+    """A rolling restart in progress; see `rollout`."""
+
+    wire_name = "Rollout"
+
+    names: Names  # the remaining daemons; the first is being replaced
+    previous_run: RunId = -1  # of the first daemon; -1: its restart has not begun
+    confirm_at: Ns = 0  # when its new run counts as successful; 0: not known yet
 
 
 class MasterState(Record):
@@ -75,8 +83,8 @@ class MasterState(Record):
         ("stopping", "leaving"),
     )
 
-    phase: str = BOOTING
-    tasks: tuple[str | Hook, ...] = ()
+    phase: Phase = BOOTING
+    tasks: tuple[Task | Hook, ...] = ()
     hook: Hook | None = None  # the running hook
     touch_hooks: tuple[Hook, ...] = ()  # run when no task is pending
     active_count: int = 0  # daemons that were sent Start and are not down yet
@@ -108,7 +116,7 @@ class MasterState(Record):
     survivors: tuple[str, ...] = ()  # processes that the last reload left running
     lord_of: tuple[str, ...] = ()  # legions of which this node is the lord
     apply_pending: bool = False  # an apply was requested and had to be deferred
-    rollouts: tuple[Rollout, ...] = ()  # rolling restarts in progress; see `rollout`
+    rollouts: tuple[Rollout, ...] = ()
     failed_rollouts: tuple[tuple[str, Names], ...] = ()  # (failed daemon or "", skipped daemons)
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
