@@ -39,6 +39,7 @@ from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.linux import native
+from lowsuper.process.listen import list_low_ports
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -89,19 +90,13 @@ if TYPE_CHECKING:
 
 
 def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
-    """Return whether new daemons need ports, cgroups or log files that the jail lacks."""
-    if (
-        before.jail is not None
-        and not before.jail.has_cgroups
-        and _cgroup_types(after) - _cgroup_types(before)
-    ):
+    """Return whether new daemons need cgroup controllers or low ports that the jail lacks."""
+    jail = before.jail
+    assert jail is not None
+    if not jail.has_cgroups and _cgroup_types(after) - _cgroup_types(before):
         return True
-    if before.jail is not None and before.jail.users is not None and not before.jail.net:
-        from lowsuper.process.listen import list_low_ports
-
-        if list_low_ports(after.daemons) - list_low_ports(before.daemons):
-            return True
-    return any(each.log is not None and each.log.fd >= 0 for each in after.daemons)
+    opens_ports = jail.users is not None and not jail.net
+    return opens_ports and bool(list_low_ports(after.daemons) - list_low_ports(before.daemons))
 
 
 def _cgroup_types(spec: MasterSpec) -> set[str]:
@@ -131,8 +126,8 @@ def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterat
         )
     if _needs_new_jail(before, new):
         reason = (
-            "the new daemons need a cgroup controller, privileged port or log file that the "
-            "running jail was created without; use reload"
+            "the new daemons need a cgroup controller or privileged port that the running jail "
+            "was created without; use reload"
         )
         raise RequestError(NOT_POSSIBLE, reason)
     yield config_reader.dump(encode_daemons(new.daemons))

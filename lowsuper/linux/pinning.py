@@ -25,7 +25,7 @@ from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from types import CodeType, ModuleType
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
@@ -35,9 +35,9 @@ CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_rem
 LIBRARY_MODULES = """
     _ast_unparse _bisect _blake2 _collections_abc _colorize _compat_pickle _contextvars _datetime
     _heapq _json _md5 _opcode _opcode_metadata _pickle _posixsubprocess _prctl _py_warnings _random
-    _sha1 _sha2 _sha256 _sha3 _sha512 _socket _struct _sysconfig _sysconfigdata _typing
-    _weakrefset _zoneinfo annotationlib array ast base64 binascii bisect calendar codeop collections
-    contextlib copy copyreg cronsim dataclasses datetime difflib dis encodings.ascii encodings.idna
+    _sha1 _sha2 _sha256 _sha3 _sha512 _socket _struct _sysconfig _typing _weakrefset _zoneinfo
+    annotationlib array ast base64 binascii bisect calendar codeop collections contextlib copy
+    copyreg cronsim dataclasses datetime difflib dis encodings encodings.ascii encodings.idna
     encodings.latin_1 encodings.punycode encodings.unicode_escape enum fcntl fnmatch functools glob
     grp hashlib heapq importlib importlib._abc inspect ipaddress json keyword linecache locale math
     opcode operator prctl pyexpat random re reprlib resource select selectors shlex shutil signal
@@ -48,6 +48,9 @@ LIBRARY_MODULES = """
 
 A package includes its submodules, unless some of them are listed.
 """
+
+_BUILD_VARIABLES = "_sysconfigdata"  # for zoneinfo; the rest of the name depends on the platform
+_SUFFIXES = {".py", ".pyc", *EXTENSION_SUFFIXES}
 
 
 class _MappedLoader(BytecodeLoader):
@@ -175,48 +178,48 @@ reserve_descriptor, pin_modules = _pinner.reserve, _pinner.pin
 
 def _find_modules() -> dict[str, str]:
     """Return the file of each module to pin."""
-    listed = set(LIBRARY_MODULES.split())
-    partial = {name.rpartition(".")[0] for name in listed}
-    excluded = {f"lowsuper.{name}" for name in CLIENT_PACKAGES}
-
-    def is_wanted(name: str) -> bool:
-        package = name.rpartition(".")[0]
-        if package not in partial:
-            return name not in excluded and not name.endswith(".__main__")
-        # The full name of _sysconfigdata depends on the platform.
-        return name in listed or name in partial or name.startswith("_sysconfigdata")
-
+    listed: dict[str, set[str]] = {"": set()}  # the listed members of each package
+    for name in LIBRARY_MODULES.split():
+        package, _, member = name.rpartition(".")
+        listed.setdefault(package, set()).add(member)
     files: dict[str, str] = {}
-    _search(lowsuper.__path__[0], "lowsuper.", is_wanted, files)
+
+    def search(directory: str, package: str) -> None:
+        for member, path in _list_directory(directory, listed.get(package)):
+            name = f"{package}.{member}" if package else member
+            if name in files or (package == "lowsuper" and member in CLIENT_PACKAGES):
+                continue
+            # Extension modules in packages are optional accelerators, or are imported at startup.
+            if not (package and path.endswith(".so")):
+                files[name] = path
+            if "/__init__." in path:
+                search(path.rpartition("/")[0], name)
+
+    search(lowsuper.__path__[0], "lowsuper")
     for directory in sys.path:
-        _search(directory, "", is_wanted, files)
+        search(directory, "")
     return files
 
 
-def _search(
-    directory: str, prefix: str, is_wanted: Callable[[str], bool], files: dict[str, str]
-) -> None:
-    """Add the wanted modules of a directory to `files`, except those that were found earlier."""
+def _list_directory(directory: str, wanted: set[str] | None) -> Iterator[tuple[str, str]]:
+    """Yield the name and file of each wanted module in a directory; None selects all of them."""
     try:
         entries = os.listdir(directory)
     except OSError:
         return
-    # Extension modules inside packages are optional accelerators, or are imported at startup.
-    suffixes = (".py", ".pyc") if prefix else (".py", ".pyc", *EXTENSION_SUFFIXES)
     for entry in sorted(entries):  # a package precedes NAME.py, which precedes NAME.pyc
-        stem = entry.partition(".")[0]
-        name = prefix + stem
-        if name in files or stem in ("__init__", "__pycache__") or not is_wanted(name):
+        stem, dot, suffix = entry.partition(".")
+        if wanted is None:
+            if stem.startswith("__"):
+                continue
+        elif stem not in wanted and not stem.startswith(_BUILD_VARIABLES):
             continue
-        path = f"{directory}/{entry}"
-        if entry[len(stem) :] in suffixes:
-            files[name] = path
-        elif entry == stem:
-            for init in (f"{path}/__init__.py", f"{path}/__init__.pyc"):
+        if dot + suffix in _SUFFIXES:
+            yield stem, f"{directory}/{entry}"
+        elif not dot:
+            for init in (f"{directory}/{stem}/__init__.py", f"{directory}/{stem}/__init__.pyc"):
                 if os.access(init, os.F_OK):
-                    files[name] = init
-                    _search(path, f"{name}.", is_wanted, files)
-                    break
+                    yield stem, init
 
 
 def _pin_module(name: str, path: str) -> None:
