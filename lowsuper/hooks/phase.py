@@ -16,17 +16,15 @@ from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVaria
 from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import EventLoop
-from lowsuper.process.environment import ExecContext
+from lowsuper.process.context import ProcessContext
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import Hook, HookAction
     from lowsuper.core.spec.values import EnvChange
     from lowsuper.log.master import MasterLog
-    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.spawn import Spawner
 
 EXIT_HOOK = 1
@@ -68,40 +66,43 @@ class _PhaseRunner:
         self, log: MasterLog, spawner: Spawner, null_fd: int, env: tuple[EnvChange, ...]
     ) -> None:
         self._log = log
-        self._exec_context = ExecContext(log.put)
-        self._exec_context.restore(env)
         self._result: HookFinished | None = None
-        self._children: dict[int, Callable[[], None]] = {}
-        self._finished_runs: list[DaemonRun] = []
         self._loop = EventLoop()
         self._loop.watch_signals((SIGCHLD,), self._on_signal)
-        self._hooks = HookRunner(self._loop, spawner, self._children, self, null_fd=null_fd)
+        self._context = ProcessContext(
+            self._loop,
+            spawner,
+            log.put,
+            lambda event: log.put(format_log_event(event)),
+            null_fd=null_fd,
+        )
+        self._exec_context = self._context.exec_context
+        self._exec_context.restore(env)
+        self._hooks = HookRunner(self._context, self._on_result)
 
     def run(self, hook: Hook) -> None:
         """Run one hook to completion."""
         title = hook.origin.key if hook.private else f"{hook.origin.key}: {hook.origin.value}"
         if self._run_in_process(hook.action, title):
             return
-        self.log_line(f"running {title}")
+        self._log.put(f"running {title}")
         self._log.flush()  # keep this line ahead of the hook's output
         self._result = None
         self._hooks.run(hook, self._exec_context.environment)
         while (result := self._result) is None:
             self._loop.run_once(lambda: None)
-        for daemon_run in self._finished_runs:
-            daemon_run.release()
-        self._finished_runs.clear()
+        self._context.release_finished()
         if result.status:
             reason = result.problem or format_status(result.status)
             if not (isinstance(hook.action, Exec) and hook.action.safe):
                 raise PhaseAbortedError(f"{title}: {reason}; stopping", EXIT_HOOK)
-            self.log_line(f"{title}: {reason}; continuing")
+            self._log.put(f"{title}: {reason}; continuing")
 
     def _run_in_process(self, action: HookAction, title: str) -> bool:
         """Perform an action that affects this process; return False for any other action."""
         match action:
             case Print(text=text):
-                self.log_line(text)
+                self._log.put(text)
             case Exit(code=code):
                 raise PhaseAbortedError(f"{title}: exit", code)
             case SetVariable() | ChangeDirectory():
@@ -120,25 +121,10 @@ class _PhaseRunner:
 
     def _on_signal(self, _signal: int) -> None:
         while (pid := pidfd.peek_child()) != 0:
-            callback = self._children.pop(pid, None)
+            callback = self._context.children.pop(pid, None)
             if callback is not None:
                 callback()
             os.waitpid(pid, os.WNOHANG)
 
-    # The HookOwner protocol.
-
-    def log_event(self, event: LogEvent) -> None:
-        """Log an event."""
-        self.log_line(format_log_event(event))
-
-    def log_line(self, line: str) -> None:
-        """Log a line of text."""
-        self._log.put(line)
-
-    def hook_ended(self, event: HookFinished) -> None:
-        """Record the result of the current hook."""
-        self._result = event
-
-    def defer_release(self, daemon_run: DaemonRun) -> None:
-        """Release the run's resources after the hook has finished."""
-        self._finished_runs.append(daemon_run)
+    def _on_result(self, result: HookFinished) -> None:
+        self._result = result

@@ -257,7 +257,7 @@ class InitChannel:
             return
         # Jobs that exited during the boot steps caused no SIGCHLD that the loop could see.
         master.loop.set_timer(
-            REAP_TIMER, master.loop.now(), lambda: master.runtime.attempt(master.runtime.reap)
+            REAP_TIMER, master.loop.now(), lambda: master.context.attempt(master.context.reap)
         )
         if machine.on_crash is not None or machine.shutdown_timeout is not None:
             crash = -1 if machine.on_crash is None else ON_CRASH.index(machine.on_crash)
@@ -273,7 +273,7 @@ class InitChannel:
             from lowsuper.init.log_file import follow_mounts
 
             wanted = master.spec.replace(**self._log_settings)
-            master.runtime.attempt(lambda: follow_mounts(master, wanted, changed))
+            master.context.attempt(lambda: follow_mounts(master, wanted, changed))
 
     def _send_buttons(self, machine: MachineSpec) -> None:
         """Pass the power button descriptors to lowsuper-init."""

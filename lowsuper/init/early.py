@@ -22,10 +22,10 @@ from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.early import PLAN_PATH, RECORD, pack_early
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.reexec import find_program
+from lowsuper.master.users import DaemonUsers
 from lowsuper.process.killdomain import instance_id
 from lowsuper.process.plan import DEFAULT_PATH, EXEC, SpawnLimit, build_environment
 from lowsuper.process.spawn import HELPER
-from lowsuper.process.user import resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,22 +123,21 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
 
 def make_preparer(spec: MasterSpec) -> StartPreparer:
     """Return a daemon preparer set up like that of a newly booted master."""
-    logs: Any = SimpleNamespace(tee=None, logger=None)
-    domains: Any = SimpleNamespace(choose_type=lambda _daemon, _master: ("cgroup", EXEC))
-    exec_context: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
-    no_monitor: Any = None  # needed only for daemons that send notifications
-    preparer = StartPreparer(
-        logs,
-        domains,
-        exec_context,
-        no_monitor,
-        get_spec=lambda: spec,
-        legion_environment=lambda _daemon, environment: environment,
+    supervisor: Any = SimpleNamespace(spec=spec)
+    context: Any = SimpleNamespace(
+        spec=spec,
+        users=DaemonUsers(supervisor),
+        logs=SimpleNamespace(tee=None, logger=None),
+        domains=SimpleNamespace(choose_type=lambda _daemon, _master: ("cgroup", EXEC)),
+        exec_context=SimpleNamespace(environment=build_environment(os.environ, spec.env)),
+        legions=None,
         null_fd=0,
         limits=(FILE_LIMIT,),
-        get_runtime_dir=lambda: "",
+        runtime_directory="",
     )
-    preparer.configure(spec, resolve(spec))
+    context.users.configure(spec)
+    preparer = StartPreparer(context)
+    preparer.configure(spec)
     return preparer
 
 

@@ -92,4 +92,4 @@ class StartupMonitor:
             f"{self._last_hook.key}: timed out after {format_duration(self._hook_timeout)}; "
             "killing the hook (see hook_timeout)"
         )
-        self._master.runtime.hooks.kill()
+        self._master.context.hooks.kill()

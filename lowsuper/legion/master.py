@@ -26,7 +26,6 @@ from lowsuper.hooks.runner import HookRunner
 from lowsuper.legion import messages
 from lowsuper.legion.process import NAME, AgentProcess
 from lowsuper.legion.reexec_state import LegionSnapshot, load_snapshot
-from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import change_environment
 
 TYPE_CHECKING = False
@@ -35,16 +34,13 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.core.events import MasterEvent
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedLegions
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.legion import process
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import Environment, SpawnLimit
-    from lowsuper.process.spawn import Spawner
+    from lowsuper.process.context import ProcessContext
+    from lowsuper.process.plan import Environment
 
-    class LegionOwner(process.AgentOwner, Protocol):
+    class LegionOwner(Protocol):
         """The master services that `LegionManager` uses; see `master.legions`."""
 
         def post_master(self, event: MasterEvent) -> None:
@@ -56,8 +52,8 @@ if TYPE_CHECKING:
         def is_busy(self, legion: str) -> bool:
             """Return whether any process of a legion's daemons may still be running."""
 
-        def hook_environment(self) -> Environment:
-            """Return the base environment for hooks."""
+        def open_promise_file(self) -> int:
+            """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
 
 
 MIN_RESTART_DELAY, MAX_RESTART_DELAY = Ns(SECOND), Ns(30 * SECOND)
@@ -66,7 +62,7 @@ SHUTDOWN_TIMEOUT = Ns(3 * SECOND)  # time for the agent to exit and the final ho
 MAX_QUEUED_HOOKS = 256
 SLACK = Ns(SECOND // 10)  # makes the agent resign shortly before the master's own timer fires
 _LEASE_TIMER, _RETRY_TIMER = "legion lease", "legion agent"
-_SHUTDOWN_TIMER, _HOOK_TIMER = "legion shutdown", "legion hook"
+_SHUTDOWN_TIMER = "legion shutdown"
 
 
 def now_boot() -> Ns:
@@ -86,23 +82,9 @@ class QueuedHook(Record):
 class LegionManager:
     """Supervises the legion agent and acts on its leases and events."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        children: dict[int, Callable[[], None]],
-        owner: LegionOwner,
-        *,
-        null_fd: int,
-        limits: tuple[SpawnLimit, ...],
-    ) -> None:
-        """Initialize the manager without starting an agent.
-
-        `children` is the master's table of exit callbacks by pid. `limits` are the resource limits
-        for hooks.
-        """
-        self._loop, self._spawner, self._children, self._owner = loop, spawner, children, owner
-        self._null_fd = null_fd
+    def __init__(self, context: ProcessContext, owner: LegionOwner) -> None:
+        """Initialize the manager without starting an agent."""
+        self._context, self._loop, self._owner = context, context.loop, owner
         self._legions: dict[str, LegionSpec] = {}
         self._stop_timeouts: dict[str, Ns] = {}
         self._spec: MasterSpec | None = None
@@ -114,7 +96,7 @@ class LegionManager:
         self._hook_failed: set[str] = set()  # legions whose lord hooks have failed
         self._busy: dict[str, bool] = {}  # last value sent to the agent
         self._statuses: dict[str, messages.LegionStatus] = {}
-        self._agent = AgentProcess(loop, spawner, children, owner, null_fd)
+        self._agent = AgentProcess(context, owner.open_promise_file)
         self._started: Ns = 0
         self._restart_delay = MIN_RESTART_DELAY
         self._restart_pending = self._quitting = self._stopping = False
@@ -126,15 +108,7 @@ class LegionManager:
         )  # legions whose agent exited without sending the unlord event
         self._queue: list[QueuedHook] = []
         self._running: QueuedHook | None = None
-        self._hooks = HookRunner(
-            loop,
-            spawner,
-            children,
-            self,
-            null_fd=null_fd,
-            limits=limits,
-            timer=_HOOK_TIMER,
-        )
+        self._hooks = HookRunner(context, self._on_hook_result)
 
     # Interface for the master.
 
@@ -280,7 +254,7 @@ class LegionManager:
             run_once()
         self._loop.cancel_timer(_SHUTDOWN_TIMER)
         if self._agent.is_running:
-            self._owner.log_line(f"{NAME}: stop timed out; sending SIGKILL")
+            self._context.log_line(f"{NAME}: stop timed out; sending SIGKILL")
             self._agent.kill()
         if self._running is not None:
             self._hooks.kill()
@@ -329,7 +303,7 @@ class LegionManager:
             self._restart_delay,
             min(2 * self._restart_delay, MAX_RESTART_DELAY),
         )
-        self._owner.log_line(f"{NAME}: {reason}; retrying in {delay // SECOND} s")
+        self._context.log_line(f"{NAME}: {reason}; retrying in {delay // SECOND} s")
         for name, view in self._statuses.items():
             self._statuses[name] = view.replace(
                 state="follower", note="the legion agent is not running", nodes=()
@@ -352,7 +326,7 @@ class LegionManager:
             case messages.LegionEvent(legion=legion, event=event, node=node):
                 self._on_legion_event(legion, event, node)
             case messages.LogMessage(legion=legion, text=text):
-                self._owner.log_event(LegionLogLine(legion, printable(text)))
+                self._context.log_event(LegionLogLine(legion, printable(text)))
             case messages.LegionStatus(legion=legion):
                 self._statuses[legion] = message
             case _:
@@ -443,14 +417,16 @@ class LegionManager:
             if entry.event != event:
                 continue
             if entry.command is None:
-                self._owner.log_event(LegionLogLine(name, entry.text))
+                self._context.log_event(LegionLogLine(name, entry.text))
             elif len(self._queue) < MAX_QUEUED_HOOKS:
                 hook = Hook("legion", Exec(entry.command, safe=True), entry.origin)
                 self._queue.append(
                     QueuedHook(name, event == "lord", hook, hook_variables(event, legion, node))
                 )
             else:
-                self._owner.log_line(f"{entry.origin.key}: hook skipped: too many hooks are queued")
+                self._context.log_line(
+                    f"{entry.origin.key}: hook skipped: too many hooks are queued"
+                )
         self._run_next()
 
     def _has_lord_hook(self, name: str) -> bool:
@@ -463,10 +439,10 @@ class LegionManager:
     def _run_next(self) -> None:
         if self._running is None and self._queue:
             queued = self._running = self._queue.pop(0)
-            environment = change_environment(self._owner.hook_environment(), queued.changes)
+            environment = change_environment(self._context.exec_context.environment, queued.changes)
             self._hooks.run(queued.hook, environment)
 
-    def hook_ended(self, event: HookFinished) -> None:
+    def _on_hook_result(self, event: HookFinished) -> None:
         """Handle a hook's exit and start the next queued hook."""
         ended, self._running = self._running, None
         assert ended is not None, "a hook must be running"
@@ -476,7 +452,7 @@ class LegionManager:
                 "could not be started" if event.status < 0 else format_status(event.status)
             )
             origin = ended.hook.origin
-            self._owner.log_line(f"{origin.key}: {origin.value}: {outcome}")
+            self._context.log_line(f"{origin.key}: {origin.value}: {outcome}")
             if ended.is_lord and name in self._legions:
                 self._on_lord_hook_failed(name)
         if ended.is_lord:
@@ -490,18 +466,6 @@ class LegionManager:
             self._drop_lord_hooks(name)
             self._hook_failed.add(name)
             self._agent.send(messages.HookFailed(name))
-
-    def log_event(self, event: LogEvent) -> None:
-        """Log an event."""
-        self._owner.log_event(event)
-
-    def log_line(self, line: str) -> None:
-        """Log a line of text."""
-        self._owner.log_line(line)
-
-    def defer_release(self, daemon_run: DaemonRun) -> None:
-        """Release a run's resources after this event loop iteration."""
-        self._owner.defer_release(daemon_run)
 
 
 def max_stop_timeout(spec: MasterSpec, legion: str) -> Ns:

@@ -23,31 +23,13 @@ from lowsuper.process.user import resolve_identity
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Protocol
 
     from lowsuper.core.base.record import Record
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedAgent
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.spawn import Spawner
-
-    class AgentOwner(Protocol):
-        """The master services that `AgentProcess` uses."""
-
-        def log_event(self, event: LogEvent) -> None:
-            """Log an event."""
-
-        def log_line(self, line: str) -> None:
-            """Log a line of text."""
-
-        def defer_release(self, daemon_run: DaemonRun) -> None:
-            """Release a run's resources after this event loop iteration."""
-
-        def open_promise_file(self) -> int:
-            """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
+    from lowsuper.process.context import ProcessContext
 
 
 MODULE = "lowsuper.legion.agent"
@@ -59,17 +41,10 @@ MESSAGE_BATCH = 16  # messages per loop iteration, so that the agent cannot star
 class AgentProcess:
     """The master's handle on the legion agent process and its socket."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        children: dict[int, Callable[[], None]],
-        owner: AgentOwner,
-        null_fd: int,
-    ) -> None:
-        """Initialize the handle; `children` is the master's table of exit callbacks by pid."""
-        self._loop, self._spawner, self._children = loop, spawner, children
-        self._owner, self._null_fd = owner, null_fd
+    def __init__(self, context: ProcessContext, open_promise_file: Callable[[], int]) -> None:
+        """Start nothing yet. `open_promise_file` returns a new descriptor, or -1."""
+        self._context, self._loop = context, context.loop
+        self._open_promise_file = open_promise_file
         self._run: DaemonRun | None = None
         self._user_key: tuple[str | None, str] | None = None  # cache key for `_user`
         self._user = 0, 0
@@ -106,7 +81,7 @@ class AgentProcess:
         self._on_message, self._on_exit = on_message, on_exit
         self.has_started, self._is_compatible = False, True
         daemon_run = self._run = self._spawn(spec, stop_timeouts)
-        self._children[daemon_run.pid] = daemon_run.on_exit
+        self._context.children[daemon_run.pid] = daemon_run.on_exit
 
     def save_state(self) -> SavedAgent | None:
         """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
@@ -138,7 +113,7 @@ class AgentProcess:
             self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
         )
         daemon_run.resume(saved["life"])
-        self._run, self._children[daemon_run.pid] = daemon_run, daemon_run.on_exit
+        self._run, self._context.children[daemon_run.pid] = daemon_run, daemon_run.on_exit
         if saved["channel"] >= 0:
             self._channel = _socket.socket(fileno=saved["channel"])
             self._channel.setblocking(False)
@@ -158,11 +133,11 @@ class AgentProcess:
             gid=gid,
         )
         config_fd = create_sealed_memfd(config)
-        promise_fd = self._owner.open_promise_file()
+        promise_fd = self._open_promise_file()
         kind = _socket.SOCK_SEQPACKET | _socket.SOCK_CLOEXEC | _socket.SOCK_NONBLOCK
         master_end, agent_end = _socket.socketpair(_socket.AF_UNIX, kind)
         fds = [
-            FdSource(0, self._null_fd),
+            FdSource(0, self._context.null_fd),
             FdSource(1, 2),
             FdSource(2, 2),
             FdSource(CHANNEL_FD, agent_end.fileno()),
@@ -179,7 +154,7 @@ class AgentProcess:
             fds=tuple(fds),
         )
         try:
-            child = self._spawner.spawn(plan)
+            child = self._context.spawner.spawn(plan)
         except OSError:
             master_end.close()
             raise
@@ -197,7 +172,7 @@ class AgentProcess:
     def _on_run_event(self, event: DaemonEvent) -> None:
         match event:
             case SpawnFailed():
-                self._owner.log_event(
+                self._context.log_event(
                     StartFailed(NAME, event.step, event.errno, event.subject, None)
                 )
             case ExecOk():
@@ -208,7 +183,7 @@ class AgentProcess:
                 self.close_channel()
                 daemon_run, self._run = self._run, None
                 assert daemon_run is not None, "the agent must have been started"
-                self._owner.defer_release(daemon_run)
+                self._context.defer_release(daemon_run)
                 self._on_exit(status or 0)
             case _:
                 pass
@@ -227,7 +202,7 @@ class AgentProcess:
         except OSError as error:
             # A stuck agent soon loses its lease, and the pidfd reports a dead one.
             if error.errno not in (EAGAIN, EPIPE):
-                self._owner.log_line(f"{NAME}: cannot send message: {error.strerror}")
+                self._context.log_line(f"{NAME}: cannot send message: {error.strerror}")
 
     def close_channel(self) -> None:
         """Close the socket to the agent."""
@@ -249,7 +224,7 @@ class AgentProcess:
         except BlockingIOError:
             return False
         except OSError as error:
-            self._owner.log_line(f"{NAME}: cannot receive message: {error.strerror}")
+            self._context.log_line(f"{NAME}: cannot receive message: {error.strerror}")
             data = b""
         if not data:
             self.close_channel()
@@ -259,7 +234,7 @@ class AgentProcess:
         try:
             message = messages.decode(data, messages.FROM_AGENT)
         except ValueError as error:
-            self._owner.log_line(f"{NAME}: ignoring invalid message: {error}")
+            self._context.log_line(f"{NAME}: ignoring invalid message: {error}")
         else:
             self._on_message(message)
         return True

@@ -1,4 +1,4 @@
-"""Spawns a lifecycle command under a shim, with the settings of its daemon."""
+"""Builds the spawn plan of a lifecycle command, with the settings of its daemon."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.process.namespaces import NamespaceView, has_own_root
-from lowsuper.process.plan import MASTER_VARIABLES, NAMESPACES, SHIM, Environment, FdSource
+from lowsuper.process.plan import MASTER_VARIABLES, SHIM, Environment, FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,22 +19,19 @@ if TYPE_CHECKING:
 
     from lowsuper.core.daemon.commands import CommandBatch
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.logs import LogManager
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.prepare import StartPreparer
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process.plan import SpawnPlan
-    from lowsuper.process.spawn import ChildProcess
 
 MAX_OUTPUT_LINES, MAX_OUTPUT_BYTES = 50, 8192  # the standard input of an alert
 _DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
 
 
-class CommandSpawner:
-    """Builds the spawn plans of lifecycle commands, and starts their processes."""
+class CommandPlanner:
+    """Builds the spawn plans of lifecycle commands."""
 
-    def __init__(self, runtime: ProcessRuntime, preparer: StartPreparer, logs: LogManager) -> None:
-        self._spawner, self._preparer, self._logs = runtime.spawner, preparer, logs
-        self._null_fd = runtime.null_fd
+    def __init__(self, context: MasterContext, preparer: StartPreparer) -> None:
+        self._context, self._preparer, self._logs = context, preparer, context.logs
 
     def environment_of(self, spec: DaemonSpec) -> tuple[str, ...] | None:
         """Return the environment that a daemon was started with, or None if it is unknown."""
@@ -44,8 +41,15 @@ class CommandSpawner:
             return None
         return tuple(each for each in texts if each.partition("=")[0] not in _DAEMON_ONLY_VARIABLES)
 
-    def spawn(self, batch: CommandBatch, master: MasterSpec) -> tuple[SpawnPlan, ChildProcess]:
-        """Start the current command of a batch, or raise OSError."""
+    def build(self, batch: CommandBatch, stack: ExitStack) -> tuple[SpawnPlan, NamespaceView]:
+        """Return the plan of a batch's current command, and the namespaces that it joins.
+
+        `stack` closes the descriptors that are opened for the plan.
+
+        Raises:
+            OSError: A required file or user is unavailable.
+        """
+        master = self._context.spec
         line = parse_lifecycle_command(batch.commands[0])
         privileged = line.privileged or batch.is_global
         spec = _select_settings(batch, master, self._preparer, privileged=privileged).replace(
@@ -64,31 +68,20 @@ class CommandSpawner:
             from lowsuper.process.variables import expand_command
 
             plan = expand_command(plan, "systemd", line.command.text, {})
-        view = NamespaceView(spec, batch.pid)
-        if view.shared:
-            joined = sum(NAMESPACES[name] for name in view.shared)
-            plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
-        plan = view.join_mounts(plan)
-        with ExitStack() as stack:
-            if plan.credentials:
-                from lowsuper.process.credentials import mount_credentials
-
-                plan, mount_fd = mount_credentials(plan, batch.pid)
-                stack.callback(os.close, mount_fd)
-            if batch.key == ON_FAILURE:
-                input_fd = self._open_last_output(batch.spec, plan.uid, stack)
-                plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
-            opened: list[int] = []
-            plan = self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
-            for fd in opened:
-                stack.callback(os.close, fd)
-            return plan, view.call_inside(view.shared, lambda: self._spawner.spawn(plan))
+        if batch.key == ON_FAILURE:
+            input_fd = self._open_last_output(batch.spec, plan.uid, stack)
+            plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
+        opened: list[int] = []
+        plan = self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
+        for fd in opened:
+            stack.callback(os.close, fd)
+        return plan, NamespaceView(spec, batch.pid)
 
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
         spec = spec.replace(listen=(), tty=None, pidfile=None, ns_pid=False, expand_command="")
         spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")
         plan = self._preparer.prepare(spec, refresh=True).plan
-        return plan.replace(role=SHIM, fds=(FdSource(0, self._null_fd), *plan.fds[1:]))
+        return plan.replace(role=SHIM, fds=(FdSource(0, self._context.null_fd), *plan.fds[1:]))
 
     def _open_last_output(self, spec: DaemonSpec, uid: int | None, stack: ExitStack) -> int:
         """Return a pipe with a daemon's last output; it is empty if no output is stored."""

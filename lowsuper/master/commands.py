@@ -1,19 +1,19 @@
 """Runs lifecycle commands and failure alerts without blocking the master.
 
-`core.daemon.lifecycle` and `core.daemon.commands` decide what runs. This module tracks the
-processes and enforces their deadlines.
+`core.daemon.lifecycle` and `core.daemon.commands` decide what runs. This module runs the commands
+of each batch in turn, through `process.command_run`.
 """
 
 from __future__ import annotations
 
 import os
-from itertools import count
+from contextlib import ExitStack
 
 import lowsuper.core.daemon.lifecycle  # noqa: F401  # an import during a step could fail
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
-from lowsuper.core.events import CommandsFinished, Exited, KillDomainEmpty, RunCommands, SpawnFailed
+from lowsuper.core.events import CommandsFinished, RunCommands
 from lowsuper.core.report.log_events import DaemonCommandFailed
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec import model, values
@@ -26,10 +26,9 @@ from lowsuper.core.spec.lifecycle import (
     parse_lifecycle_command,
 )
 from lowsuper.linux.pidfd import has_exited
+from lowsuper.master.command_spawn import CommandPlanner
 from lowsuper.master.signaller import TRANSIENT_ERRORS
-from lowsuper.process.daemon_run import DaemonRun
-from lowsuper.process.plan import SHIM, SpawnPlan
-from lowsuper.process.spawn import ChildProcess
+from lowsuper.process.command_run import CommandPolicy, CommandRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,55 +36,46 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
-    from lowsuper.core.events import DaemonAction, DaemonEvent
-    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.events import DaemonAction
     from lowsuper.core.saved_state import SavedCommands
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.master.command_spawn import CommandSpawner
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.prepare import StartPreparer
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.command_run import CommandResult
+    from lowsuper.process.daemon_run import DaemonRun
 
 STOP_GRACE_PERIOD = 2 * SECOND  # how long alerts may delay a requested shutdown
 RETRY_DELAY = SECOND  # for an alert that lacks a slot, descriptors or memory
-EXIT_TIMER = "alerts"
+EXIT_TIMER, JOB_TIMER = "alerts", "command batch"
+POLICY = CommandPolicy("kill")
+ALERT_POLICY = CommandPolicy("wait")  # mail(1) delivers in the background
 
 
 class CommandJob:
     """A batch of commands in progress."""
 
-    def __init__(self, batch: CommandBatch, timer: str) -> None:
-        self.batch, self.timer = batch, timer
-        self.process: DaemonRun | None = None  # None: an alert that has yet to start
+    def __init__(self, batch: CommandBatch) -> None:
+        self.batch = batch
+        self.timer = JOB_TIMER, id(self)  # set while there is no process
+        self.process: CommandRun | None = None  # None: an alert that has yet to start
         self.error = ""  # of the current command or, once finished, of the batch
-        self.is_set_up = True  # False: the current command failed in a step before execve
         self.waiters: list[Callable[[str], None]] = []  # called when the batch has finished
 
 
-class CommandRunner:
+class LifecycleCommands:
     """The running lifecycle commands and the pending alerts of all daemons."""
 
-    def __init__(
-        self,
-        runtime: ProcessRuntime,
-        table: RunTable,
-        spawner: CommandSpawner,
-        *,
-        get_spec: Callable[[], MasterSpec],
-        post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
-        log_event: Callable[[LogEvent], None],
-    ) -> None:
-        self._loop, self._children = runtime.loop, runtime.children
-        self._table, self._spawner, self._get_spec = table, spawner, get_spec
-        self._post, self._log_line, self._log_event = post, log_line, log_event
+    def __init__(self, context: MasterContext, table: RunTable, preparer: StartPreparer) -> None:
+        self._context, self._loop, self._table = context, context.loop, table
+        self._planner = CommandPlanner(context, preparer)
         self._jobs: dict[str, CommandJob] = {}  # by daemon name
-        self._alerts: dict[str, CommandJob] = {}  # by timer
+        self._alerts: dict[CommandJob, None] = {}  # an ordered set
         self._running_alerts: set[CommandJob] = set()
         self._histories: dict[str, FailureHistory] = {}
         # Kept for `post_stop`, because the run may be released during `stop_command`.
         self._stop_environments: dict[str, tuple[str, ...] | None] = {}
-        self._serials = count()
 
     # Lifecycle commands. A daemon runs one batch at a time.
 
@@ -96,7 +86,7 @@ class CommandRunner:
         batch = CommandBatch(spec, action.run, key, getattr(spec, key), action.deadline, action.pid)
         environment = self._stop_environments.pop(spec.name, None)
         if key != PRE_START and spec.name in self._table.current:
-            environment = self._spawner.environment_of(spec)
+            environment = self._planner.environment_of(spec)
         job = self._add(batch.replace(environment=environment if key != PRE_START else None))
         job.waiters.extend(waiters)
         self._start(job)
@@ -150,9 +140,9 @@ class CommandRunner:
             return
         variables = commands.alert_variables(spec.name, alert)
         batch = CommandBatch(spec, 0, ON_FAILURE, (), alert.at, variables=variables)
-        for is_global, texts in ((False, spec.on_failure), (True, self._get_spec().on_failure)):
+        for is_global, texts in ((False, spec.on_failure), (True, self._context.spec.on_failure)):
             for text in texts:
-                self._add(batch.replace(commands=(text,), is_global=is_global))
+                self._schedule(self._add(batch.replace(commands=(text,), is_global=is_global)))
 
     def configure(self, spec: MasterSpec) -> None:
         """Discard the failure histories of removed daemons."""
@@ -169,31 +159,30 @@ class CommandRunner:
         self._abort_all()
 
     def _abort_all(self) -> None:
-        for job in (*self._alerts.values(), *self._jobs.values()):
+        for job in (*self._alerts, *self._jobs.values()):
             self._abort(job, "was cancelled because the master is exiting")
 
     # Processes.
 
     def _add(self, batch: CommandBatch) -> CommandJob:
-        job = CommandJob(batch, f"(command {next(self._serials)})")
+        job = CommandJob(batch)
         if batch.key == ON_FAILURE:
-            self._alerts[job.timer] = job
+            self._alerts[job] = None
         else:
             self._jobs[batch.spec.name] = job
-        self._set_deadline(job, batch.deadline)
         return job
 
-    def _set_deadline(self, job: CommandJob, at: Ns) -> None:
-        job.batch = job.batch.replace(deadline=at)
-        self._loop.set_timer(job.timer, at, lambda: self._on_deadline(job))
+    def _schedule(self, job: CommandJob, delay: Ns = 0) -> None:
+        """Start an alert after `delay`, or else at its deadline."""
+        if delay:
+            job.batch = job.batch.replace(deadline=self._loop.now() + delay)
+        self._loop.set_timer(job.timer, job.batch.deadline, lambda: self._start_alert(job))
 
-    def _on_deadline(self, job: CommandJob) -> None:
-        if job.process is not None or job.batch.key != ON_FAILURE:
-            self._abort(job, "timed out")
-        elif len(self._running_alerts) >= commands.MAX_RUNNING_ALERTS:
-            self._set_deadline(job, self._loop.now() + RETRY_DELAY)
+    def _start_alert(self, job: CommandJob) -> None:
+        if len(self._running_alerts) >= commands.MAX_RUNNING_ALERTS:
+            self._schedule(job, RETRY_DELAY)
         else:
-            self._set_deadline(job, self._loop.now() + commands.ALERT_TIMEOUT)
+            job.batch = job.batch.replace(deadline=self._loop.now() + commands.ALERT_TIMEOUT)
             self._start(job)
 
     def _start(self, job: CommandJob) -> None:
@@ -201,56 +190,49 @@ class CommandRunner:
         daemon_run = self._table.current.get(name)
         if batch.pid and (daemon_run is None or _has_lost_main(daemon_run)):
             batch = batch.replace(pid=0)  # the process has exited, so its pid may be reused
-        job.error, job.is_set_up = "", True
+        job.error, process = "", self._create_process(job)
+        # Until the process enforces it, the deadline covers an internal error in its start.
+        self._loop.set_timer(job.timer, batch.deadline, lambda: self._abort(job, "timed out"))
         try:
-            plan, child = self._spawner.spawn(batch, self._get_spec())
+            with ExitStack() as stack:
+                plan, view = self._planner.build(batch, stack)
+                process.start(plan, view=view, deadline=batch.deadline)
         except OSError as error:
             if batch.key == ON_FAILURE and error.errno in TRANSIENT_ERRORS:
-                self._set_deadline(job, self._loop.now() + RETRY_DELAY)
+                self._schedule(job, RETRY_DELAY)
             else:
-                job.error, job.is_set_up = f"cannot be run: {error}", False
-                self._advance(job)
+                job.error = f"cannot be run: {error}"
+                self._advance(job, is_set_up=False)
             return
-        self._track(job, plan, child)
-        self._log_line(f"{name}: running {batch.key}")
+        self._track(job, process)
+        self._context.log_line(f"{name}: running {batch.key}")
 
-    def _track(self, job: CommandJob, plan: SpawnPlan, child: ChildProcess) -> DaemonRun:
-        def post(event: DaemonEvent) -> None:
-            if process.over and isinstance(event, Exited | KillDomainEmpty):
-                self._table.defer_release(process)
-            if job.process is process:
-                self._on_event(job, process, event)
+    def _create_process(self, job: CommandJob) -> CommandRun:
+        policy = ALERT_POLICY if job.batch.key == ON_FAILURE else POLICY
+        return CommandRun(self._context, policy, lambda result: self._on_result(job, result))
 
-        plan = plan.replace(name=job.timer)  # the run table must not mistake it for the daemon
-        process = DaemonRun(
-            self._loop, 1, plan, child=child, leaf=None, domain_type=SHIM, post=post
-        )
-        job.process, self._children[child.pid] = process, process.on_exit
+    def _track(self, job: CommandJob, process: CommandRun) -> None:
+        self._loop.cancel_timer(job.timer)
+        job.process = process
         if job.batch.key == ON_FAILURE:
             self._running_alerts.add(job)
-        return process
 
-    def _on_event(self, job: CommandJob, process: DaemonRun, event: DaemonEvent) -> None:
-        match event:
-            case SpawnFailed(step=step, subject=subject, errno=errno):
-                job.error = f"cannot be run: {step} {subject}: {os.strerror(errno)}"
-                job.is_set_up = step == "execve"
-            case Exited(status=status, has_processes=has_processes):
-                if status and not job.error:
-                    job.error = format_status(status)
-                if not has_processes:
-                    self._advance(job)
-                elif job.batch.key != ON_FAILURE:  # mail(1) delivers in the background
-                    process.kill()
-            case KillDomainEmpty():
-                self._advance(job)
+    def _on_result(self, job: CommandJob, result: CommandResult) -> None:
+        if result.timed_out:
+            self._abort(job, "timed out")
+        else:
+            job.error = _current_error(job)
+            self._advance(job, is_set_up=result.failure is None or result.failure.step == "execve")
 
-    def _advance(self, job: CommandJob) -> None:
-        """Start the next command now that the current one is over, or finish the batch."""
+    def _advance(self, job: CommandJob, *, is_set_up: bool) -> None:
+        """Start the next command now that the current one is over, or finish the batch.
+
+        `is_set_up` is false if the command failed in a step before execve(2).
+        """
         batch, job.process = job.batch, None
         self._running_alerts.discard(job)
         rest, error = commands.advance(batch, job.error)
-        if batch.key == ON_FAILURE and not job.is_set_up and not batch.is_fallback:
+        if batch.key == ON_FAILURE and not is_set_up and not batch.is_fallback:
             rest, error = batch.replace(is_fallback=True), ""
         if job.error and not error:
             self._log_failure(batch, f"{_describe(batch, job.error)}; continuing")
@@ -266,7 +248,7 @@ class CommandRunner:
         self._running_alerts.discard(job)
         self._finish(job, error)
         if process is not None:
-            process.kill()
+            process.cancel()
 
     def _finish(self, job: CommandJob, error: str) -> None:
         batch = job.batch
@@ -276,14 +258,18 @@ class CommandRunner:
             self._log_failure(batch, job.error)
         if batch.key == STOP_COMMAND and batch.spec.post_stop:
             self._stop_environments[batch.spec.name] = batch.environment
-        if self._alerts.pop(job.timer, None) is None:
+        if batch.key == ON_FAILURE:
+            del self._alerts[job]
+        else:
             del self._jobs[batch.spec.name]
-            self._post(batch.spec.name, CommandsFinished(batch.run, batch.key, job.error))
+            self._context.post_daemon(
+                batch.spec.name, CommandsFinished(batch.run, batch.key, job.error)
+            )
         while job.waiters:
             job.waiters.pop()(job.error)
 
     def _log_failure(self, batch: CommandBatch, detail: str) -> None:
-        self._log_event(DaemonCommandFailed(batch.spec.name, batch.key, detail))
+        self._context.log_event(DaemonCommandFailed(batch.spec.name, batch.key, detail))
 
     # Re-exec: see `master.reexec`.
 
@@ -297,8 +283,12 @@ class CommandRunner:
 
         return {
             "jobs": [
-                (to_plain(job.batch), job.error, job.process.save_state() if job.process else None)
-                for job in (*self._jobs.values(), *self._alerts.values())
+                (
+                    to_plain(job.batch),
+                    _current_error(job),
+                    job.process.save_state() if job.process else None,
+                )
+                for job in (*self._jobs.values(), *self._alerts)
             ],
             "histories": {name: to_plain(each) for name, each in self._histories.items()},
         }
@@ -308,14 +298,27 @@ class CommandRunner:
         from lowsuper.core.base.serialize import find_classes, from_plain
 
         classes = find_classes((commands, model, values))
-        plan = SpawnPlan(name="", role=SHIM, programs=(), argv=(), envp=(), fds=())
         for batch, error, saved_run in saved["jobs"]:
             job = self._add(from_plain(batch, classes))
             job.error = error
-            if saved_run is not None:
-                self._track(job, plan, ChildProcess(*saved_run["child"])).resume(saved_run)
+            if saved_run is None:
+                self._schedule(job)
+            else:
+                process = self._create_process(job)
+                process.resume(job.batch.spec.name, saved_run, job.batch.deadline)
+                self._track(job, process)
         for name, history in saved["histories"].items():
             self._histories[name] = from_plain(history, classes)
+
+
+def _current_error(job: CommandJob) -> str:
+    """Return why a job's current command has failed, or "" if it has not failed so far."""
+    if job.error or job.process is None:  # an error may predate a re-exec
+        return job.error
+    result = job.process.result
+    if (failure := result.failure) is not None:
+        return f"cannot be run: {failure.step} {failure.subject}: {os.strerror(failure.errno)}"
+    return format_status(result.status) if result.status else ""
 
 
 def _describe(batch: CommandBatch, error: str) -> str:

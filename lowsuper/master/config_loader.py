@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from lowsuper.control.config_reader import ConfigReader
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
-    from lowsuper.linux.loop import EventLoop
     from lowsuper.log.master import MasterLog
     from lowsuper.master.interfaces import MasterInterfaces
+    from lowsuper.master.runtime import ProcessRuntime
 
     class ConfigAdapter(Protocol):
         """Adjusts the configuration for a controlling process: see `master.start`."""
@@ -188,8 +188,7 @@ class ConfigReloader:
 
     def __init__(
         self,
-        loop: EventLoop,
-        log: MasterLog,
+        runtime: ProcessRuntime,
         interfaces: MasterInterfaces,
         source: ConfigLoader | InnerChannel,
         *,
@@ -205,7 +204,8 @@ class ConfigReloader:
             on_loaded: Receives the new configuration (None on failure) and whether the request was
                 `apply` rather than `reload`.
         """
-        self._loop, self._log, self._interfaces, self._source = loop, log, interfaces, source
+        self._loop, self._log = runtime.loop, runtime.log
+        self._interfaces, self._source = interfaces, source
         self._prepare, self._on_loaded = prepare, on_loaded
         self._applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []

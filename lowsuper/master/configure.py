@@ -6,20 +6,16 @@ import os
 
 from lowsuper.master.interfaces import watch_files
 from lowsuper.master.runtime import set_title
-from lowsuper.process.user import drop_privileges, resolve, resolve_master
+from lowsuper.process.user import drop_privileges, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.events import DaemonEvent, MasterEvent
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.log.master import MasterLog
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
-    from lowsuper.master.logs import LogManager
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.master.subsystems import OptionalSubsystems
-    from lowsuper.process.killdomain import KillDomainManager
 
 
 class ConfigApplier:
@@ -28,20 +24,10 @@ class ConfigApplier:
     dropped = False  # whether the master has switched to its configured user
 
     def __init__(
-        self,
-        runtime: ProcessRuntime,
-        domains: KillDomainManager,
-        runs: DaemonRunner,
-        subsystems: OptionalSubsystems,
-        *,
-        log: MasterLog,
-        logs: LogManager,
-        post_master: Callable[[MasterEvent], None],
-        post_daemon: Callable[[str, DaemonEvent], None],
+        self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
     ) -> None:
-        self._runtime, self._domains, self._runs = runtime, domains, runs
-        self._subsystems, self._log, self._logs = subsystems, log, logs
-        self._post_master, self._post_daemon = post_master, post_daemon
+        self._context, self._runs, self._subsystems = context, runs, subsystems
+        self._domains, self._log, self._logs = context.domains, context.log, context.logs
 
     def prepare_reload(self, spec: MasterSpec) -> None:
         """Set up the cgroups and state directory of a configuration before it takes effect."""
@@ -50,22 +36,22 @@ class ConfigApplier:
 
     def apply(self, spec: MasterSpec) -> None:
         """Apply the environment, working directory, users, sockets and file watches."""
-        self._runtime.exec_context.configure(spec)
+        self._context.exec_context.configure(spec)
         self.configure(spec)
         self.watch_files(spec)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the users, listening sockets and process title of a configuration."""
-        self._identities = resolve(spec)
+        self._context.users.configure(spec)
         self._subsystems.configure_activation(spec)
-        self._runs.configure(spec, self._identities)
+        self._runs.configure(spec)
         if spec.procname_master or spec.auto_procname:
             set_title(spec)
 
     def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
         """Watch the files of a configuration. `locate` makes a path absolute."""
-        post, post_daemon = self._post_master, self._post_daemon
-        for problem in watch_files(self._runtime.watcher, spec, post, post_daemon, locate):
+        post, post_daemon = self._context.post_master, self._context.post_daemon
+        for problem in watch_files(self._context.watcher, spec, post, post_daemon, locate):
             self._log.put(problem)
 
     def has_final_user(self, spec: MasterSpec) -> bool:
@@ -75,7 +61,7 @@ class ConfigApplier:
     def configure_logs(self, spec: MasterSpec) -> None:
         """Apply the log settings, unless they have to wait for the privilege drop."""
         if self.has_final_user(spec):
-            self._logs.configure(spec, self._identities)
+            self._logs.configure(spec)
 
     def drop_privileges(self, spec: MasterSpec) -> None:
         """Switch permanently to the configured user and capabilities, then open its files."""
@@ -101,8 +87,8 @@ class ConfigApplier:
         drop_privileges(identity, spec.caps)
         self.dropped = True
         self._runs.smart.open_records(spec)
-        self._runtime.exec_context.set_user(identity)
+        self._context.exec_context.set_user(identity)
         self._runs.invalidate_plans()
         if spec.logto2:
             self._log.open(spec.logto2)
-        self._logs.configure(spec, self._identities)
+        self._logs.configure(spec)

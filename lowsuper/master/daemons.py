@@ -1,7 +1,7 @@
 """Performs the actions of the daemon state machines, and reports results as events.
 
 This module makes no decisions. It connects the components that do the work: `starter`,
-`signaller`, `readiness`, `smart` and `run_table`.
+`signaller`, `smart`, `commands` and `run_table`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from lowsuper.core.events import (
 from lowsuper.core.spec.model import has_lifecycle_commands, has_smart_daemons, needs_monitoring
 from lowsuper.linux.pidfd import peek_child_status
 from lowsuper.master.prepare import StartPreparer
-from lowsuper.master.readiness import ReadinessChecks
 from lowsuper.master.run_table import RunTable
 from lowsuper.master.signaller import RunSignaller
 from lowsuper.master.smart import SmartDaemons
@@ -26,29 +25,24 @@ from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator
 
-    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import (
         DaemonAction,
-        DaemonEvent,
         PidfileLocked,
         PidfileWriteFailed,
         ProcessFound,
         ProcessNotFound,
         RunCommands,
     )
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedRuns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.master.commands import CommandRunner
-    from lowsuper.master.logs import LogManager
-    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.master.commands import LifecycleCommands
+    from lowsuper.master.context import MasterContext
     from lowsuper.pidfile.smart_run import SmartDaemonRun
-    from lowsuper.process.killdomain import KillDomainManager
-    from lowsuper.process.plan import Environment, UserIdentity
+    from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 DAEMON_TIMER = "daemon"
 
@@ -56,94 +50,27 @@ DAEMON_TIMER = "daemon"
 class DaemonRunner:
     """Routes daemon actions to the components that start, signal and check daemons."""
 
-    commands: CommandRunner | None = None  # created on first use
+    commands: LifecycleCommands | None = None  # created on first use
 
-    def __init__(
-        self,
-        runtime: ProcessRuntime,
-        domains: KillDomainManager,
-        logs: LogManager,
-        instance_lock: InstanceLock | None,
-        *,
-        get_spec: Callable[[], MasterSpec],
-        legion_deadline: Callable[[str], Ns],
-        legion_environment: Callable[[DaemonSpec, Environment], Environment],
-        post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
-        log_event: Callable[[LogEvent], None],
-        on_status: Callable[[str], None],
-    ) -> None:
-        self._runtime, self._loop, self._post = runtime, runtime.loop, post
-        self._logs, self._get_spec = logs, get_spec
-        self._log_line, self._log_event = log_line, log_event
+    def __init__(self, context: MasterContext) -> None:
+        self._context, self._loop = context, context.loop
+        self._next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
         self.table: RunTable = RunTable(
-            runtime,
-            log_line,
+            context,
             count_smart=lambda: 0 if self.smart.manager is None else self.smart.manager.count,
             on_release=self._on_release,
         )
-        self.preparer: StartPreparer = StartPreparer(
-            logs,
-            domains,
-            runtime.exec_context,
-            lambda: self._readiness.get_monitor(),  # noqa: PLW0108
-            get_spec=get_spec,
-            legion_environment=legion_environment,
-            null_fd=runtime.null_fd,
-            limits=runtime.limits,
-            get_runtime_dir=lambda: "" if instance_lock is None else instance_lock.directory,
-        )
-        self.signaller = RunSignaller(runtime.loop, self.table, post, log_line)
-        self._readiness: ReadinessChecks = ReadinessChecks(
-            runtime,
-            self.table,
-            self.preparer,
-            domains,
-            logs,
-            instance_lock=instance_lock,
-            post=post,
-            log_line=log_line,
-            on_status=on_status,
-        )
-        self.smart: SmartDaemons = SmartDaemons(
-            runtime,
-            self.table,
-            domains,
-            self._readiness,
-            post=post,
-            log_line=log_line,
-            log_event=log_event,
-        )
-        self.starter = DaemonStarter(
-            runtime,
-            self.table,
-            self.preparer,
-            domains,
-            logs=logs,
-            readiness=self._readiness,
-            smart=self.smart,
-            signaller=self.signaller,
-            get_spec=get_spec,
-            legion_deadline=legion_deadline,
-            post=post,
-            log_line=log_line,
-        )
+        self.preparer = StartPreparer(context)
+        self.signaller = RunSignaller(context, self.table)
+        self.smart: SmartDaemons = SmartDaemons(context, self.table)
+        self.starter = DaemonStarter(context, self.table, self.preparer, self.smart, self.signaller)
 
-    def get_commands(self) -> CommandRunner:
+    def get_commands(self) -> LifecycleCommands:
         """Return the runner of lifecycle commands, importing and creating it on first use."""
         if self.commands is None:
-            from lowsuper.master.command_spawn import CommandSpawner
-            from lowsuper.master.commands import CommandRunner
+            from lowsuper.master.commands import LifecycleCommands
 
-            self.commands = CommandRunner(
-                self._runtime,
-                self.table,
-                CommandSpawner(self._runtime, self.preparer, self._logs),
-                get_spec=self._get_spec,
-                post=self._post,
-                log_line=self._log_line,
-                log_event=self._log_event,
-            )
+            self.commands = LifecycleCommands(self._context, self.table, self.preparer)
         return self.commands
 
     # Actions of the daemon state machine.
@@ -178,11 +105,19 @@ class DaemonRunner:
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
         """Probe a daemon until its state changes, posting Unready and Ready events."""
-        self._readiness.await_ready(spec, run)
+        self._context.get_monitor().await_ready(spec, run, lambda: self._find_run(spec, run))
 
     def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """Schedule a health check. A change of the daemon's state cancels the check."""
-        self._readiness.check(spec, run, at, self.starter.activation)
+        self._next_checks[spec.name] = at
+        monitor, activation = self._context.get_monitor(), self._context.activation
+        monitor.check(spec, run, at, lambda: self._find_run(spec, run), activation)
+
+    def _find_run(self, spec: DaemonSpec, run: RunId) -> tuple[int, Callable[[], SpawnPlan]]:
+        """Return the PID of a daemon's main process, and a function that returns its plan."""
+        daemon_run = self.table.current.get(spec.name)
+        pid = 0 if daemon_run is None or daemon_run.run != run else daemon_run.known_pid
+        return pid, lambda: self.preparer.plan_of(spec)
 
     def find_running(
         self, spec: DaemonSpec, run: RunId
@@ -208,12 +143,12 @@ class DaemonRunner:
         self._loop.set_timer((DAEMON_TIMER, name), at, lambda: self._on_timer(name, run))
 
     def _on_timer(self, name: str, run: RunId) -> None:
-        if self._readiness.monitor is not None:
-            extended_deadline = self._readiness.monitor.extended_deadline(name, run)
+        if self._context.monitor is not None:
+            extended_deadline = self._context.monitor.extended_deadline(name, run)
             if extended_deadline > monotonic_ns():
                 self.set_timer(name, run, extended_deadline)
                 return
-        self._post(name, TimerExpired(run))
+        self._context.post_daemon(name, TimerExpired(run))
 
     def cancel_timer(self, name: str) -> None:
         """Cancel a daemon's timer."""
@@ -233,7 +168,8 @@ class DaemonRunner:
 
     def status_of(self, name: str) -> str | None:
         """Return the last STATUS= text that a daemon sent with sd_notify(3), or None."""
-        return None if self._readiness.monitor is None else self._readiness.monitor.status_of(name)
+        monitor = self._context.monitor
+        return None if monitor is None else monitor.notifications.status_of(name)
 
     def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
@@ -245,14 +181,14 @@ class DaemonRunner:
 
     # Changes that affect several components.
 
-    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
-        """Apply a configuration and the resolved users of its daemons."""
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply a configuration whose users have been resolved."""
         running = (each.name for each in spec.daemons if each.name in self.table.current)
         self.table.reserve.hold(running, len(self.table.current), self.table.count_stop_fds())
-        self.preparer.configure(spec, identities)
+        self.preparer.configure(spec)
         if has_smart_daemons(spec):
             self.smart.get_manager().configure(
-                spec, identities, self._runtime.exec_context.environment.path
+                spec, self._context.users.identities, self._context.exec_context.environment.path
             )
         self.starter.configure(spec)
         if has_lifecycle_commands(spec):
@@ -269,11 +205,14 @@ class DaemonRunner:
         if has_smart_daemons(spec):
             self.smart.get_manager().prepare_for(spec, identity)
         if any(map(needs_monitoring, spec.daemons)):
-            self._readiness.get_monitor().prepare()
+            self._context.get_monitor().notifications.prepare()
 
     def on_state_change(self, name: str, state: State) -> None:
         """Update a daemon's checks and spare process after a state change."""
-        self._readiness.on_state_change(name, state)
+        if not isinstance(state, Up):
+            self._next_checks.pop(name, None)
+        if self._context.monitor is not None:
+            self._context.monitor.on_state_change(name, state)
         if (
             self.commands
             and self.commands.find_reload(name)
@@ -287,8 +226,8 @@ class DaemonRunner:
         """Move a daemon's current run, spawn plan and timer to a new name."""
         self.table.reserve.release(name)  # the old process keeps its descriptors
         daemon_run = self.table.current.pop(name)
-        if self._readiness.monitor is not None:
-            self._readiness.monitor.rename(name, new_name, daemon_run)
+        if self._context.monitor is not None:
+            self._context.monitor.rename(name, new_name, daemon_run)
         self.preparer.move_plan(name, new_name)
         daemon_run.name = new_name
         self.table.current[new_name] = daemon_run
@@ -297,9 +236,15 @@ class DaemonRunner:
             self.cancel_timer(name)
             self.set_timer(new_name, daemon_run.run, deadline)
 
+    def release_finished(self) -> None:
+        """Release finished runs and commands. No queued event may refer to them."""
+        self.table.release_batch()
+        if self._context.release_finished():
+            self._collect_overlays()
+
     def _on_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
-        if self._readiness.monitor is not None:
-            self._readiness.monitor.forget(daemon_run.name, daemon_run)
+        if self._context.monitor is not None:
+            self._context.monitor.forget(daemon_run.name, daemon_run)
         if isinstance(daemon_run, DaemonRun) and daemon_run.name not in self.table.current:
             self.preparer.move_plan(daemon_run.name, None)
         self._collect_overlays()
@@ -320,7 +265,7 @@ class DaemonRunner:
             self.starter.spares.close()
         self.table.close()
         self.preparer.close()
-        for component in (self.smart.manager, self._readiness.monitor, self._logs.relays):
+        for component in (self.smart.manager, self._context.monitor, self._context.logs.relays):
             if component is not None:
                 component.close()
 
@@ -330,14 +275,12 @@ class DaemonRunner:
         """Return the state for the `resume` methods of the next program."""
         self.table.release_all_finished()
         return {
-            "told": None
-            if self._readiness.monitor is None
-            else self._readiness.monitor.save_state(),
+            "told": None if self._context.monitor is None else self._context.monitor.save_state(),
             "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
-            "relays": self._logs.relays.save_state() if self._logs.relays else None,
-            "checks": self._readiness.next_checks,
+            "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
+            "checks": self._next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
                 name: daemon_run.save_state()
@@ -359,9 +302,9 @@ class DaemonRunner:
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
         if relays := saved.get("relays"):
-            self._logs.get_relays().resume(relays)
+            self._context.logs.get_relays().resume(relays)
         if saved["told"] is not None:
-            self._readiness.get_monitor().resume(saved["told"])
+            self._context.get_monitor().resume(saved["told"])
 
     def resume(self, spec: DaemonSpec, state: State, saved: SavedRuns) -> None:
         """Take over the descriptors and timers of a daemon; `reactivate` follows."""
@@ -385,7 +328,7 @@ class DaemonRunner:
             event = reexec.catch_up(
                 state, result, status, has_processes=spec.name in self.table.current
             )
-            self._post(spec.name, event)
+            self._context.post_daemon(spec.name, event)
             self.on_state_change(spec.name, state)
         daemon_run = self.table.current.get(spec.name)
         if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):

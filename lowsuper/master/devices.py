@@ -23,10 +23,8 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.linux.loop import EventLoop
+    from lowsuper.master.context import MasterContext
 
     class DeviceSetup(Protocol):
         """Sets up the devices of the [machine] section."""
@@ -46,15 +44,9 @@ RETRY_DELAY = SECOND
 class DeviceMonitor:
     """Tracks the devices that daemons depend on or that the master sets up."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        supervisor: Supervisor,
-        log_event: Callable[[LogEvent], None],
-        setup: DeviceSetup | None,
-    ) -> None:
-        self._loop, self._supervisor = loop, supervisor
-        self._log_event, self._setup = log_event, setup
+    def __init__(self, context: MasterContext, setup: DeviceSetup | None) -> None:
+        self._loop, self._supervisor = context.loop, context.supervisor
+        self._log_event, self._setup = context.log_event, setup
         self._configured: list[str] = []
         self._watched: list[str] = []  # also has the devices of daemons yet to be replaced
         self._states: dict[str, DeviceStatus] = {}

@@ -21,11 +21,10 @@ from lowsuper.process.spawn import ChildProcess, pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.master.logs import LogManager
-    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.master.context import MasterContext
     from lowsuper.process.launch import PreparedStart
     from lowsuper.process.plan import SpawnPlan
 
@@ -70,10 +69,7 @@ def read_records(data: bytes) -> Iterator[tuple[int, int, bytes]]:
 class EarlyBootDaemons:
     """Holds the daemons started by lowsuper-init until the master adopts them."""
 
-    _domains: KillDomainManager
-    _logs: LogManager
-    _children: dict[int, Callable[[], None]]
-    _log_line: Callable[[str], None]
+    _context: MasterContext
 
     def __init__(self, state_fd: int) -> None:
         """Take over the processes and descriptors listed in `state_fd`, and close that file."""
@@ -102,20 +98,9 @@ class EarlyBootDaemons:
             fds += [fd for fd in daemon_fds if fd >= 0]
         set_inheritable(fds, inheritable=False)
 
-    def attach(
-        self,
-        domains: KillDomainManager,
-        logs: LogManager,
-        children: dict[int, Callable[[], None]],
-        log_line: Callable[[str], None],
-    ) -> None:
-        """Connect to the master's components, and record the exits of early daemons."""
-        self._domains, self._logs, self._children, self._log_line = (
-            domains,
-            logs,
-            children,
-            log_line,
-        )
+    def attach(self, context: MasterContext) -> None:
+        """Connect to the master, and record the exits of early daemons."""
+        self._context, children = context, context.children
         for daemon in self._daemons.values():
             children[daemon.child.pid] = lambda child=daemon.child: _save_exit_status(child)  # type: ignore[misc]
 
@@ -134,16 +119,16 @@ class EarlyBootDaemons:
         daemon = self._daemons.get(start.name)
         if daemon is None:
             return None
-        leaf = self._domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
+        leaf = self._context.domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
         del self._daemons[start.name]
-        self._children.pop(daemon.child.pid, None)  # absent if the child was already reaped
-        tee, has_pipe = self._logs.tee, daemon.pipe_fds[0] >= 0
+        self._context.children.pop(daemon.child.pid, None)  # absent if the child was already reaped
+        tee, has_pipe = self._context.logs.tee, daemon.pipe_fds[0] >= 0
         needs_pipe = tee is not None and tee.has(start.name)
         if daemon.packed == pack_early(start.plan) and needs_pipe == has_pipe:
             if tee is not None and has_pipe:
                 tee.replace_pipe(start.name, daemon.pipe_fds)
             return daemon.child, leaf
-        self._log_line(
+        self._context.log_line(
             f"{start.name}: early-boot plan is outdated; restarting the "
             "daemon with its current settings"
         )

@@ -36,11 +36,15 @@ class FatalMasterError(BaseException):
 class MasterEffects:
     """Implements `core.supervisor.Effects` for a real master."""
 
-    def __init__(self, master: MasterProcess) -> None:
+    def bind(self, master: MasterProcess) -> None:
+        """Set the master. It is created later, because its supervisor needs this object."""
         self._master = master
         self.runs = master.runs
         self.on_state_changed = master.on_state_changed
-        self.log_event, self.log_stats = master.report.log_event, master.report.log_states
+        self.log_event, self.log_stats = (
+            master.context.report.log_event,
+            master.context.report.log_states,
+        )
         self.cancel_load = master.reloader.cancel
 
     def now(self) -> Ns:
@@ -66,11 +70,11 @@ class MasterEffects:
     def rename(self, name: str, new: str) -> None:
         """Move a daemon's current run to a new name, along with the run's history."""
         self.runs.rename(name, new)
-        self._master.report.split_history(name, new)
+        self._master.context.report.split_history(name, new)
 
     def on_daemon_removed(self, name: str) -> None:
         """Discard the history of a removed daemon, and notify the request handler."""
-        self._master.report.forget(name)
+        self._master.context.report.forget(name)
         if self._master.request_handler is not None:
             self._master.request_handler.on_daemon_removed(name)
 
@@ -78,9 +82,9 @@ class MasterEffects:
         """Start a hook. Its result is posted as an event."""
         from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 
-        runtime, action = self._master.runtime, hook.action
+        runtime, action = self._master.context, hook.action
         if isinstance(action, ChangeDirectory | SetVariable):
-            self._master.hook_ended(runtime.exec_context.apply_hook(action))
+            runtime.post_master(runtime.exec_context.apply_hook(action))
             self.runs.invalidate_plans()
         else:
             runtime.reap()  # so that a hook that checks for processes sees no zombies
@@ -88,7 +92,7 @@ class MasterEffects:
 
     def kill_hook(self) -> None:
         """Send SIGKILL to the running hook. A result is posted even if the hook survives."""
-        self._master.runtime.hooks.kill()
+        self._master.context.hooks.kill()
 
     def load_config(self, *, incremental: bool) -> None:
         """Start reading the configuration for `reload` or `apply`."""
@@ -97,7 +101,7 @@ class MasterEffects:
 
     def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
         """Apply a new configuration in short steps, yielding to the event loop between them."""
-        attempt = self._master.runtime.attempt  # a failed step must not prevent the other steps
+        attempt = self._master.context.attempt  # a failed step must not prevent the other steps
         if self._master.request_handler is not None:
             self._master.request_handler.on_loaded(spec, diff, self._master.reloader.messages)
             yield
@@ -130,7 +134,7 @@ class MasterEffects:
     def _prepare_for_clients(self) -> None:
         """Open the control socket and load the histories, both deferred during startup."""
         self._master.interfaces.open_control_socket()
-        self._master.report.histories  # noqa: B018  # imports the history module
+        self._master.context.report.histories  # noqa: B018  # imports the history module
 
     def announce_ready(self) -> None:
         """Notify the waiting parent process that startup is complete."""

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from lowsuper.control import server
     from lowsuper.control.fifo import MasterFifo
-    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.control.permissions import ControlPermissions
     from lowsuper.control.server import ControlServer
     from lowsuper.core.events import DaemonEvent, MasterEvent
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
     from lowsuper.jail.setns import NamespaceServer
     from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.listener import ConnectionAcceptor
-    from lowsuper.log.master import MasterLog
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process.plan import UserIdentity
     from lowsuper.sdnotify.send import NotifyClient
@@ -58,9 +56,6 @@ if TYPE_CHECKING:
         def spec(self) -> MasterSpec:
             """The current configuration."""
 
-        def post_master(self, event: MasterEvent) -> None:
-            """Queue an event for the master state machine."""
-
         def create_request_handler(self) -> ReloadAwareHandler:
             """Create the request handler. Called once, when the first client connects."""
 
@@ -82,35 +77,26 @@ class MasterInterfaces:
     def __init__(
         self,
         runtime: ProcessRuntime,
-        log: MasterLog,
         master: InterfaceOwner,
-        instance_lock: InstanceLock | None,
-        spec: MasterSpec,
         *,
         find_jail: Callable[[], int] | None = None,
     ) -> None:
         """Connect to the service manager if NOTIFY_SOCKET is set.
 
         Args:
-            instance_lock: Released by `close`. None inside a jail, where clients connect through
-                the outer process.
             find_jail: Given only in the process outside a jail. Returns the PID of a process in the
                 jail, or 0 while there is none.
         """
         self._find_jail = find_jail
-        self._runtime, self._log, self._master, self._instance_lock = (
-            runtime,
-            log,
-            master,
-            instance_lock,
-        )
+        self._runtime, self._log, self._master = runtime, runtime.log, master
+        self._instance_lock = runtime.instance_lock
         self._pidfiles: set[str] = set()
-        if instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
+        if runtime.instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
             from lowsuper.sdnotify.send import open_notify_client
 
-            background = bool(spec.daemonize or spec.daemonize2)
+            background = bool(master.spec.daemonize or master.spec.daemonize2)
             self._service_manager = open_notify_client(
-                os.environ, runtime.loop, log.put, in_background=background
+                os.environ, runtime.loop, runtime.log_line, in_background=background
             )
 
     def open(self, spec: MasterSpec) -> None:
@@ -143,7 +129,7 @@ class MasterInterfaces:
 
             self._fifo = MasterFifo(
                 self._runtime.loop,
-                lambda byte: self._master.post_master(FifoCommand(byte)),
+                lambda byte: self._runtime.post_master(FifoCommand(byte)),
                 self._log.put,
             )
         return self._fifo

@@ -13,20 +13,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.jail.process import JailProcess
-    from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.network.links import LinkOwner
+    from lowsuper.process.context import ProcessContext
 
 
 class JailNetwork:
     """The network of one jail at a time. Callbacks receive an error message or ""."""
 
-    def __init__(self, runtime: ProcessRuntime, owner: LinkOwner, instance: str) -> None:
+    def __init__(self, context: ProcessContext, instance: str) -> None:
         """Create nothing yet. `instance` must be stable across restarts."""
-        loop, children = runtime.loop, runtime.children
-        self._links = LinkManager(
-            loop, runtime.spawner, children, owner, instance=instance, null_fd=runtime.null_fd
-        )
-        self.pasta = PastaSupervisor(loop, children, owner.log_line)
+        self._links = LinkManager(context, instance)
+        self.pasta = PastaSupervisor(context.loop, context.children, context.log_line)
         self._netns_fd = -1
 
     def create(self, process: JailProcess, on_done: Callable[[str], None]) -> None:

@@ -25,9 +25,9 @@ from lowsuper.core.events import (
     ReopenLogs,
     RunHook,
     SelectFifo,
-    SignalReceived,
     WritePidfiles,
 )
+from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import lifecycle
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.control.instance_lock import InstanceLock
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
@@ -68,7 +67,6 @@ if TYPE_CHECKING:
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
     from lowsuper.master.jail_network import JailNetwork
-    from lowsuper.process.daemon_run import DaemonRun
 
 TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
 CLEANUP_TIMEOUT = 2 * SECOND  # for the remaining processes of a dead master to exit
@@ -119,18 +117,14 @@ class JailSupervisor:
         self._state = lifecycle.JailState()
         self._queue: list[Event] = []
         self._exit_code: int | None = None
-        self._finished_runs: list[DaemonRun] = []  # finished hook runs that await release
         self._runtime = ProcessRuntime(
-            log, self, lambda signal: self.post_master(SignalReceived(signal))
+            log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
         )
         self._loop = self._runtime.loop
-        self._interfaces = MasterInterfaces(
-            self._runtime, log, self, instance_lock, spec, find_jail=self._find_jail
-        )
+        self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)
         self._is_loading = False
         self._reloader = ConfigReloader(
-            self._loop,
-            log,
+            self._runtime,
             self._interfaces,
             loader,
             prepare=self._prepare_reload,
@@ -149,8 +143,7 @@ class JailSupervisor:
         while self._exit_code is None:
             self._runtime.attempt(self._collect_overlays)
             self._runtime.run_iteration(self._process_events)
-            finished, self._finished_runs = self._finished_runs, []
-            self._runtime.attempt(*(daemon_run.release for daemon_run in finished))
+            self._runtime.attempt(self._runtime.release_finished)
             self._log.flush()
         code = self._exit_code or (EXIT_FAILED if self._runtime.failures else 0)
         self._close(code)
@@ -169,7 +162,7 @@ class JailSupervisor:
             self._runtime.attempt(self._cgroups.close)
         cgroup = self._cgroup
         if cgroup is not None:
-            self._runtime.attempt(lambda: leave_master_cgroup(cgroup, self.log_line))
+            self._runtime.attempt(lambda: leave_master_cgroup(cgroup, self._log.put))
         self._interfaces.close(code)
         self._runtime.close()
 
@@ -206,7 +199,7 @@ class JailSupervisor:
     def _on_action_error(self, action: Action, error: Exception) -> None:
         """Log an action's unexpected error, then retry the action or post its failure event."""
         action_name = type(action).__name__
-        self.log_line(f"internal error in {action_name}; continuing: {format_traceback(error)}")
+        self._log.put(f"internal error in {action_name}; continuing: {format_traceback(error)}")
         match action:
             case lifecycle.CreateJail():
                 self._fail_start(str(error))
@@ -215,7 +208,7 @@ class JailSupervisor:
                     PROCEED_TIMER, Ns(self._loop.now() + SECOND), self._send_proceed
                 )
             case RunHook():
-                self.hook_ended(HookFinished(-1, str(error)))
+                self._queue.append(HookFinished(-1, str(error)))
             case lifecycle.CreateNetwork():
                 self._queue.append(lifecycle.NetworkCreated(str(error)))
             case lifecycle.RemoveNetwork():
@@ -258,7 +251,7 @@ class JailSupervisor:
                     self._loop,
                     jail_process.jail,
                     jail_process.lock_fds[-1],
-                    self.log_line,
+                    self._log.put,
                     self._on_resolver_change,
                 )
             case ["entered"]:
@@ -315,7 +308,7 @@ class JailSupervisor:
         self._loop.cancel_timer(CLEANUP_TIMER)
         self._post_exit(exit_event)
         for problem in jail_process.clear():
-            self.log_line(problem)
+            self._log.put(problem)
 
     def _post_exit(self, exit_event: lifecycle.JailExited) -> None:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
@@ -331,7 +324,7 @@ class JailSupervisor:
     def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912  # one case per action
         match action:
             case lifecycle.LogLine(text=text):
-                self.log_line(text)
+                self._log.put(text)
             case lifecycle.CreateJail():
                 self._start_jail()
             case lifecycle.StartJailedMaster():
@@ -401,7 +394,7 @@ class JailSupervisor:
             jail_spec,
             on_received=on_joined,
             on_error=self._fail_start,
-            log_line=self.log_line,
+            log_line=self._log.put,
         )
 
     def _fail_start(self, failure: str) -> None:
@@ -435,7 +428,7 @@ class JailSupervisor:
                 from lowsuper.jail.ids import describe_ids, prepare
 
                 jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
-                self.log_line(describe_ids(jail_spec))
+                self._log.put(describe_ids(jail_spec))
                 joined = [*joined, users]
             cgroup_fd = self._create_cgroup(jail_spec)
             self._log.flush()  # otherwise the child would write the buffered lines again
@@ -464,7 +457,7 @@ class JailSupervisor:
 
             runtime = self._runtime
             self._cgroups = OuterCgroups(
-                self._loop, runtime.spawner, runtime.children, self.log_line
+                self._loop, runtime.spawner, runtime.children, self._log.put
             )
         self._cgroups.create(self._spec, jail_spec.users[0] if jail_spec.users else os.geteuid())
         return self._cgroups.mount_fd
@@ -490,7 +483,7 @@ class JailSupervisor:
             try:
                 self.send(["log"], (2,))
             except OSError as error:
-                self.log_line(
+                self._log.put(
                     f"cannot send the new log file to the jail: {error.strerror}; the jail "
                     "keeps using the old file"
                 )
@@ -530,7 +523,7 @@ class JailSupervisor:
             self._overlays.configure(spec)
         watched = [(path, self._touch_callback(path)) for path in spec.touch_reload]
         for problem in self._runtime.watcher.replace(watched, []):
-            self.log_line(problem)
+            self._log.put(problem)
 
     def _touch_callback(self, path: str) -> Callable[[], None]:
         return lambda: self._queue.append(ReloadFileTouched(path))
@@ -554,7 +547,7 @@ class JailSupervisor:
             from lowsuper.master.jail_network import JailNetwork
             from lowsuper.process.killdomain import instance_id
 
-            self._jail_network = JailNetwork(self._runtime, self, instance_id(self._spec))
+            self._jail_network = JailNetwork(self._runtime, instance_id(self._spec))
         return self._jail_network
 
     def _on_resolver_change(self) -> None:
@@ -575,31 +568,13 @@ class JailSupervisor:
 
     def _run_hook(self, hook: Hook) -> None:
         if isinstance(hook.action, ChangeDirectory | SetVariable):
-            self.hook_ended(self._runtime.exec_context.apply_hook(hook.action))
+            self._queue.append(self._runtime.exec_context.apply_hook(hook.action))
             return
         environment = self._runtime.exec_context.environment
         if self._jail_process is not None:  # as in uWSGI, for post-jail
             pid = EnvChange("UWSGI_JAIL_PID", str(self._jail_process.pid))
             environment = change_environment(environment, (pid,))
         self._runtime.hooks.run(hook, environment)
-
-    def log_event(self, event: LogEvent) -> None:
-        """Write an event to the log."""
-        from lowsuper.core.report.messages import format_log_event
-
-        self.log_line(format_log_event(event))
-
-    def log_line(self, line: str) -> None:
-        """Write a line to the log."""
-        self._log.put(line)
-
-    def hook_ended(self, event: HookFinished) -> None:
-        """Queue the result of a finished hook."""
-        self._queue.append(event)
-
-    def defer_release(self, daemon_run: DaemonRun) -> None:
-        """Release a run's resources after this event loop iteration."""
-        self._finished_runs.append(daemon_run)
 
     # Clients of the control socket.
 

@@ -9,52 +9,39 @@ from lowsuper.log.tee import TeeClient, captured_daemons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedTee
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import DrainTimeout
     from lowsuper.log.logger import LoggerClient
-    from lowsuper.log.master import MasterLog
     from lowsuper.log.tail import LogFollower, RingBufferSource
     from lowsuper.master.relays import LogRelays
     from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.process.plan import SpawnPlan, UserIdentity
+    from lowsuper.master.users import DaemonUsers
+    from lowsuper.process.plan import SpawnPlan
 
 
 class LogManager:
     """Manages the master's log and the optional logger and tee processes."""
 
-    relays: LogRelays | None = None  # created on first use
+    # Created on first use.
+    logger: LoggerClient | None = None  # writes the logs that daemons cannot write directly
+    tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
+    relays: LogRelays | None = None
     _has_user_namespace = False
 
-    def __init__(
-        self,
-        runtime: ProcessRuntime,
-        log: MasterLog,
-        uid_of: Callable[[DaemonSpec], int],
-    ) -> None:
-        """Store the dependencies. The logger and the tee are started on demand.
-
-        Args:
-            uid_of: Returns the UID that a daemon runs as.
-        """
+    def __init__(self, runtime: ProcessRuntime, users: DaemonUsers) -> None:
+        self._runtime, self._log, self._users = runtime, runtime.log, users
         self._drain: DrainTimeout | None = None
-        self._runtime, self._log, self._uid_of = runtime, log, uid_of
-        self.logger: LoggerClient | None = (
-            None  # writes the logs that daemons cannot write directly
-        )
-        self.tee: TeeClient | None = (
-            None  # forwards and buffers the output of daemons without `log`
-        )
 
     def resume(self, tee: SavedTee | None) -> None:
         """Take over the tee process of the previous program."""
         if tee is not None:
             self._create_tee(tee)
 
-    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
+    def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
         self._has_user_namespace = spec.jail is not None and spec.jail.users is not None
         self._configure_tee(spec)
@@ -72,7 +59,7 @@ class LogManager:
 
             runtime = self._runtime
             self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
-        self.logger.configure(spec, identities)
+        self.logger.configure(spec, self._users.identities)
 
     def _configure_tee(self, spec: MasterSpec) -> None:
         from resource import RLIMIT_NOFILE, getrlimit
@@ -151,7 +138,7 @@ class LogManager:
         """
         from lowsuper.log.tail import tail
 
-        return tail(spec, lines, self.find_rings(spec), self._uid_of(spec))
+        return tail(spec, lines, self.find_rings(spec), self._users.uid_of(spec))
 
     def follow(
         self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
@@ -170,7 +157,7 @@ class LogManager:
         loop, watcher = self._runtime.loop, self._runtime.watcher
         if worker_loop is not None:
             loop, watcher = worker_loop, FileWatcher(worker_loop)
-        uid, rings = self._uid_of(spec), self.find_rings(spec)
+        uid, rings = self._users.uid_of(spec), self.find_rings(spec)
         return LogFollower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 
     def stop_tee(self, stop_requests: int) -> None:

@@ -21,7 +21,7 @@ class MainLoop:
     """Alternates between waiting for input and processing queued events."""
 
     def __init__(self, master: MasterProcess) -> None:
-        self._master, self._supervisor = master, master.supervisor
+        self._master, self._context, self._supervisor = master, master.context, master.supervisor
         self._pacer = EventPacer()
         self._is_reloadable = False  # as last reported to the outer process of the jail
 
@@ -32,23 +32,24 @@ class MainLoop:
             LowsuperError: Dropping privileges failed. All resources have been released.
         """
         supervisor = self._supervisor
-        self._master.runtime.recover = self._master.recover
         try:
             self._process_events()
-            self._master.runtime.attempt(self._master.interfaces.open_control_socket)
+            self._context.attempt(self._master.interfaces.open_control_socket)
             self._finish_iteration()
             while self._master.exit_code is None or not supervisor.is_drained:
                 self._run_iteration()
-            self._master.runtime.attempt(self._finish_alerts)
+            self._context.attempt(self._finish_alerts)
         except FatalMasterError as fatal:
             self._close(EXIT_FAILED)
             raise fatal.cause from None
-        code = self._master.exit_code or (EXIT_FAILED if self._master.runtime.failures else 0)
+        code = self._master.exit_code or (EXIT_FAILED if self._context.failures else 0)
         self._close(code)
         return code
 
     def _run_iteration(self) -> None:
-        self._master.runtime.run_iteration(self._process_events, sleeps=self._supervisor.is_drained)
+        self._context.run_iteration(
+            self._process_events, sleeps=self._supervisor.is_drained, recover=self._master.recover
+        )
         self._process_events()  # handles leftover events even if no callback ran
         self._finish_iteration()
 
@@ -58,16 +59,12 @@ class MainLoop:
         The budget keeps the master responsive while it starts thousands of daemons.
         """
         # No budget with legions: the agent must learn of daemons that are about to start.
-        deadline = (
-            self._pacer.deadline(monotonic_ns())
-            if self._master.subsystems.legions is None
-            else None
-        )
-        self._master.runtime.attempt(lambda: self._supervisor.process_events(deadline))
+        deadline = self._pacer.deadline(monotonic_ns()) if self._context.legions is None else None
+        self._context.attempt(lambda: self._supervisor.process_events(deadline))
 
     def _finish_iteration(self) -> None:
         """Do an iteration's deferred work, such as releasing runs and flushing the log."""
-        attempt, supervisor = self._master.runtime.attempt, self._supervisor
+        attempt, supervisor = self._context.attempt, self._supervisor
         self._pacer.end_iteration(
             monotonic_ns(),
             is_drained=supervisor.is_drained,
@@ -78,13 +75,13 @@ class MainLoop:
         if supervisor.is_drained:  # queued events may still refer to finished runs
             if self._master.observer is not None:
                 attempt(self._master.observer)
-            attempt(self._master.runs.table.release_batch)
+            attempt(self._master.runs.release_finished)
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
             if self._master.jail_channel is not None and supervisor.master.phase == BOOTING:
                 attempt(self._report_reloadable)
         phase = self._supervisor.master.phase
-        self._master.domains.is_shutting_down = phase == STOPPING
+        self._context.domains.is_shutting_down = phase == STOPPING
         if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
@@ -117,9 +114,9 @@ class MainLoop:
             commands.close(run_iteration, stop_requested=supervisor.master.stop_requested)
 
     def _close(self, code: int) -> None:
-        attempt = self._master.runtime.attempt
+        attempt = self._context.attempt
         self._master.subsystems.close(self._run_iteration)
-        attempt(self._master.runtime.watcher.prepare_close)
+        attempt(self._context.watcher.prepare_close)
         if self._master.reexec is not None:
             attempt(self._master.reexec.close)
         attempt(self._master.runs.close)
@@ -128,9 +125,9 @@ class MainLoop:
         state = self._supervisor.master
         # Stop the tee first, because it runs in a cgroup that is removed next.
         attempt(lambda: self._master.logs.stop_tee(state.stop_requested + state.forced_stop))
-        attempt(self._master.domains.close)
+        attempt(self._context.domains.close)
         if self._master.jail_channel is not None:
             self._master.jail_channel.server = None
         self._master.interfaces.close(code)
         attempt(self._master.logs.close)
-        self._master.runtime.close()
+        self._context.close()

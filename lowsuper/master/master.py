@@ -6,21 +6,15 @@
 from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.core.events import (
-    HookFinished,
-    SignalReceived,
-)
 from lowsuper.linux import native
-from lowsuper.linux.loop import READ, EventLoop
+from lowsuper.linux.loop import READ
 from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
+from lowsuper.master.context import MasterContext
 from lowsuper.master.daemons import DaemonRunner
 from lowsuper.master.interfaces import MasterInterfaces
-from lowsuper.master.logs import LogManager
-from lowsuper.master.report import EventReporter
-from lowsuper.master.runtime import ProcessRuntime, raise_file_limit, raise_priority
+from lowsuper.master.runtime import raise_file_limit, raise_priority
 from lowsuper.master.subsystems import OptionalSubsystems
-from lowsuper.process.killdomain import KillDomainManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +24,6 @@ if TYPE_CHECKING:
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.events import DaemonEvent, MasterEvent
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
@@ -40,13 +33,12 @@ if TYPE_CHECKING:
     from lowsuper.log.master import MasterLog
     from lowsuper.master.early import EarlyBootDaemons
     from lowsuper.master.reexec import ReexecCoordinator, ResumableChannel
-    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
 
 
 class MasterProcess:
-    """Owns the master's components. Call `bind` before running the main loop."""
+    """Owns the master's components."""
 
     # Created on first use.
     request_handler: RequestHandler | None = None
@@ -55,7 +47,7 @@ class MasterProcess:
 
     def __init__(
         self,
-        spec: MasterSpec,
+        supervisor: Supervisor,
         log: MasterLog,
         config_source: ConfigLoader | InnerChannel,
         on_started: Callable[[], None],
@@ -81,8 +73,8 @@ class MasterProcess:
             LowsuperError: A required kernel feature or resource is unavailable.
         """
         self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
-        self.on_started, self.log, self.instance_lock = on_started, log, instance_lock
-        self.supervisor: Supervisor
+        self.supervisor, self.on_started = supervisor, on_started
+        self.log, self.log_line = log, log.put
         # called after an iteration that handled all events
         self.observer: Callable[[], None] | None = None
         self.exit_code: int | None = None
@@ -90,69 +82,30 @@ class MasterProcess:
         self.recoveries: list[Ns] = []  # times of re-execs caused by internal errors
         native.set_child_subreaper()
         raise_priority()
-        limits = raise_file_limit() if limits is None else limits
-        self.runtime = runtime = ProcessRuntime(
+        self.context = context = MasterContext(
+            supervisor,
             log,
-            self,
-            lambda signal: self.supervisor.post(SignalReceived(signal)),
+            instance_lock,
+            self._on_status_text,
             spawner=spawner,
             null_fd=null_fd,
-            limits=limits,
+            limits=raise_file_limit() if limits is None else limits,
+            cgroup_fd=None if self.jail_channel is None else self.jail_channel.cgroup_fd,
         )
-        self.report = EventReporter(log)
-        self.log_event = self.report.log_event
-        self.domains = self._create_domains()
-        runtime.wake_guard = self.domains.wake_guard
-        self.interfaces = MasterInterfaces(runtime, log, self, instance_lock, spec)
-        self.subsystems = OptionalSubsystems(self, runtime, instance_lock)
-        self.logs = LogManager(
-            runtime,
-            log,
-            lambda daemon: self.runs.preparer.uid_of(daemon),  # noqa: PLW0108
-        )
-        self.runs: DaemonRunner = DaemonRunner(
-            runtime,
-            self.domains,
-            self.logs,
-            instance_lock,
-            get_spec=lambda: self.spec,
-            legion_deadline=self.subsystems.legion_deadline,
-            legion_environment=self.subsystems.legion_environment,
-            post=self.post_daemon,
-            log_line=log.put,
-            log_event=self.report.log_event,
-            on_status=self.on_status_text,
-        )
-        self.config = ConfigApplier(
-            runtime,
-            self.domains,
-            self.runs,
-            self.subsystems,
-            log=log,
-            logs=self.logs,
-            post_master=self.post_master,
-            post_daemon=self.post_daemon,
-        )
+        self.loop, self.logs, self.log_event = context.loop, context.logs, context.log_event
+        self.interfaces = MasterInterfaces(context, self)
+        self.runs = DaemonRunner(context)
+        self.subsystems: OptionalSubsystems = OptionalSubsystems(context, self.runs, self)
+        self.config = ConfigApplier(context, self.runs, self.subsystems)
         self.reloader = ConfigReloader(
-            runtime.loop,
-            log,
+            context,
             self.interfaces,
             config_source,
             prepare=self.config.prepare_reload,
-            on_loaded=lambda spec, applies: self.supervisor.post_config(spec, incremental=applies),
+            on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
         self.preview = self.reloader.preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
-
-    def _create_domains(self) -> KillDomainManager:
-        runtime, channel = self.runtime, self.jail_channel
-        if channel is None or channel.cgroup_fd is None:
-            return KillDomainManager(runtime.loop, runtime.spawner, runtime.children, self.log.put)
-        from lowsuper.jail.cgroups import InnerCgroups
-
-        domains = InnerCgroups(runtime.loop, runtime.spawner, runtime.children, self.log.put)
-        domains.attach(channel.cgroup_fd)
-        return domains
 
     def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
         """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.
@@ -160,12 +113,12 @@ class MasterProcess:
         Raises:
             LowsuperError: A resource is unavailable, or another master runs this configuration.
         """
-        runtime, log, jail_channel = self.runtime, self.log, self.jail_channel
+        context, log, jail_channel = self.context, self.log, self.jail_channel
         if early is not None:
-            early.attach(self.domains, self.logs, runtime.children, log.put)
+            early.attach(context)
             self.runs.starter.early = early
         self.config.apply(spec)
-        self.domains.start(spec, None if early is None else early.tree)
+        context.domains.start(spec, None if early is None else early.tree)
         try:
             if self.config.has_final_user(spec):
                 self.runs.smart.open_records(spec)
@@ -173,18 +126,13 @@ class MasterProcess:
             self.interfaces.open(spec)
             self.subsystems.serve_stats(spec)
         except Exception:
-            runtime.attempt(self.domains.close)
+            context.attempt(context.domains.close)
             self.interfaces.remove_files()
             raise
         if jail_channel is not None:
             jail_channel.on_redirect = log.after_redirect
             jail_channel.server = self.interfaces.get_server
-            runtime.loop.watch(jail_channel.fd, READ, jail_channel.handle_message, run_last=True)
-
-    def bind(self, supervisor: Supervisor) -> None:
-        """Set the supervisor that receives the components' events."""
-        self.supervisor = supervisor
-        self.subsystems.bind(supervisor)
+            context.loop.watch(jail_channel.fd, READ, jail_channel.handle_message, run_last=True)
 
     # Queries.
 
@@ -194,31 +142,27 @@ class MasterProcess:
         return self.supervisor.spec
 
     @property
-    def loop(self) -> EventLoop:
-        """The event loop."""
-        return self.runtime.loop
-
-    @property
     def histories(self) -> dict[str, DaemonHistory]:
         """The history of each daemon, by name."""
-        return self.report.histories
+        return self.context.report.histories
 
     @property
     def instance_name(self) -> str:
         """The instance name by which clients address this master."""
-        return self.supervisor.spec.name if self.instance_lock is None else self.instance_lock.name
+        lock = self.context.instance_lock
+        return self.spec.name if lock is None else lock.name
 
     def create_request_handler(self) -> RequestHandler:
         """Create the handler for control requests."""
         from lowsuper.control.handlers import RequestHandler
 
-        owner = self.jail_channel or self.instance_lock
+        owner = self.jail_channel or self.context.instance_lock
         assert owner is not None, "a client requires a control socket or a jail channel"
         outer_pid = 0 if self.jail_channel is None else self.jail_channel.pid
         self.request_handler = RequestHandler(
             self.loop, self.supervisor, self, name=owner.name, front_pid=outer_pid
         )
-        self.report.listener = self.request_handler.on_log_event
+        self.context.report.listener = self.request_handler.on_log_event
         return self.request_handler
 
     # Re-exec: see `master.reexec`.
@@ -239,7 +183,7 @@ class MasterProcess:
                 raise LowsuperError("cannot re-execute a master in a jail")
             from lowsuper.master.reexec import ReexecCoordinator
 
-            self.reexec = ReexecCoordinator(self, self.supervisor)
+            self.reexec = ReexecCoordinator(self)
         return self.reexec
 
     def recover(self) -> None:
@@ -250,23 +194,13 @@ class MasterProcess:
         except (LowsuperError, OSError) as error:
             self.log_line(f"cannot recover by re-executing: {error}")
 
-    # Logging.
-
     def hold_lines(self, *, is_held: bool) -> None:
         """Start holding back log lines, or write the lines held so far."""
         self.log.hold(is_held=is_held)
 
-    def log_line(self, line: str) -> None:
-        """Write a line to the log."""
-        self.log.put(line)
-
     # Daemons.
 
-    def post_daemon(self, name: str, event: DaemonEvent) -> None:
-        """Queue an event for a daemon's state machine."""
-        self.supervisor.post_daemon(name, event)
-
-    def on_status_text(self, name: str) -> None:
+    def _on_status_text(self, name: str) -> None:
         """Notify observers that a daemon has sent a new status text."""
         state = self.supervisor.states.get(name)
         if state is not None:
@@ -279,10 +213,6 @@ class MasterProcess:
         self.runs.on_state_change(name, state)
         self.subsystems.on_state_change(name, state)
 
-    def post_master(self, event: MasterEvent) -> None:
-        """Queue an event for the master state machine."""
-        self.supervisor.post(event)
-
     # Optional features: see `master.subsystems`.
 
     def next_run(self, name: str) -> Ns | None:
@@ -292,7 +222,7 @@ class MasterProcess:
     @property
     def legions(self) -> Mapping[str, LegionStatus]:
         """This node's view of each legion, by name."""
-        legions = self.subsystems.legions
+        legions = self.context.legions
         return {} if legions is None else legions.views
 
     @property
@@ -300,16 +230,6 @@ class MasterProcess:
         """The state of each mount and link, by name."""
         devices = self.subsystems.devices
         return {} if devices is None else devices.states
-
-    # Hooks.
-
-    def hook_ended(self, event: HookFinished) -> None:
-        """Queue the result of a finished hook."""
-        self.supervisor.post(event)
-
-    def defer_release(self, daemon_run: DaemonRun) -> None:
-        """Release a run's resources after this event loop iteration."""
-        self.runs.table.defer_release(daemon_run)
 
     # The configuration.
 

@@ -7,9 +7,8 @@ domain. `master.starter` spawns and tracks the process.
 from __future__ import annotations
 
 import os
-from errno import ENOENT
 
-from lowsuper.core.base.errors import KernelError, SpawnPlanError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts, needs_monitoring
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
@@ -27,7 +26,6 @@ from lowsuper.process.plan import (
     shared_fd_source,
 )
 from lowsuper.process.spawn import SETTINGS, pack_parts
-from lowsuper.process.user import resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,13 +35,9 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import EnvChange
     from lowsuper.image.overlays import OverlayManager
-    from lowsuper.linux.listener import Listener
-    from lowsuper.master.logs import LogManager
-    from lowsuper.probes.readiness import ReadinessMonitor
-    from lowsuper.process.environment import ExecContext
-    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.master.context import MasterContext
     from lowsuper.process.listen import ListenSockets
-    from lowsuper.process.plan import SpawnLimit, SpawnPlan, UserIdentity
+    from lowsuper.process.plan import SpawnLimit, SpawnPlan
 
 
 _INHERITED_OUTPUT = FdSource(1, 1), FdSource(2, 2)
@@ -55,41 +49,21 @@ class StartPreparer:
     _sockets: ListenSockets | None = None  # created on first use
     overlays: OverlayManager | None = None  # created on first use
 
-    def __init__(
-        self,
-        logs: LogManager,
-        domains: KillDomainManager,
-        exec_context: ExecContext,
-        get_monitor: Callable[[], ReadinessMonitor],
-        *,
-        get_spec: Callable[[], MasterSpec],
-        legion_environment: Callable[[DaemonSpec, Environment], Environment],
-        null_fd: int,
-        limits: tuple[SpawnLimit, ...],
-        get_runtime_dir: Callable[[], str],
-    ) -> None:
-        self._get_runtime_dir = get_runtime_dir
-        self._get_spec, self._legion_environment = get_spec, legion_environment
-        self._logs, self._domains, self._exec_context = logs, domains, exec_context
-        self._get_monitor, self._null_fd, self._limits = get_monitor, null_fd, limits
+    def __init__(self, context: MasterContext) -> None:
+        self._context, self._logs, self._users = context, context.logs, context.users
+        self._exec_context = context.exec_context
         self._cache: dict[str, tuple[DaemonSpec, PreparedStart]] = {}
-        self._identities: Mapping[str, UserIdentity] = {}
-        self._configured: dict[
-            str, DaemonSpec
-        ] = {}  # the daemons that `_identities` was resolved for
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, list[str]] = {}
 
-    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
-        """Apply a configuration and the resolved users of its daemons."""
-        self._identities = identities
-        self._configured = {daemon.name: daemon for daemon in spec.daemons}
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply a configuration whose users have been resolved."""
         self._cache.clear()
         if self.overlays is not None or any(daemon.image for daemon in spec.daemons):
             self.get_overlays().configure(spec)
         if self._sockets is not None or any(daemon.listen for daemon in spec.daemons):
-            self._listen_sockets.configure(spec, identities)
+            self.listen_sockets.configure(spec, self._users.identities)
 
     def get_overlays(self) -> OverlayManager:
         """Return the manager of images and overlays, importing and creating it on first use."""
@@ -156,22 +130,14 @@ class StartPreparer:
             self._cache.clear()  # plans refer to the descriptor
             before_close(fd)
 
-        self._listen_sockets.repair(spec, release)
+        self.listen_sockets.repair(spec, release)
 
     def resume_sockets(self, spec: DaemonSpec) -> None:
         """Take over a daemon's listening sockets after a re-exec."""
         try:
-            self._listen_sockets.open(spec)
+            self.listen_sockets.open(spec)
         except KernelError:
             return  # they were never bound; the next start reports the error
-
-    def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
-        """Return a daemon's listening sockets. The caller must not close them.
-
-        Raises:
-            KernelError: A socket cannot be opened.
-        """
-        return self._listen_sockets.find(spec)
 
     def close(self) -> None:
         """Close the listening sockets and delete the overlays of all daemons."""
@@ -197,21 +163,21 @@ class StartPreparer:
         cached = self._cache.get(spec.name)
         if cached is not None and cached[0] is spec and not refresh:
             return cached[1]
-        master, is_smart = self._get_spec(), spec.pidfile is not None
-        domain_type, role = self._domains.choose_type(spec, master)
-        stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._null_fd
+        master, is_smart = self._context.spec, spec.pidfile is not None
+        domain_type, role = self._context.domains.choose_type(spec, master)
+        stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._context.null_fd
         output, log_path = self._find_output(spec)
         if spec.log_stderr is not None:
             from lowsuper.log.output import plan_stderr
 
-            output = output[0], plan_stderr(spec, self._null_fd, self._logs.logger)
+            output = output[0], plan_stderr(spec, self._context.null_fd, self._logs.logger)
         plan = build_plan(
             spec.name,
             spec.command,
             self._find_environment(spec),
             role=role,
             new_pid_ns=spec.ns_pid,
-            identity=self._find_identity(spec),
+            identity=self._users.find(spec),
             chdir=spec.chdir,
             fds=(shared_fd_source(0, stdin), *output),
             limits=self._find_limits(spec),
@@ -221,12 +187,12 @@ class StartPreparer:
         )
         if spec.listen:
             names = [each.name or spec.name for each in spec.listen]
-            plan = add_sockets(plan, self._listen_sockets.open(spec), names)
+            plan = add_sockets(plan, self.listen_sockets.open(spec), names)
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
         plan = _confine(plan, spec, master.jail)
         if spec.credentials:
-            runtime_dir = self._get_runtime_dir()
+            runtime_dir = self._context.runtime_directory
             if not runtime_dir:
                 raise KernelError(
                     "credential", 0, spec.name, "credentials require a runtime directory"
@@ -236,7 +202,7 @@ class StartPreparer:
             # A keeper, by contrast, is told to outlive the master only after its record is written.
             plan = plan.replace(dies_with_master=False)
         if needs_monitoring(spec):
-            plan = self._get_monitor().add_notify_variables(spec, plan)
+            plan = self._context.get_monitor().add_notify_variables(spec, plan)
         plan = self._expand_command(spec, plan) if spec.expand_command else plan
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start
@@ -246,7 +212,7 @@ class StartPreparer:
         from lowsuper.process.variables import expand_command, read_variables
 
         inherited = self._exec_context.environment.variables
-        variables = read_variables(spec, inherited, self.uid_of(spec))
+        variables = read_variables(spec, inherited, self._users.uid_of(spec))
         return expand_command(plan, spec.expand_command, spec.command.text, variables)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
@@ -255,7 +221,9 @@ class StartPreparer:
             environment = build_environment({}, spec.image_env)
         elif spec.clean_env:
             environment = Environment({"PATH": DEFAULT_PATH})
-        return environment if spec.legion is None else self._legion_environment(spec, environment)
+        if spec.legion is None or self._context.legions is None:
+            return environment
+        return self._context.legions.daemon_environment(spec, environment)
 
     def find_env_changes(self, spec: DaemonSpec, uid: int | None = None) -> tuple[EnvChange, ...]:
         """Return a daemon's environment changes, trusting files of `uid` (default: its user)."""
@@ -263,14 +231,14 @@ class StartPreparer:
             return spec.env
         from lowsuper.process.envfile import read_envfiles
 
-        uid = self.uid_of(spec) if uid is None else uid
+        uid = self._users.uid_of(spec) if uid is None else uid
         if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables
 
         variables = read_variables(spec, self._exec_context.environment.variables, uid)
         if spec.credentials:
-            variables["CREDENTIALS_DIRECTORY"] = f"{self._get_runtime_dir()}/credentials"
+            variables["CREDENTIALS_DIRECTORY"] = f"{self._context.runtime_directory}/credentials"
         return (
             *expand_assignments("env_default", spec.env_default, variables),
             *read_dotenvs(spec, variables, uid),
@@ -283,52 +251,27 @@ class StartPreparer:
         if spec.log is None:
             tee = self._logs.tee
             return _INHERITED_OUTPUT if tee is None else tee.plan(
-                spec.name, self.uid_of(spec)
+                spec.name, self._users.uid_of(spec)
             ), None
         from lowsuper.log.output import plan_output
 
-        return plan_output(spec, spec.log, self._null_fd, self._logs.logger)
+        return plan_output(spec, spec.log, self._context.null_fd, self._logs.logger)
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
         if not spec.limits:
-            return self._limits
+            return self._context.limits
         from lowsuper.process.rlimits import merge_limits
 
-        return merge_limits(self._limits, spec.limits)
+        return merge_limits(self._context.limits, spec.limits)
 
     @property
-    def _listen_sockets(self) -> ListenSockets:
+    def listen_sockets(self) -> ListenSockets:
         """The daemons' listening sockets, imported and created on first use."""
         if self._sockets is None:
             from lowsuper.process.listen import ListenSockets
 
             self._sockets = ListenSockets()
         return self._sockets
-
-    def uid_of(self, spec: DaemonSpec) -> int:
-        """Return the user that a daemon runs as."""
-        identity = self._find_identity(spec)
-        return os.geteuid() if identity is None else identity.uid
-
-    def _find_identity(self, spec: DaemonSpec) -> UserIdentity | None:
-        """Return the user and groups for a daemon, or None to inherit the master's.
-
-        Raises:
-            KernelError: The user no longer exists.
-        """
-        configured = self._configured.get(spec.name)
-        if configured is not None and (configured.user, configured.group) == (
-            spec.user,
-            spec.group,
-        ):
-            return self._identities.get(spec.name)
-        # A daemon that a reload has removed or changed may restart before it is stopped. It must
-        # run as its old user, and never fall back to root.
-        try:
-            return resolve(self._get_spec().replace(daemons=(spec,))).get(spec.name)
-        except SpawnPlanError as error:
-            subject = error.problem.origin.value
-            raise KernelError("user", ENOENT, subject, error.problem.reason) from None
 
 
 def _confine(plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None) -> SpawnPlan:

@@ -35,36 +35,25 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedInit, SavedState
-    from lowsuper.core.supervisor import Supervisor
     from lowsuper.jail.channel import InnerChannel
-    from lowsuper.log.master import MasterLog
     from lowsuper.master.configure import ConfigApplier
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
     from lowsuper.master.interfaces import MasterInterfaces
-    from lowsuper.master.logs import LogManager
-    from lowsuper.master.report import EventReporter
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.master.subsystems import OptionalSubsystems
-    from lowsuper.process.killdomain import KillDomainManager
 
     class MasterComponents(Protocol):
         """The parts of `master.master.MasterProcess` that have state."""
 
-        interfaces: MasterInterfaces
-        instance_lock: InstanceLock | None
-        config: ConfigApplier
-        domains: KillDomainManager
+        context: MasterContext
         config_source: ConfigLoader | InnerChannel
-        log: MasterLog
-        logs: LogManager
         on_started: Callable[[], None]
         init_channel: ResumableChannel | None
-        report: EventReporter
+        interfaces: MasterInterfaces
+        config: ConfigApplier
         runs: DaemonRunner
-        runtime: ProcessRuntime
         subsystems: OptionalSubsystems
 
     class ResumableChannel(Protocol):
@@ -101,7 +90,7 @@ DRY_RUN_FD = 3
 class ReexecCoordinator:
     """Waits for a safe moment, tests the installed program with a dry run, and executes it."""
 
-    def __init__(self, master: MasterComponents, supervisor: Supervisor) -> None:
+    def __init__(self, master: MasterComponents) -> None:
         """Check that the master supports re-exec.
 
         Raises:
@@ -111,8 +100,8 @@ class ReexecCoordinator:
         assert isinstance(loader, ConfigLoader), "a jailed master cannot re-execute"
         if loader.has_controller and master.init_channel is None:
             raise LowsuperError("cannot re-execute a master that is controlled by another process")
-        self._master, self._supervisor, self._loader = master, supervisor, loader
-        self._loop, self._children = master.runtime.loop, master.runtime.children
+        self._master, self._supervisor, self._loader = master, master.context.supervisor, loader
+        self._loop, self._children = master.context.loop, master.context.children
         self._failure_callbacks: list[Callable[[str], None]] = []  # one per pending request
         self._dry_run: DryRunProcess | None = None
         self._dry_run_passed = False
@@ -173,7 +162,7 @@ class ReexecCoordinator:
         supervisor = self._supervisor
         reason = reexec.busy_reason(supervisor.master, supervisor.specs, supervisor.states)
         for part in (
-            self._master.subsystems.legions,
+            self._master.context.legions,
             self._master.init_channel,
             self._master.runs.commands,
         ):
@@ -235,14 +224,16 @@ class ReexecCoordinator:
         """
         master, supervisor = self._master, self._supervisor
         if reason := reexec.refusal_reason(
-            supervisor.spec, has_cgroups=bool(master.domains.instance)
+            supervisor.spec, has_cgroups=bool(master.context.domains.instance)
         ):
             raise LowsuperError(reason)
         access = master.interfaces.save_state(force=force)
         if access is None:
             return None
-        assert master.instance_lock is not None, "only a master in a jail has no instance lock"
-        runtime, tee, on_started = master.runtime, master.logs.tee, master.on_started
+        assert master.context.instance_lock is not None, (
+            "only a master in a jail has no instance lock"
+        )
+        runtime, tee, on_started = master.context, master.context.logs.tee, master.on_started
         runs = master.runs.save_state()  # first, as it closes the descriptors of finished runs
         state: SavedState = {
             "version": state_file.VERSION,
@@ -268,16 +259,16 @@ class ReexecCoordinator:
             "announce": InheritedFd(
                 on_started.fd if isinstance(on_started, StartupNotifier) else -1
             ),
-            "log": master.log.save_state(),
-            "claim": master.instance_lock.save_state(),
+            "log": master.context.log.save_state(),
+            "claim": master.context.instance_lock.save_state(),
             "listeners": listener.save_state(),
             "access": access,
             "surroundings": runtime.exec_context.save_state(),
             "files": runtime.watcher.save_state(),
-            "domains": master.domains.save_state(),
+            "domains": master.context.domains.save_state(),
             "tee": None if tee is None else tee.save_state(),
             "runs": runs,
-            "chronicles": master.report.save_state(),
+            "chronicles": master.context.report.save_state(),
             "partner": None if master.init_channel is None else master.init_channel.save_state(),
             **master.subsystems.save_state(),
         }
@@ -324,7 +315,7 @@ class ReexecCoordinator:
     def _cancel(self, reason: str) -> None:
         if self._dry_run is not None:
             self._finish_dry_run()
-        self._master.log.put(f"reexec: cancelled: {reason}")
+        self._master.context.log.put(f"reexec: cancelled: {reason}")
         callbacks, self._failure_callbacks = self._failure_callbacks, []
         for each in callbacks:
             each(reason)

@@ -55,8 +55,10 @@ class MasterRestorer:
         listener.resume(saved["listeners"])
         passwd.resume(snapshot.users)
         self.instance_lock = InstanceLock.resume(saved["claim"])
+        effects = MasterEffects()
+        self.supervisor = Supervisor(spec, effects)
         self.master = master = MasterProcess(
-            spec,
+            self.supervisor,
             log,
             loader,
             background.StartupNotifier(saved["announce"]),
@@ -64,9 +66,8 @@ class MasterRestorer:
             limits=tuple(SpawnLimit(*each) for each in saved["limits"]),
         )
         master.config.dropped, master.recoveries = saved["dropped"], saved["rescues"]
-        self.supervisor = Supervisor(spec, MasterEffects(master))
+        effects.bind(master)
         self.supervisor.resume(snapshot.master, snapshot.daemons)
-        master.bind(self.supervisor)
 
     @contextlib.contextmanager
     def _step(self, part: str) -> Iterator[None]:
@@ -91,13 +92,13 @@ class MasterRestorer:
     def _restore_process(self) -> None:
         master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
         with self._step("the environment"):
-            master.runtime.exec_context.resume(spec, saved["surroundings"])
+            master.context.exec_context.resume(spec, saved["surroundings"])
         with self._step("the kill domains"):
-            master.domains.resume(spec, saved["domains"])
+            master.context.domains.resume(spec, saved["domains"])
         with self._step("daemon logging"):
             master.logs.resume(saved["tee"])
         with self._step("the history"):
-            master.report.resume(saved["chronicles"])
+            master.context.report.resume(saved["chronicles"])
         with self._step("the configuration"):
             master.config.configure(spec)
         with self._step("the connection to init"):
@@ -133,7 +134,7 @@ class MasterRestorer:
             master.subsystems.resume_stats(spec, saved)
         with self._step("the file watches"):
             master.config.watch_files(spec, self._locate)
-            master.runtime.watcher.resume(saved["files"])
+            master.context.watcher.resume(saved["files"])
         with self._step("the master FIFO and the control socket"):
             master.interfaces.resume(saved["access"])
         for client in saved["access"]["clients"]:
@@ -161,8 +162,8 @@ class MasterRestorer:
         with self._step("the mounts and links"):
             master.subsystems.configure_devices(spec, is_resumed=True)
         with self._step("the legion deadlines"):
-            if master.subsystems.legions is not None:
-                master.subsystems.legions.restore_fences()
+            if master.context.legions is not None:
+                master.context.legions.restore_fences()
         with self._step("the control socket"):
             master.interfaces.open_control_socket()
         with self._step("the master FIFO and the namespace socket"):
@@ -172,7 +173,7 @@ class MasterRestorer:
         with self._step("the listening sockets"):
             listener.close_unclaimed(x.endpoint for each in spec.daemons for x in each.listen)
         with self._step("the child processes"):
-            master.runtime.reap()
+            master.context.reap()
         with self._step("the module archive"):
             finish_startup()
         old_version, new_version = self._snapshot.saved["release"], lowsuper.__version__

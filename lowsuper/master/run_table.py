@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.context import ProcessContext
 
 
 RELEASE_BATCH = 64  # runs per event loop iteration
@@ -26,13 +26,12 @@ class RunTable:
 
     def __init__(
         self,
-        runtime: ProcessRuntime,
-        log_line: Callable[[str], None],
+        context: ProcessContext,
         *,
         count_smart: Callable[[], int],
         on_release: Callable[[DaemonRun | SmartDaemonRun], None],
     ) -> None:
-        self._runtime, self._loop, self._log_line = runtime, runtime.loop, log_line
+        self._context, self._loop = context, context.loop
         self._count_smart, self._on_release = count_smart, on_release
         self.reserve = FdReserve()
         self.current: dict[str, DaemonRun | SmartDaemonRun] = {}
@@ -48,7 +47,7 @@ class RunTable:
             try:
                 self.reserve.admit(name, self.current, self.count_stop_fds())
             except KernelError:
-                if not self._finished:
+                if not self._context.release_finished() and not self._finished:
                     raise
                 # After many simultaneous restarts, finished runs hold most of the descriptors.
                 self.release_batch()
@@ -72,11 +71,8 @@ class RunTable:
     def defer_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         """Release a run's resources after this event loop iteration."""
         self._finished.append(daemon_run)
-        if isinstance(daemon_run, DaemonRun) and daemon_run.over:
-            # Without its callback, the child has been reaped and the PID may have been reused.
-            callback = self._runtime.children.get(daemon_run.pid)
-            if callback is not None and daemon_run.owns(callback):
-                self._runtime.exited.add(daemon_run.pid)
+        if isinstance(daemon_run, DaemonRun):
+            self._context.note_exit(daemon_run)
 
     def release_batch(self) -> None:
         """Release a batch of finished runs, leaving the rest for later loop iterations."""
@@ -96,7 +92,8 @@ class RunTable:
             self._release(daemon_run)
 
     def release_all_finished(self) -> None:
-        """Release every finished run immediately."""
+        """Release every finished run and command immediately."""
+        self._context.release_finished()
         while self._finished:
             self.release_batch()
 
@@ -116,11 +113,11 @@ class RunTable:
 
     def _release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         for pid in daemon_run.pids:
-            callback = self._runtime.children.get(pid)
+            callback = self._context.children.get(pid)
             if callback is not None and daemon_run.owns(callback):
-                del self._runtime.children[pid]
+                del self._context.children[pid]
         self._on_release(daemon_run)
         try:
             daemon_run.release()
         except OSError as error:
-            self._log_line(str(error))
+            self._context.log_line(str(error))

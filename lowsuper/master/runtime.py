@@ -10,11 +10,12 @@ import os
 from time import monotonic_ns
 
 from lowsuper.core.base.signals import SIGCHLD, SIGINT
+from lowsuper.core.events import SignalReceived
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
-from lowsuper.process.environment import ExecContext
+from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
 
@@ -22,9 +23,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import MasterEvent
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.hooks import runner
     from lowsuper.hooks.runner import HookRunner
     from lowsuper.log.master import MasterLog
 
@@ -49,21 +52,21 @@ generation, and the rare full collection catches unforeseen cycles.
 """
 
 
-class ProcessRuntime:
+class ProcessRuntime(ProcessContext):
     """The event loop, spawner, file watcher and child table of a supervising process."""
 
     _next_search: Ns = 0
     _runner: HookRunner | None = None  # created on first use
     failures = 0  # failures of the event loop itself
-    recover: Callable[[], None] | None = None  # tries a re-exec after the first such failure
     wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
     _iterations = 0
 
     def __init__(
         self,
         log: MasterLog,
-        owner: runner.HookOwner,
-        on_signal: Callable[[int], None],
+        instance_lock: InstanceLock | None,
+        post_master: Callable[[MasterEvent], None],
+        log_event: Callable[[LogEvent], None],
         *,
         spawner: Spawner | None = None,
         null_fd: int = -1,
@@ -73,8 +76,8 @@ class ProcessRuntime:
 
         Args:
             log: Drained by `close`.
-            owner: Receives the results of hooks.
-            on_signal: Receives the number of each signal except SIGCHLD.
+            instance_lock: None inside a jail, where the outer process holds the lock.
+            post_master: Queues an event for this process's state machine.
             spawner: Required if the helper program is no longer reachable, as in a jail.
             null_fd: A descriptor for /dev/null, which a jail may lack; -1 opens it here.
             limits: This process's original resource limits, to be restored in its children.
@@ -82,19 +85,15 @@ class ProcessRuntime:
         Raises:
             KernelError: A required kernel feature or resource is unavailable.
         """
-        self._log, self._owner, self._post_signal = log, owner, on_signal
-        self.children: dict[int, Callable[[], None]] = {}
-        """The exit callback of each child process, by PID."""
-        self.exited: set[int] = set()
-        """Children whose exit a pidfd has reported. They can be reaped without a search."""
+        self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
         reserve_descriptor()
-        self.exec_context = ExecContext(log.put)
-        self.loop = EventLoop(log.put)
-        self.loop.watch_signals(SIGNALS, self._on_signal)
-        log.attach(self.loop)
-        self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
-        self.limits = limits
-        self.spawner = spawner or Spawner()
+        loop = EventLoop(log.put)
+        loop.watch_signals(SIGNALS, self._on_signal)
+        log.attach(loop)
+        null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
+        super().__init__(
+            loop, spawner or Spawner(), log.put, log_event, null_fd=null_fd, limits=limits
+        )
         self.watcher = FileWatcher(self.loop)
         gc.disable()
         gc.freeze()  # startup objects are permanent, so the collector can skip them
@@ -103,7 +102,7 @@ class ProcessRuntime:
         if signal == SIGCHLD:
             self._on_sigchld()
         else:
-            self._post_signal(signal)
+            self.post_master(SignalReceived(signal))
 
     def _on_sigchld(self) -> None:
         """Reap children. While many daemons exit, postpone the search for orphans."""
@@ -138,7 +137,7 @@ class ProcessRuntime:
             return
         from lowsuper.process.auxiliary import continue_stopped
 
-        if continue_stopped(self._log.put, self.wake_guard):
+        if continue_stopped(self.log.put, self.wake_guard):
             at = self.loop.now() + CONTINUE_INTERVAL
             self.loop.set_timer(CONTINUE_TIMER, at, self._continue_stopped)
 
@@ -171,22 +170,22 @@ class ProcessRuntime:
         if self._runner is None:
             from lowsuper.hooks.runner import HookRunner
 
-            self._runner = HookRunner(
-                self.loop,
-                self.spawner,
-                self.children,
-                self._owner,
-                null_fd=self.null_fd,
-                limits=self.limits,
-            )
+            self._runner = HookRunner(self, self.post_master)
         return self._runner
 
-    def run_iteration(self, process_events: Callable[[], None], *, sleeps: bool = True) -> None:
+    def run_iteration(
+        self,
+        process_events: Callable[[], None],
+        *,
+        sleeps: bool = True,
+        recover: Callable[[], None] | None = None,
+    ) -> None:
         """Run one event loop iteration. If the loop fails, try `recover`, then shut down.
 
         Args:
             process_events: Called after each callback.
             sleeps: Block if no event is pending.
+            recover: Tries a re-exec after the first failure of the loop.
         """
         try:
             if sleeps:
@@ -197,11 +196,11 @@ class ProcessRuntime:
             if self.failures > MAX_LOOP_FAILURES:
                 raise  # an orderly shutdown is impossible; the guards kill the daemons
             if self.failures == 1:
-                self._log.put(f"the event loop has failed: {format_traceback(error)}")
-                if self.recover is not None:
-                    self.loop.call_guarded(self.recover)
-                self._log.put("shutting down after the event loop failure")
-                self._post_signal(SIGINT)
+                self.log.put(f"the event loop has failed: {format_traceback(error)}")
+                if recover is not None:
+                    self.loop.call_guarded(recover)
+                self.log.put("shutting down after the event loop failure")
+                self.post_master(SignalReceived(SIGINT))
         self._iterations += 1
         gc.collect(0 if self._iterations % FULL_GC_INTERVAL else 2)
 
@@ -212,7 +211,7 @@ class ProcessRuntime:
 
     def close(self) -> None:
         """Drain the log, and close the watcher, the spawner and the event loop."""
-        self.attempt(self.watcher.close, self.spawner.close, self._log.drain, self.loop.close)
+        self.attempt(self.watcher.close, self.spawner.close, self.log.drain, self.loop.close)
         os.close(self.null_fd)
 
 

@@ -14,8 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.linux.loop import EventLoop
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
     from lowsuper.pidfile.smart_run import SmartDaemonRun
 
@@ -27,14 +26,8 @@ RETRY_DELAY: Ns = 100_000_000
 class RunSignaller:
     """Signals and kills daemon runs, retrying when the kernel is short of resources."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        table: RunTable,
-        post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
-    ) -> None:
-        self._loop, self._table, self._post, self._log_line = loop, table, post, log_line
+    def __init__(self, context: MasterContext, table: RunTable) -> None:
+        self._context, self._loop, self._table = context, context.loop, table
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
@@ -76,7 +69,7 @@ class RunSignaller:
         except OSError as error:
             reason = str(error)
             if reason != last_error:
-                self._log_line(f"{name}: cannot {label} the daemon: {reason}")
+                self._context.log_line(f"{name}: cannot {label} the daemon: {reason}")
             if error.errno in TRANSIENT_ERRORS:
                 at = self._loop.now() + RETRY_DELAY
                 self._loop.set_timer(
@@ -95,9 +88,9 @@ class RunSignaller:
             except OSError as error:
                 # A transient error is no reason to stop the daemon. A deadline remains in force,
                 # and the next renewal repeats the check.
-                self._log_line(f"{name}: cannot verify the legion deadline: {error}")
+                self._context.log_line(f"{name}: cannot verify the legion deadline: {error}")
                 is_fenced = error.errno in TRANSIENT_ERRORS
             if not is_fenced:
-                self._post(
+                self._context.post_daemon(
                     name, Terminate("the legion deadline could not be enforced if the master died")
                 )

@@ -23,15 +23,12 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonEvent, PidfileLocked, ProcessFound, ProcessNotFound
     from lowsuper.core.reexec import ReexecSnapshot
-    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.inotify import FileSignature
-    from lowsuper.master.readiness import ReadinessChecks
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.pidfile.adopt import SmartDaemonManager
     from lowsuper.pidfile.smart_run import ExitStatusSource, SmartDaemonRun
-    from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.launch import PreparedStart
 
 
@@ -41,20 +38,8 @@ class SmartDaemons:
     manager: SmartDaemonManager | None = None
     exit_source: ExitStatusSource | None = None  # reports exit statuses of non-child processes
 
-    def __init__(
-        self,
-        runtime: ProcessRuntime,
-        table: RunTable,
-        domains: KillDomainManager,
-        readiness: ReadinessChecks,
-        *,
-        post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
-        log_event: Callable[[LogEvent], None],
-    ) -> None:
-        self._runtime, self._loop, self._table = runtime, runtime.loop, table
-        self._domains, self._readiness = domains, readiness
-        self._post, self._log_line, self._log_event = post, log_line, log_event
+    def __init__(self, context: MasterContext, table: RunTable) -> None:
+        self._context, self._loop, self._table = context, context.loop, table
 
     def get_manager(self) -> SmartDaemonManager:
         """Return the smart daemon manager, importing and creating it on first use."""
@@ -63,13 +48,13 @@ class SmartDaemons:
 
             self.manager = SmartDaemonManager(
                 self._loop,
-                self._domains,
-                self._runtime.watcher,
-                children=self._runtime.children,
+                self._context.domains,
+                self._context.watcher,
+                children=self._context.children,
                 create_run=self._create_run,
-                post=self._post,
-                log_line=self._log_line,
-                helper=self._runtime.spawner.identify_helper(),
+                post=self._context.post_daemon,
+                log_line=self._context.log_line,
+                helper=self._context.spawner.identify_helper(),
             )
         return self.manager
 
@@ -116,17 +101,18 @@ class SmartDaemons:
             domain_type=start.domain_type,
             post=smart.on_launch,
         )
-        self._runtime.children[child.pid] = launch.on_exit
+        self._context.children[child.pid] = launch.on_exit
         smart.set_launch(launch)
         ready_file = self._ready_file(spec)
-        self._readiness.track(spec, run, smart)
+        if self._context.monitor is not None:
+            self._context.monitor.track_run(spec, run, smart, adopted=False)
         self.get_manager().after_launch(spec, run, smart, launch, ready_file)
 
     def _ready_file(self, spec: DaemonSpec) -> FileSignature:
         """Return the state of the file of `ready = file:` before the current launch."""
         if spec.ready is None or spec.ready.kind != "file":
             return None
-        return self._readiness.get_monitor().pending_mark(spec.name)
+        return self._context.get_monitor().probes.pending_mark(spec.name)
 
     def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
         """Add a smart daemon run, still without a process, to the run table and return it."""
@@ -135,9 +121,9 @@ class SmartDaemons:
         name = spec.name
 
         def post(event: DaemonEvent) -> None:
-            self._post(name, event)
+            self._context.post_daemon(name, event)
             if isinstance(event, Reaped):
-                self._log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))
+                self._context.log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))
             elif daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
                 self._table.defer_release(daemon_run)
 
@@ -155,7 +141,7 @@ class SmartDaemons:
         self._table.current[name] = daemon_run
         if needs_monitoring(spec):
             stale = self.get_manager().stale_ready_file(name)
-            self._readiness.get_monitor().track_run(
+            self._context.get_monitor().track_run(
                 spec, run, daemon_run, adopted=True, stale_file=stale
             )
         return daemon_run

@@ -174,8 +174,10 @@ def _supervise(
     from lowsuper.master.main_loop import MainLoop
     from lowsuper.master.master import MasterProcess
 
+    effects = MasterEffects()
+    supervisor = Supervisor(spec, effects)
     master = MasterProcess(
-        spec,
+        supervisor,
         log,
         files,
         announce,
@@ -183,13 +185,12 @@ def _supervise(
         null_fd=null_fd,
         instance_lock=claim,
     )
+    effects.bind(master)
     master.initialize(spec, None if controller is None else controller.early)
     prepared()
-    supervisor = Supervisor(spec, MasterEffects(master))
     if controller is not None:
         controller.attach(master, supervisor, -1 if isinstance(files, ConfigLoader) else files.fd)
     supervisor.post(Boot())
-    master.bind(supervisor)
     master.subsystems.start(spec)
     return MainLoop(master).run()
 

@@ -19,24 +19,18 @@ from lowsuper.process.spawn import ChildProcess, pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedRuns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.listener import Listener
+    from lowsuper.master.context import MasterContext
     from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.logs import LogManager
     from lowsuper.master.prepare import StartPreparer
-    from lowsuper.master.readiness import ReadinessChecks
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.master.signaller import RunSignaller
     from lowsuper.master.smart import SmartDaemons
-    from lowsuper.process.activation import SocketActivation
-    from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.launch import PreparedStart
     from lowsuper.process.spare import SpareProcessPool
 
@@ -46,31 +40,19 @@ class DaemonStarter:
 
     spares: SpareProcessPool | None = None  # created on first use
     early: EarlyBootDaemons | None = None  # daemons that lowsuper-init started before the master
-    activation: SocketActivation | None = None  # watches the sockets of on-demand daemons
     _wants_spares = False  # some daemon may need a spare process from its first run
 
     def __init__(
         self,
-        runtime: ProcessRuntime,
+        context: MasterContext,
         table: RunTable,
         preparer: StartPreparer,
-        domains: KillDomainManager,
-        *,
-        logs: LogManager,
-        readiness: ReadinessChecks,
         smart: SmartDaemons,
         signaller: RunSignaller,
-        get_spec: Callable[[], MasterSpec],
-        legion_deadline: Callable[[str], Ns],
-        post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
     ) -> None:
-        self._runtime, self._loop, self._table = runtime, runtime.loop, table
-        self._preparer, self._domains, self._logs = preparer, domains, logs
-        self._readiness, self._smart, self._signaller = readiness, smart, signaller
-        self._get_spec, self._legion_deadline = get_spec, legion_deadline
-        self._post, self._log_line = post, log_line
-        self._launcher = DaemonLauncher(runtime.spawner, domains)
+        self._context, self._loop, self._table = context, context.loop, table
+        self._preparer, self._smart, self._signaller = preparer, smart, signaller
+        self._launcher = DaemonLauncher(context.spawner, context.domains)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration to the spare processes."""
@@ -87,8 +69,8 @@ class DaemonStarter:
             start = self._prepare(spec, run, opened)
             child, leaf = self._spawn(spec, run, start)
         except OSError as error:
-            if self._readiness.monitor is not None:
-                self._readiness.monitor.close_pipe(spec.name)
+            if self._context.monitor is not None:
+                self._context.monitor.probes.close_pipe(spec.name)
             return _spawn_failure(run, error)
         finally:
             for fd in opened:
@@ -118,14 +100,14 @@ class DaemonStarter:
             plan, mount_fd = mount_credentials(plan)
             opened.append(mount_fd)
         if spec.ready is not None:
-            self._readiness.get_monitor().record_baseline(spec)
+            self._context.get_monitor().probes.record_baseline(spec)
             if spec.ready.kind == "log":
-                daemons = self._get_spec().daemons
-                plan = self._readiness.get_monitor().relay_output(spec, run, plan, daemons, opened)
+                daemons = self._context.spec.daemons
+                plan = self._context.get_monitor().relay_output(spec, run, plan, daemons, opened)
         if self.early is None or not self.early.has(spec.name):
-            plan = self._logs.add_relays(spec, plan, opened)
+            plan = self._context.logs.add_relays(spec, plan, opened)
         if spec.ready is not None and spec.ready.kind == "fd":
-            write_fd, packed = self._readiness.get_monitor().open_pipe(spec, run, plan)
+            write_fd, packed = self._context.get_monitor().open_pipe(spec, run, plan)
             opened.append(write_fd)
             return start.replace(plan=plan, packed=(packed,))
         return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
@@ -138,11 +120,14 @@ class DaemonStarter:
         if existing is None and self.spares is not None:
             existing = self.spares.take(start)
         previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
+        legions = self._context.legions
         return existing or self._launcher.launch(
             start,
             run,
             previous_leaf,
-            until=0 if spec.legion is None else self._legion_deadline(spec.legion),
+            until=0
+            if spec.legion is None or legions is None
+            else legions.lease_expiry(spec.legion),
             on_leaf=(lambda leaf: self._smart.record_launch(spec, leaf))
             if start.survives
             else None,
@@ -159,10 +144,13 @@ class DaemonStarter:
         if start.survives:
             self._smart.track(spec, run, start, child, leaf)
             return
-        self._readiness.track(
-            spec, run, self._create_run(run, start.plan, child, leaf, start.domain_type)
-        )
+        self._monitor(spec, self._create_run(run, start.plan, child, leaf, start.domain_type))
         self._loop.call_guarded(self._request_spare, spec, run)
+
+    def _monitor(self, spec: DaemonSpec, daemon_run: DaemonRun) -> None:
+        """Start accepting notifications from a run."""
+        if self._context.monitor is not None:
+            self._context.monitor.track_run(spec, daemon_run.run, daemon_run, adopted=False)
 
     def _create_run(
         self,
@@ -176,8 +164,8 @@ class DaemonStarter:
 
         def post(event: DaemonEvent) -> None:
             if isinstance(event, Exited | KillDomainEmpty):
-                self._logs.flush_relays(daemon_run.name)
-            self._post(daemon_run.name, event)
+                self._context.logs.flush_relays(daemon_run.name)
+            self._context.post_daemon(daemon_run.name, event)
             if daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
                 self._table.defer_release(daemon_run)
 
@@ -185,7 +173,7 @@ class DaemonStarter:
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )
         self._table.current[daemon_run.name] = daemon_run
-        self._runtime.children[child.pid] = daemon_run.on_exit
+        self._context.children[child.pid] = daemon_run.on_exit
         return daemon_run
 
     def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:
@@ -198,8 +186,8 @@ class DaemonStarter:
             self.spares = SpareProcessPool(
                 self._loop,
                 self._launcher,
-                self._runtime.children,
-                self._get_spec(),
+                self._context.children,
+                self._context.spec,
                 self._prepare_spare,
             )
         self.spares.schedule(spec, run + 1)
@@ -209,7 +197,7 @@ class DaemonStarter:
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
         start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
-        return None if self._logs.select_relayed(spec, start.plan) else start
+        return None if self._context.logs.select_relayed(spec, start.plan) else start
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""
@@ -220,25 +208,25 @@ class DaemonStarter:
         leaf = None
         if saved_run["leaf"] is not None:
             path, directory_fd, limited = saved_run["leaf"]
-            leaf = self._domains.open_leaf(path, directory_fd, limited=limited)
+            leaf = self._context.domains.open_leaf(path, directory_fd, limited=limited)
         daemon_run = self._create_run(
             run, plan, ChildProcess(*saved_run["child"]), leaf, saved_run["rung"]
         )
         daemon_run.resume(saved_run)
-        self._readiness.track(spec, run, daemon_run)
+        self._monitor(spec, daemon_run)
         self._request_spare(spec, run)
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
         """Return a daemon's listening sockets, or raise KernelError."""
-        return self._preparer.find_sockets(spec)
+        return self._preparer.listen_sockets.find(spec)
 
     def repair_sockets(self, spec: DaemonSpec) -> None:
         """Reopen a daemon's unusable listening sockets, or raise KernelError."""
 
         def before_close(fd: int) -> None:
-            self._log_line(f"{spec.name}: a listening socket is unusable; reopening it")
-            if self.activation is not None:
-                self.activation.release(fd)
+            self._context.log_line(f"{spec.name}: a listening socket is unusable; reopening it")
+            if self._context.activation is not None:
+                self._context.activation.release(fd)
 
         self._preparer.repair_sockets(spec, before_close)
 

@@ -13,60 +13,42 @@ from lowsuper.process.user import resolve_master
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Protocol
 
-    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedLegions, SavedSubsystems
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.legion.master import LegionManager
-    from lowsuper.master import legions
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons import DaemonRunner
     from lowsuper.master.devices import DeviceMonitor, DeviceSetup
-    from lowsuper.master.runtime import ProcessRuntime
-    from lowsuper.process import activation
-    from lowsuper.process.activation import SocketActivation
-    from lowsuper.process.plan import Environment
-    from lowsuper.stats import server
-    from lowsuper.stats.server import StatsServer
+    from lowsuper.stats.server import StatsServer, StatsSource
     from lowsuper.timers.scheduler import DaemonScheduler
-
-    class SubsystemOwner(
-        legions.LegionOwner, server.StatsSource, activation.SocketActivationCallbacks, Protocol
-    ):
-        """The parts of `MasterProcess` that the optional subsystems use."""
 
 
 class OptionalSubsystems:
     """Creates the optional subsystems on demand, and forwards changes to them."""
 
-    legions: LegionManager | None = None
     devices: DeviceMonitor | None = None
     device_setup: DeviceSetup | None = None  # set under lowsuper-init
     _stats: StatsServer | None = None
     _schedule: DaemonScheduler | None = None
-    _activation: SocketActivation | None = None
-    _supervisor: Supervisor
 
-    def __init__(
-        self, master: SubsystemOwner, runtime: ProcessRuntime, instance_lock: InstanceLock | None
-    ) -> None:
-        self._master, self._runtime, self._instance_lock = master, runtime, instance_lock
+    def __init__(self, context: MasterContext, runs: DaemonRunner, source: StatsSource) -> None:
+        self._context, self._supervisor = context, context.supervisor
+        self._runs, self._stats_source = runs, source
 
     # The configuration.
 
     def configure_activation(self, spec: MasterSpec) -> None:
         """Configure socket activation. Call this before obsolete sockets are closed."""
-        if self._activation is None:
+        context = self._context
+        if context.activation is None:
             if not any(each.start == ON_DEMAND for each in spec.daemons):
                 return
             from lowsuper.process.activation import SocketActivation
 
-            master = self._master
-            self._activation = SocketActivation(self._runtime.loop, master, master.runs.starter)
-            master.runs.starter.activation = self._activation
-        self._activation.configure(spec)
+            context.activation = SocketActivation(context.loop, context, self._runs.starter)
+        context.activation.configure(spec)
 
     def serve_stats(self, spec: MasterSpec) -> None:
         """Open or update the stats and metrics sockets, if configured.
@@ -88,18 +70,18 @@ class OptionalSubsystems:
     def _create_stats(self) -> StatsServer:
         from lowsuper.stats.server import StatsServer
 
-        runtime, master = self._runtime, self._master
+        context = self._context
         return StatsServer(
-            runtime.loop, master, lambda: self._supervisor, runtime.watcher, master.log_line
+            context.loop,
+            self._stats_source,
+            lambda: self._supervisor,
+            context.watcher,
+            context.log_line,
         )
-
-    def bind(self, supervisor: Supervisor) -> None:
-        """Set the supervisor that holds the states of the daemons."""
-        self._supervisor = supervisor
 
     def start(self, spec: MasterSpec) -> None:
         """Start the devices, legions and schedule of the first configuration."""
-        self._runtime.attempt(lambda: self.configure_devices(spec))
+        self._context.attempt(lambda: self.configure_devices(spec))
         self._configure_legions(spec, None)
         self._configure_schedule(spec)
 
@@ -108,8 +90,8 @@ class OptionalSubsystems:
         try:
             self.serve_stats(spec)
         except (LowsuperError, OSError) as error:
-            self._master.log_line(str(error))
-        self._runtime.attempt(
+            self._context.log_line(str(error))
+        self._context.attempt(
             lambda: self.configure_devices(spec),
             lambda: self._configure_legions(spec, None),
             lambda: self._configure_schedule(spec),
@@ -122,24 +104,20 @@ class OptionalSubsystems:
                 return
             from lowsuper.master.devices import DeviceMonitor
 
-            self.devices = DeviceMonitor(
-                self._runtime.loop, self._supervisor, self._master.log_event, self.device_setup
-            )
+            self.devices = DeviceMonitor(self._context, self.device_setup)
         self.devices.configure(spec, is_resumed=is_resumed)
 
     def _configure_legions(self, spec: MasterSpec, saved: SavedLegions | None) -> None:
-        if self.legions is None:
+        if self._context.legions is None:
             if not spec.legions and saved is None:
                 return
             from lowsuper.master.legions import create_legions
 
-            self.legions = create_legions(
-                self._master, self._runtime, self._supervisor, self._instance_lock
-            )
+            self._context.legions = create_legions(self._context, self._runs)
             if saved is not None:
-                self.legions.resume(spec, saved)
+                self._context.legions.resume(spec, saved)
                 return
-        self.legions.configure(spec)
+        self._context.legions.configure(spec)
 
     def _configure_schedule(self, spec: MasterSpec) -> None:
         if self._schedule is None:
@@ -147,24 +125,28 @@ class OptionalSubsystems:
                 return
             from lowsuper.timers.scheduler import DaemonScheduler
 
-            self._schedule = DaemonScheduler(self._runtime.loop, self._master)
+            self._schedule = DaemonScheduler(self._context.loop, self._context)
         self._schedule.configure(spec)
 
     # Updates and queries.
 
     def on_state_change(self, name: str, state: State) -> None:
         """Notify socket activation and legions that a daemon has changed state."""
-        if self._activation is not None:
-            self._activation.on_state_change(name)
-        if self.legions is not None:
+        if self._context.activation is not None:
+            self._context.activation.on_state_change(name)
+        if self._context.legions is not None:
             legion = self._supervisor.legion_of(name)
             if legion is not None:
-                self.legions.on_daemon_changed(legion)
+                self._context.legions.on_daemon_changed(legion)
 
     def finish_iteration(self) -> None:
         """Update socket activation and legions at the end of an event loop iteration."""
-        supervisor, activation, legions = self._supervisor, self._activation, self.legions
-        attempt = self._runtime.attempt
+        supervisor, activation, legions = (
+            self._supervisor,
+            self._context.activation,
+            self._context.legions,
+        )
+        attempt = self._context.attempt
         if activation is not None and supervisor.is_drained:
             attempt(
                 lambda: activation.update_watches(
@@ -180,25 +162,19 @@ class OptionalSubsystems:
             return None
         return self._schedule.next_run(name)
 
-    def legion_deadline(self, legion: str) -> Ns:
-        """Return when this node's leadership expires (CLOCK_BOOTTIME), or 0 for no limit."""
-        legions = self.legions
-        return 0 if legions is None else legions.lease_expiry(legion)
-
-    def legion_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
-        """Return a daemon's environment with its legion's variables added."""
-        legions = self.legions
-        return environment if legions is None else legions.daemon_environment(spec, environment)
-
     # Re-exec: see `master.restore`.
 
     def save_state(self) -> SavedSubsystems:
         """Return the state for the `resume_*` methods of the next program."""
         return {
             "timetable": None if self._schedule is None else self._schedule.save_state(),
-            "legions": None if self.legions is None else self.legions.save_state(),
+            "legions": None
+            if self._context.legions is None
+            else self._context.legions.save_state(),
             "stats": {} if self._stats is None else self._stats.save_state(),
-            "idle": {} if self._activation is None else self._activation.save_state(),
+            "idle": {}
+            if self._context.activation is None
+            else self._context.activation.save_state(),
         }
 
     def resume_legions(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
@@ -214,8 +190,8 @@ class OptionalSubsystems:
 
     def resume_idle(self, saved: SavedSubsystems) -> None:
         """Restore the `idle_stop` deadlines. Call `configure_activation` first."""
-        if self._activation is not None:
-            self._activation.resume(saved["idle"])
+        if self._context.activation is not None:
+            self._context.activation.resume(saved["idle"])
 
     def resume_stats(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
         """Take over the stats and metrics sockets."""
@@ -230,20 +206,20 @@ class OptionalSubsystems:
 
         `run_iteration` drives the event loop while the master leaves its legions.
         """
-        legions, attempt = self.legions, self._runtime.attempt
+        legions, attempt = self._context.legions, self._context.attempt
         if legions is not None:
             attempt(lambda: legions.finish(run_iteration))
         if self._schedule is not None:
             attempt(self._schedule.close)
-        if self._activation is not None:
-            attempt(self._activation.close)
+        if self._context.activation is not None:
+            attempt(self._context.activation.close)
         if self.devices is not None:
             attempt(self.devices.close)
 
     def close_stats(self) -> None:
         """Close the stats and metrics sockets."""
         if self._stats is not None:
-            self._runtime.attempt(self._stats.close)
+            self._context.attempt(self._stats.close)
 
 
 def _find_owner(spec: MasterSpec) -> tuple[int, int]:

@@ -13,47 +13,33 @@ from __future__ import annotations
 import os
 import sys
 from errno import ESRCH
-from time import monotonic_ns
 from zlib import crc32
 
 from lowsuper.config.instance.network import VETH, format_link
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.events import Exited, SpawnFailed
 from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.report.messages import format_log_event, format_status
 from lowsuper.linux import proc, unix
 from lowsuper.network.namespace import has_link
-from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from typing import Protocol
 
-    from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.values import NetworkLink
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.spawn import Spawner
-
-    class LinkOwner(Protocol):
-        """The services that `LinkManager` needs from the process that owns the jail."""
-
-        def log_line(self, line: str) -> None:
-            """Log a line of text."""
-
-        def defer_release(self, daemon_run: DaemonRun) -> None:
-            """Release a run's resources after this event loop iteration."""
+    from lowsuper.process.command_run import CommandResult
+    from lowsuper.process.context import ProcessContext
 
 
 MODULE = "lowsuper.network.link_helper"
 OPTION = "namespace-net-link"
 PREFIX = "lowsuper:"  # prefix of the ownership alias
 HELPER_TIMEOUT = Ns(15 * SECOND)
-KILL_TIMEOUT = Ns(5 * SECOND)  # a helper that survives SIGKILL this long is stuck in a system call
-TIMER = "network"
+POLICY = CommandPolicy("kill", awaits_kill=True)
 NETNS_FD, RESULT_FD = 3, 4
 _MAX_RESULT_SIZE = 1 << 16
 
@@ -106,28 +92,12 @@ def open_netns(pid: int, pidfd: int) -> int:
 class LinkManager:
     """Creates and removes the network links of one jail at a time."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        children: dict[int, Callable[[], None]],
-        owner: LinkOwner,
-        *,
-        instance: str,
-        null_fd: int,
-    ) -> None:
-        """Initialize the manager without starting a helper.
-
-        `children` is this process's table of exit callbacks by pid. `instance` identifies the
-        lowsuper instance and must be stable across restarts.
-        """
-        self._loop, self._spawner, self._children = loop, spawner, children
-        self._owner, self._instance, self._null_fd = owner, instance, null_fd
+    def __init__(self, context: ProcessContext, instance: str) -> None:
+        """Start no helper yet. `instance` identifies the master, and is stable across restarts."""
+        self._context, self._instance = context, instance
         self._links: tuple[NetworkLink, ...] = ()
-        self._run: DaemonRun | None = None
-        self._reader = -1
-        self._problem = ""  # error detected before the helper exited
-        self._on_done: Callable[[str], None] = _no_callback
+        self._helper: CommandRun | None = None
+        self._is_killed = False
 
     def create(
         self, links: Sequence[NetworkLink], netns_fd: int, on_done: Callable[[str], None]
@@ -159,21 +129,9 @@ class LinkManager:
 
     def kill(self) -> None:
         """Send SIGKILL to a running helper; the callback runs even if the helper never exits."""
-        self._kill("was killed")
-
-    def _kill(self, reason: str) -> None:
-        if self._run is None:
-            return
-        self._problem = self._problem or f"the link helper {reason}"
-        self._run.kill()
-        self._loop.set_timer(TIMER, Ns(monotonic_ns() + KILL_TIMEOUT), self._give_up)
-
-    def _give_up(self) -> None:
-        """Stop waiting for a helper that has survived SIGKILL."""
-        self._problem += f" and is still running {KILL_TIMEOUT // SECOND} s after SIGKILL"
-        if self._run is not None:
-            self._children[self._run.pid] = lambda: None  # only reap it
-        self._finish("")
+        if self._helper is not None:
+            self._is_killed = self._is_killed or not self._helper.result.timed_out
+            self._helper.kill()
 
     def _start(
         self,
@@ -182,10 +140,10 @@ class LinkManager:
         netns_fd: int,
         on_done: Callable[[str], None],
     ) -> None:
-        assert self._run is None, "a link helper is already running"
+        assert self._helper is None, "a link helper is already running"
         argv = [sys.executable, "-I", "-m", MODULE, action, ownership_alias(self._instance)]
         argv += map(format_link, links)
-        self._reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         plan = SpawnPlan(
             name=OPTION,
             role=EXEC,
@@ -193,75 +151,59 @@ class LinkManager:
             argv=tuple(map(os.fsencode, argv)),
             envp=(),
             fds=(
-                FdSource(0, self._null_fd),
+                FdSource(0, self._context.null_fd),
                 FdSource(1, 2),
                 FdSource(2, 2),
                 FdSource(NETNS_FD, netns_fd),
                 FdSource(RESULT_FD, writer),
             ),
         )
-        self._on_done, self._problem = on_done, ""
+
+        def on_result(result: CommandResult) -> None:
+            self._helper = None
+            problem = "" if result.is_abandoned else self._read_result(reader, result.status)
+            os.close(reader)
+            on_done(self._describe_failure(result) or problem)
+
+        helper = CommandRun(self._context, POLICY, on_result)
         try:
-            child = self._spawner.spawn(plan)
+            helper.start(plan, deadline=self._context.loop.now() + HELPER_TIMEOUT)
         except OSError as error:
-            os.close(self._reader)
+            os.close(reader)
             on_done(str(error))
-            return
+        else:
+            self._helper, self._is_killed = helper, False
         finally:
             os.close(writer)
-        daemon_run = DaemonRun(
-            self._loop,
-            1,
-            plan,
-            child=child,
-            leaf=None,
-            domain_type="",
-            post=lambda e: self._on_run_event(daemon_run, e),
-        )
-        self._run = daemon_run
-        self._children[child.pid] = daemon_run.on_exit
-        deadline = Ns(monotonic_ns() + HELPER_TIMEOUT)
-        reason = f"timed out after {HELPER_TIMEOUT // SECOND} s"
-        self._loop.set_timer(TIMER, deadline, lambda: self._kill(reason))
 
-    def _on_run_event(self, daemon_run: DaemonRun, event: DaemonEvent) -> None:
-        if self._run is not daemon_run:
-            return  # this helper was abandoned
-        match event:
-            case SpawnFailed():
-                note = StartFailed(OPTION, event.step, event.errno, event.subject, None)
-                self._problem = self._problem or format_log_event(note)
-            case Exited(status=status):
-                self._finish(self._read_result(status or 0))
-            case _:
-                pass  # still running
+    def _describe_failure(self, result: CommandResult) -> str:
+        """Return why the helper could not run to its end, or "" if it did."""
+        if self._is_killed:
+            text = "the link helper was killed"
+        elif result.timed_out:
+            text = f"the link helper timed out after {HELPER_TIMEOUT // SECOND} s"
+        elif (failure := result.failure) is not None:
+            event = StartFailed(OPTION, failure.step, failure.errno, failure.subject, None)
+            text = format_log_event(event)
+        else:
+            return ""
+        if result.is_abandoned:
+            text += f" and is still running {KILL_TIMEOUT // SECOND} s after SIGKILL"
+        return f"{OPTION}: {text}"
 
-    def _read_result(self, status: int) -> str:
+    def _read_result(self, reader: int, status: int) -> str:
         """Log the helper's notices and return its error message, or "" on success."""
         try:
-            data = os.read(self._reader, _MAX_RESULT_SIZE)
+            data = os.read(reader, _MAX_RESULT_SIZE)
         except BlockingIOError:
             data = b""  # possible only if a child of the helper holds the pipe open
         for line in data.split(b"\n"):
             match unix.decode_fields(line):
                 case ["note", note]:
-                    self._owner.log_line(note)
+                    self._context.log_line(note)
                 case ["failed", step, link, errno, detail]:
                     reason = detail or os.strerror(int(errno))
                     return f"{OPTION} {link}: cannot {step}: {reason}"
                 case ["done"]:
                     return ""
         return f"{OPTION}: the link helper {format_status(status)}"
-
-    def _finish(self, problem: str) -> None:
-        self._loop.cancel_timer(TIMER)
-        os.close(self._reader)
-        daemon_run, self._run = self._run, None
-        if daemon_run is not None:
-            self._owner.defer_release(daemon_run)
-        on_done, self._on_done = self._on_done, _no_callback
-        on_done(f"{OPTION}: {self._problem}" if self._problem else problem)
-
-
-def _no_callback(_problem: str) -> None:
-    raise AssertionError("the helper process for network links is not running")

@@ -16,7 +16,6 @@ from lowsuper.probes.runner import (
     LaunchContext,
     NotifyProbe,
     PipeProbe,
-    ProbeContext,
     ProbeRunner,
     ReadinessPipe,
 )
@@ -36,7 +35,9 @@ if TYPE_CHECKING:
     from lowsuper.probes.address_conflicts import AddressConflicts
     from lowsuper.probes.http import HttpWorker
     from lowsuper.probes.output import LogMatcher
-    from lowsuper.probes.runner import CheckObserver, Probe
+    from lowsuper.probes.runner import FindOutput, Probe
+    from lowsuper.process.activation import SocketActivation
+    from lowsuper.process.context import ProcessContext
     from lowsuper.sdnotify.peers import TrackedRun
 
     Baseline = tuple[
@@ -52,11 +53,11 @@ class ProbeManager:
 
     def __init__(
         self,
-        context: ProbeContext,
+        context: ProcessContext,
         post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
+        find_output: FindOutput,
     ) -> None:
-        self._context, self._post, self._log_line = context, post, log_line
+        self._context, self._post, self._find_output = context, post, find_output
         self._loop = context.loop
         self._watcher = FileWatcher(context.loop)
         self._probers: dict[str, ProbeRunner] = {}
@@ -78,7 +79,7 @@ class ProbeManager:
         if self.relays is None:
             from lowsuper.log.relay import OutputRelays
 
-            self.relays = OutputRelays(self._loop, self._context.spawner, self._log_line)
+            self.relays = OutputRelays(self._loop, self._context.spawner, self._context.log_line)
         return self.relays
 
     def unknown_until(self, name: str) -> Ns:
@@ -92,7 +93,7 @@ class ProbeManager:
         now = self._loop.now()
         if now >= self._reported.get(name, 0):
             self._reported[name] = now + REPORT_INTERVAL
-            self._log_line(f"{name}: cannot run probe: {reason}; result unknown, retrying")
+            self._context.log_line(f"{name}: cannot run probe: {reason}; result unknown, retrying")
 
     def record_baseline(self, spec: DaemonSpec) -> None:
         """Record existing files, output or listeners that could be mistaken for readiness."""
@@ -100,7 +101,7 @@ class ProbeManager:
             from lowsuper.probes.output import find_end
 
             self._pending_baselines[spec.name] = (
-                find_end(spec, self._context.find_output(spec)[0]),
+                find_end(spec, self._find_output(spec)[0]),
                 None,
             )
         else:
@@ -197,9 +198,17 @@ class ProbeManager:
         run: RunId,
         at: Ns,
         find_target: Callable[[], tuple[int, LaunchContext]],
-        observer: CheckObserver | None,
+        observer: SocketActivation | None,
     ) -> None:
-        """Schedule one health check; see `ReadinessMonitor.check`."""
+        """Schedule one health check, which is cancelled if the daemon stops being ready.
+
+        Args:
+            spec: A daemon with a `health` setting.
+            run: Its current run.
+            at: The time of the check.
+            find_target: Returns the main pid and the launch context at that time.
+            observer: Must not mistake the check for a client, and may postpone it.
+        """
         self.cancel_check(spec.name)
         health = spec.health
         assert health is not None, "no health check is configured"
@@ -297,7 +306,12 @@ class ProbeManager:
 
                 capture = None if self.relays is None else self.relays.captures.get(spec.name)
                 return OutputProbe(
-                    prober, self._context, spec, self._matchers, capture=capture, mark=file_state
+                    prober,
+                    self._find_output,
+                    spec,
+                    self._matchers,
+                    capture=capture,
+                    mark=file_state,
                 )
             case _:
                 raise AssertionError(f"unknown probe type: {probe_spec}")
@@ -340,7 +354,7 @@ class ProbeManager:
             self._logged_conflicts.pop(name, None)
         elif ADDRESS_HELD in finding and self._logged_conflicts.get(name) != finding:
             self._logged_conflicts[name] = finding
-            self._log_line(f"{name}: {finding}")
+            self._context.log_line(f"{name}: {finding}")
         self._post(name, event)
 
     def cancel(self, name: str) -> None:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.relay import LineCapture
     from lowsuper.log.tail import RingBufferSource
-    from lowsuper.probes.runner import ProbeContext, ProbeRunner
+    from lowsuper.probes.runner import FindOutput, ProbeRunner
 
 NAME = "lowsuper-match"
 CHUNK = 48 * 1024  # bytes of lines in one request
@@ -115,7 +115,7 @@ class OutputProbe:
     def __init__(
         self,
         prober: ProbeRunner,
-        context: ProbeContext,
+        find_output: FindOutput,
         spec: DaemonSpec,
         matchers: dict[bool, LogMatcher],
         *,
@@ -126,19 +126,19 @@ class OutputProbe:
 
         Args:
             prober: Receives the result.
-            context: Locates the daemon's log.
+            find_output: Locates the daemon's log.
             spec: The daemon.
             matchers: The master's matchers, by `opens_files`. A missing one is added.
             capture: The lines of this run, or None to read the log.
             mark: The end of the log before the start, or None if there was no log.
         """
         assert spec.ready is not None
-        self._prober, self._context, self._spec = prober, context, spec
+        self._prober, self._find_output, self._spec = prober, find_output, spec
         self._expression, self._capture, self._mark = spec.ready.target, capture, mark
         self._path = _path_of(spec) if capture is None else ""
         opens_files = bool(self._path)
         self._matcher = matchers.setdefault(
-            opens_files, LogMatcher(context.loop, opens_files=opens_files)
+            opens_files, LogMatcher(prober.loop, opens_files=opens_files)
         )
         self._source: tuple[int, str, int, FileSignature] | None = None
         self._fd, self._job_id = -1, 0
@@ -154,7 +154,7 @@ class OutputProbe:
     def _register(self) -> None:
         self._close_source()
         if self._capture is None:
-            rings, uid = self._context.find_output(self._spec)
+            rings, uid = self._find_output(self._spec)
             self._fd, ring_offset = open_source(self._spec, rings)
             self._source = ring_offset, self._path, uid, self._mark
         self._job_id = self._matcher.add(self)

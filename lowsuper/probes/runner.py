@@ -41,9 +41,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.inotify import FileSignature, FileWatcher
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.tail import RingBufferSource
-    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.plan import Environment, SpawnPlan
-    from lowsuper.process.spawn import Spawner
 
     class Probe(Protocol):
         """A readiness or health probe, which starts when it is constructed."""
@@ -51,14 +49,8 @@ if TYPE_CHECKING:
         def close(self) -> None:
             """Stop the probe and remove its timers and watches."""
 
-    class CheckObserver(Protocol):
-        """Distinguishes health checks from clients: see `process.activation`."""
-
-        def begin_check(self, name: str) -> bool:
-            """Note that a check is due; return whether it may run."""
-
-        def end_check(self, name: str, *, failed: bool) -> None:
-            """Note that no check is running any more."""
+    FindOutput = Callable[[DaemonSpec], tuple[RingBufferSource | None, int]]
+    """Returns the ring buffers that hold a daemon's output, and the daemon's uid."""
 
 
 TIMEOUT: Ns = 10 * SECOND  # for a probe command or an HTTP request
@@ -106,7 +98,7 @@ class ProbeRunner:
         self._report = report
         self.unknown_at: Ns = 0  # when the probe last could not be run
         self.is_unknown = False  # there has been no result since then
-        self._loop, self.name, self.run, self._post = loop, name, run, post
+        self.loop, self.name, self.run, self._post = loop, name, run, post
         self._once, self.timeout = once, timeout
         self._key = (CHECK_TIMER if once else READY_TIMER, name)
         self._finding = ""
@@ -144,7 +136,7 @@ class ProbeRunner:
     def wait(self, delay: Ns, call: Callable[[], None]) -> None:
         """Schedule `call` after `delay`, replacing any pending timer."""
         if not self.is_closed:
-            self._loop.set_timer(self._key, self._loop.now() + delay, call)
+            self.loop.set_timer(self._key, self.loop.now() + delay, call)
 
     def attempt(self, call: Callable[[], None], again: Callable[[], None]) -> None:
         """Run one step of a probe. An exception is never evidence: the result is `unknown`."""
@@ -164,12 +156,12 @@ class ProbeRunner:
             self._report(self.name, reason)
         if not self._once:
             self.fail(reason)  # only shown in the status
-        self.unknown_at, self.is_unknown = self._loop.now(), True
+        self.unknown_at, self.is_unknown = self.loop.now(), True
         self.retry(again)
 
     def cancel(self) -> None:
         """Cancel the pending timer."""
-        self._loop.cancel_timer(self._key)
+        self.loop.cancel_timer(self._key)
 
     def close(self) -> None:
         """Cancel the timer and close the probe."""
@@ -294,39 +286,6 @@ class ReadinessPipe:
             self._loop.unwatch(self._fd)
             os.close(self._fd)
             self._fd = -1
-
-
-# Context shared by all probe types.
-
-
-class ProbeContext:
-    """The master's resources that probes use."""
-
-    __slots__ = ("children", "defer_release", "find_output", "loop", "null_fd", "spawner")
-
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        children: dict[int, Callable[[], None]],
-        defer_release: Callable[[DaemonRun], None],
-        *,
-        null_fd: int,
-        find_output: Callable[[DaemonSpec], tuple[RingBufferSource | None, int]],
-    ) -> None:
-        """Store the resources.
-
-        Args:
-            loop: The event loop.
-            spawner: Starts probe commands.
-            children: The master's table of exit callbacks by pid.
-            defer_release: Releases a run after the current event loop iteration.
-            null_fd: A descriptor for /dev/null.
-            find_output: Returns the ring buffers that hold a daemon's output, and its uid.
-        """
-        self.loop, self.spawner, self.children = loop, spawner, children
-        self.defer_release, self.null_fd = defer_release, null_fd
-        self.find_output = find_output
 
 
 class LaunchContext(Record):

@@ -14,18 +14,22 @@ from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.hooks import runner as hooks
 from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux.loop import EventLoop
+from lowsuper.process import command_run
+from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import Environment
 from lowsuper.process.spawn import Spawner
 from tests.support.masters import DEADLINE, wait_gone
 
 
 class Owner:
-    """The recipient of the callbacks."""
+    """A hook runner and what it has reported."""
 
-    def __init__(self):
-        self.ends, self.lines, self.over = [], [], []
-        self.log_event = self.log_line = self.lines.append
-        self.hook_ended, self.defer_release = self.ends.append, self.over.append
+    def __init__(self, loop, spawner):
+        self.ends, self.lines = [], []
+        self.context = ProcessContext(
+            loop, spawner, self.lines.append, self.lines.append, null_fd=0
+        )
+        self.runner = HookRunner(self.context, self.ends.append)
 
 
 @pytest.fixture
@@ -56,9 +60,9 @@ def hook_of(action):
 
 def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
     """A stopped shim simulates a process in uninterruptible sleep."""
-    monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
-    owner, children = Owner(), {}
-    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
+    monkeypatch.setattr(command_run, "KILL_TIMEOUT", SECOND // 20)
+    owner = Owner(loop, spawner)
+    runner, children = owner.runner, owner.context.children
     runner.run(hook_of(Exec(Command("sleep", ("/bin/sleep", "999")))), Environment({}))
     ((pid, _),) = children.items()
     os.kill(pid, signal.SIGSTOP)
@@ -68,11 +72,10 @@ def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
         (256, "did not exit after SIGKILL")
     ]
     assert "hook-asap: it: still running" in owner.lines[-1]
-    (daemon_run,) = owner.over
     os.kill(pid, signal.SIGCONT)  # the shim now handles commands
     wait_gone(pid)
     os.waitpid(pid, 0)
-    daemon_run.release()
+    assert owner.context.release_finished()
     assert len(owner.ends) == 1
 
 
@@ -80,8 +83,8 @@ def test_unkillable_action_is_abandoned(loop, spawner, monkeypatch, tmp_path):
     monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     monkeypatch.setattr("lowsuper.linux.pidfd.send_signal", lambda *_: True)
     os.mkfifo(tmp_path / "fifo")
-    owner, children = Owner(), {}
-    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
+    owner = Owner(loop, spawner)
+    runner, children = owner.runner, owner.context.children
     runner.run(hook_of(WriteFile(str(tmp_path / "fifo"), "x")), Environment({}))
     runner.kill()
     run_until(loop, lambda: owner.ends)
@@ -96,8 +99,8 @@ def test_unkillable_action_is_abandoned(loop, spawner, monkeypatch, tmp_path):
 
 
 def test_action_reported_twice_completes_once(loop, spawner, tmp_path):
-    owner, children = Owner(), {}
-    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
+    owner = Owner(loop, spawner)
+    runner, children = owner.runner, owner.context.children
     runner.run(hook_of(MakeDirectory(str(tmp_path / "d"))), Environment({}))
     run_until(loop, lambda: owner.ends)
     ((pid, on_exit),) = children.items()

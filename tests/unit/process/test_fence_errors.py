@@ -15,6 +15,6 @@ def test_remaining_deadlines_are_renewed(errno, stopped):
     first, second, post = Mock(over=False), Mock(over=False), Mock()
     first.fence.side_effect = OSError(errno, "open")
     table = Mock(current={"first": first, "second": second})
-    RunSignaller(Mock(), table, post, Mock()).fence(lambda _name: True, 5)
+    RunSignaller(Mock(post_daemon=post), table).fence(lambda _name: True, 5)
     second.fence.assert_called_once_with(5)
     assert [call.args[0] for call in post.call_args_list] == stopped

@@ -1,0 +1,197 @@
+"""Run one command to completion: a hook, a lifecycle command, a probe or a helper program.
+
+A plan with the role SHIM runs under a shim, whatever the kill domain type of the daemons, so the
+command's descendants are tracked even across sessions.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.plan import NAMESPACES, SHIM, SpawnPlan
+from lowsuper.process.spawn import ChildProcess, send_survive
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Literal
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedRun
+    from lowsuper.process.context import ProcessContext
+    from lowsuper.process.namespaces import NamespaceView
+
+KILL_TIMEOUT: Ns = 5 * SECOND  # a process that survives SIGKILL this long is stuck in the kernel
+TIMER = "command"
+
+
+class CommandPolicy(Record):
+    """When a command is finished, and what happens to the processes that it leaves behind.
+
+    The values of `leftovers`:
+
+    kill: Kill them, and report the result when they are gone.
+    discard: Kill them, and report the result immediately.
+    wait: Report the result when they have exited.
+    detach: After a success, let them and their shim outlive the master. Otherwise like `kill`.
+    """
+
+    leftovers: Literal["kill", "discard", "wait", "detach"]
+    awaits_kill: bool = False  # delay the result of a killed command, for up to KILL_TIMEOUT
+
+
+class CommandResult(Record):
+    """The outcome of a command."""
+
+    status: int = 0  # the wait status of the main process; 0 if it has not exited
+    failure: SpawnFailed | None = None  # the setup step or execve(2) that failed
+    timed_out: bool = False
+    is_detached: bool = False  # background processes keep running
+    is_abandoned: bool = False  # a process has survived SIGKILL for KILL_TIMEOUT
+
+
+class CommandRun:
+    """One execution of a command. Call `start` or `resume` once."""
+
+    _run: DaemonRun
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        policy: CommandPolicy,
+        on_result: Callable[[CommandResult], None],
+    ) -> None:
+        """`on_result` is called once, from the event loop, unless the command is cancelled."""
+        self._context, self._policy = context, policy
+        self._on_result: Callable[[CommandResult], None] | None = on_result
+        self._timer = TIMER, id(self)
+        self._is_killed = self._is_finished = False
+        self.has_exited = False  # the main process; a killed one may outlive its result
+        self.result = CommandResult()  # as far as it is known
+
+    def start(
+        self, plan: SpawnPlan, *, view: NamespaceView | None = None, deadline: Ns = 0
+    ) -> None:
+        """Spawn the command.
+
+        Args:
+            plan: The caller keeps its descriptors.
+            view: The daemon whose namespaces and credentials the command shares.
+            deadline: When the command is killed, or 0 for no limit.
+
+        Raises:
+            OSError: No process was started, and no result follows.
+        """
+        if view is None:
+            child = self._context.spawner.spawn(plan)
+        else:
+            plan, child = self._spawn_inside(plan, view)
+        self._track(plan, child, deadline)
+
+    def _spawn_inside(self, plan: SpawnPlan, view: NamespaceView) -> tuple[SpawnPlan, ChildProcess]:
+        if view.shared:
+            joined = sum(NAMESPACES[name] for name in view.shared)
+            plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
+        plan, mount_fd = view.join_mounts(plan), -1
+        if plan.credentials:
+            from lowsuper.process.credentials import mount_credentials
+
+            plan, mount_fd = mount_credentials(plan, view.pid)
+        try:
+            return plan, view.call_inside(view.shared, lambda: self._context.spawner.spawn(plan))
+        finally:
+            if mount_fd >= 0:
+                os.close(mount_fd)
+
+    def save_state(self) -> SavedRun:
+        """Return the state for `resume`. It does not include `result`."""
+        return self._run.save_state()
+
+    def resume(self, name: str, saved: SavedRun, deadline: Ns) -> None:
+        """Take over a command under a shim after a re-exec."""
+        plan = SpawnPlan(name=name, role=SHIM, programs=(), argv=(), envp=(), fds=())
+        self._track(plan, ChildProcess(*saved["child"]), deadline)
+        self._run.resume(saved)
+
+    def _track(self, plan: SpawnPlan, child: ChildProcess, deadline: Ns) -> None:
+        loop, domain_type = self._context.loop, "shim" if plan.role == SHIM else ""
+        self._run = DaemonRun(
+            loop, 1, plan, child=child, leaf=None, domain_type=domain_type, post=self._on_event
+        )
+        self._context.children[child.pid] = self._run.on_exit
+        if deadline:
+            loop.set_timer(self._timer, deadline, self._on_deadline)
+
+    def signal(self, signal: int) -> None:
+        """Signal the command's process group or, if the command has exited, its leftovers."""
+        self._run.signal(signal)
+
+    def kill(self) -> None:
+        """Kill all processes of an unfinished command. A result follows even if they survive."""
+        self._is_killed = True
+        if self._policy.awaits_kill:
+            loop = self._context.loop
+            loop.set_timer(self._timer, loop.now() + KILL_TIMEOUT, self._abandon)
+            self._run.kill()
+            return
+        try:
+            self._run.kill()
+        finally:
+            self._report()
+
+    def cancel(self) -> None:
+        """Like `kill`, but report no result. Does nothing after the result."""
+        if self._on_result is not None:
+            self._on_result = None
+            self.kill()
+
+    def _on_deadline(self) -> None:
+        self.result = self.result.replace(timed_out=True)
+        self.kill()
+
+    def _on_event(self, event: DaemonEvent) -> None:
+        if self._is_finished:
+            return
+        match event:
+            case SpawnFailed():
+                self.result = self.result.replace(failure=event)
+            case Exited(status=status, has_processes=has_processes):
+                self.has_exited, self.result = True, self.result.replace(status=status or 0)
+                if has_processes:
+                    self._handle_leftovers()
+                else:
+                    self._finish()
+            case KillDomainEmpty():
+                self._finish()
+
+    def _handle_leftovers(self) -> None:
+        leftovers, result = self._policy.leftovers, self.result
+        if leftovers == "detach" and not (result.status or result.failure or self._is_killed):
+            send_survive(self._run.channel_fd)
+            self.result = result.replace(is_detached=True)
+            self._finish()
+        elif leftovers != "wait":
+            self._run.kill()
+            if leftovers == "discard":
+                self._report()
+
+    def _abandon(self) -> None:
+        self.result = self.result.replace(is_abandoned=True)
+        self._finish()
+
+    def _finish(self) -> None:
+        """Stop tracking the processes, and report the result if that has not happened yet."""
+        self._is_finished = True
+        self._context.defer_release(self._run)
+        self._report()
+
+    def _report(self) -> None:
+        self._context.loop.cancel_timer(self._timer)
+        on_result, self._on_result = self._on_result, None
+        if on_result is not None:
+            on_result(self.result)

@@ -1,0 +1,67 @@
+"""The resources that every component needs to start and track processes."""
+
+from __future__ import annotations
+
+from lowsuper.process.environment import ExecContext
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.plan import SpawnLimit
+    from lowsuper.process.spawn import Spawner
+
+
+class ProcessContext:
+    """The event loop, log and children of a process. `master.runtime` extends this class."""
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        spawner: Spawner,
+        log_line: Callable[[str], None],
+        log_event: Callable[[LogEvent], None],
+        *,
+        null_fd: int,
+        limits: tuple[SpawnLimit, ...] = (),
+    ) -> None:
+        """Store the resources, which the caller closes.
+
+        Args:
+            null_fd: A descriptor for /dev/null, which a jail may lack.
+            limits: This process's original resource limits, to be restored in its children.
+        """
+        self.loop, self.spawner, self.null_fd, self.limits = loop, spawner, null_fd, limits
+        self.log_line, self.log_event = log_line, log_event
+        self.exec_context = ExecContext(log_line)
+        self.children: dict[int, Callable[[], None]] = {}
+        """The exit callback of each child process, by PID. It is called before the reaping."""
+        self.exited: set[int] = set()
+        """Children whose exit a pidfd has reported. They can be reaped without a search."""
+        self._finished: list[DaemonRun] = []
+
+    def note_exit(self, run: DaemonRun) -> None:
+        """Add the child of a run to `exited` if the run is over."""
+        # Without its callback, the child has been reaped and the PID may have been reused.
+        if run.over and self.children.get(run.pid) == run.on_exit:
+            self.exited.add(run.pid)
+
+    def defer_release(self, run: DaemonRun) -> None:
+        """Have `release_finished` release a command, which its own callbacks must not do."""
+        self._finished.append(run)
+        self.note_exit(run)
+
+    def release_finished(self) -> bool:
+        """Close the descriptors of finished commands; return whether there were any."""
+        finished, self._finished = self._finished, []
+        for run in finished:
+            if self.children.get(run.pid) == run.on_exit:
+                del self.children[run.pid]
+            try:
+                run.release()
+            except OSError as error:
+                self.log_line(str(error))
+        return bool(finished)
