@@ -11,7 +11,6 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,
@@ -23,7 +22,6 @@ from lowsuper.core.events import (
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
-    ControlCommand,
     ControlDaemonExited,
     DaemonDown,
     DaemonFinished,
@@ -31,7 +29,6 @@ from lowsuper.core.events import (
     Dispatch,
     DropPrivileges,
     ExitMaster,
-    FifoCommand,
     FindRunning,
     HealthConfigChanged,
     HookFinished,
@@ -54,7 +51,6 @@ from lowsuper.core.events import (
     SelectFifo,
     SendSignal,
     SetTimer,
-    SignalReceived,
     Spawn,
     SpawnFailed,
     Start,
@@ -64,6 +60,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import rollout
+from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
 from lowsuper.core.spec.replicas import follow_scaling
@@ -310,7 +307,8 @@ class Supervisor:
         """Queue an event for the master state machine."""
         self.posted += 1
         self._queue.append((None, event))
-        self._shutdown_queued = self._shutdown_queued or _is_shutdown_request(self.spec, event)
+        if isinstance(decode_request(self.spec, event), ShutdownRequest):
+            self._shutdown_queued = True
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
         """Queue an event for a daemon. The event is dropped if the daemon no longer exists."""
@@ -620,19 +618,6 @@ class Supervisor:
             self._activation = None
             self._effects.on_action_failed(None, LoadConfig(), error)
             self._followups.append((None, ConfigRejected()))
-
-
-def _is_shutdown_request(spec: MasterSpec, event: MasterEvent) -> bool:
-    """Return whether an event shuts the master down in every phase."""
-    match event:
-        case SignalReceived(signal=signal):
-            return signal in (SIGINT, SIGQUIT) or (signal == SIGTERM and spec.die_on_term)
-        case FifoCommand(command=command):
-            return command in ("q", "Q")
-        case ControlCommand(command=subcommand):
-            return subcommand in ("shutdown", "kill")
-        case _:
-            return False
 
 
 def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:

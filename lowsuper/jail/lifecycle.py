@@ -8,9 +8,9 @@ function from a state and an event to a new state and actions.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
+from lowsuper.core.base.signals import SIGINT, SIGTERM, SIGUSR1, exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.core.daemon.backoff import count_spawns, default_restart_delay, take_token
+from lowsuper.core.daemon.backoff import count_spawns, default_restart_delay
 from lowsuper.core.events import (
     AnnounceReady,
     Boot,
@@ -21,33 +21,53 @@ from lowsuper.core.events import (
     HookFinished,
     KillHook,
     LoadConfig,
+    LogStats,
     ReloadFileTouched,
-    ReopenLogs,
     RunHook,
-    SelectFifo,
     SignalReceived,
     WritePidfiles,
 )
-from lowsuper.core.report.log_events import ActionThrottled
-from lowsuper.core.report.messages import format_log_event, format_status
-from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
+from lowsuper.core.master import hooks, throttle
+from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
+from lowsuper.core.report.log_events import ActionThrottled, RequestIgnored
+from lowsuper.core.report.messages import (
+    format_jail_hook,
+    format_jail_hook_failure,
+    format_log_event,
+    format_status,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Final, Literal
+
+    from lowsuper.core.master.decode import Request
+    from lowsuper.core.master.throttle import Buckets
+    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
-SIGNAL_NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
-
-EXIT_HOOK, EXIT_FAILED = 1, 125
+EXIT_FAILED = 125
 KILL_DELAY = Ns(10 * SECOND)  # from the second request to stop until the whole jail is killed
 
 PRE_JAIL_PHASES = ("asap", "pre-jail")
 POST_JAIL_PHASES = ("post-jail",)
 OUTER_PHASES = (*PRE_JAIL_PHASES, *POST_JAIL_PHASES)
 
-PREPARING, ALIVE, WAITING, ENDED = "preparing", "alive", "waiting", "ended"
-RUN, RELOAD, STOP = "run", "reload", "stop"
-CREATING, CREATED, REMOVING = "making", "made", "removing"
+# The values of `JailState.phase`.
+PREPARING: Final = "preparing"  # the pre-jail hooks are running
+ALIVE: Final = "alive"
+WAITING: Final = "waiting"  # the jail has exited
+ENDED: Final = "ended"
+
+# The values of `JailState.goal`.
+RUN: Final = "run"
+RELOAD: Final = "reload"
+STOP: Final = "stop"
+
+# The values of `JailState.network`.
+CREATING: Final = "creating"
+CREATED: Final = "created"
+REMOVING: Final = "removing"
 
 
 # Events.
@@ -155,8 +175,8 @@ class RemoveNetwork(Record):
 class JailState(Record):
     """The state of a jail, as tracked by the outer process."""
 
-    phase: str = PREPARING
-    goal: str = RUN
+    phase: Literal["preparing", "alive", "waiting", "ended"] = PREPARING
+    goal: Literal["run", "reload", "stop"] = RUN
     pending_hooks: tuple[Hook, ...] = ()
     hook: Hook | None = None  # currently running
     master_started: bool = False  # the jailed master was allowed to start
@@ -168,10 +188,10 @@ class JailState(Record):
     creations: int = 0
     created_at: Ns = Ns(0)  # when the jail was last created
     deferred_reload: str = ""  # reason for a deferred reload
-    bucket: Ns = Ns(0)  # rate limit on reloads: see `take_token`
-    brutal: bool = False  # reload by killing the daemons instead of stopping them
+    buckets: Buckets = ()  # the rate limit on reloads
+    forced_reload: bool = False  # reload by killing the daemons instead of stopping them
     code: int | None = None  # overrides the jail's exit code
-    network: str = ""  # CREATING, CREATED or REMOVING; "" if the jail has no links
+    network: Literal["", "creating", "created", "removing"] = ""  # "": the jail has no links
     failure: str = ""  # error message if the links could not be created
     deferred_exit: JailExited | None = None  # exit event, deferred until the links are removed
 
@@ -242,10 +262,9 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
         case Boot():
             state, actions = _prepare(spec, state, now)
             return state, (WritePidfiles(dropped=False), *actions)
-        case SignalReceived(signal=signal):
-            return _signalled(spec, state, signal, now)
-        case FifoCommand(command=command):
-            return _fifo(spec, state, command, now)
+        case SignalReceived() | FifoCommand():
+            request = decode_request(spec, event, is_stopping=state.goal == STOP)
+            return _on_request(spec, state, request, now)
         case ReloadFileTouched(path=path):
             return _reload(spec, state, f"touch-reload {path}", False, now)
         case JailReloadRequested():
@@ -266,11 +285,11 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _defer_exit(state, event)
         case JailTimerExpired() if state.deferred_exit is not None:
             return state, ()
-        case HookFinished(status=status, problem=problem):
-            return _hook_finished(spec, state, status, problem, now)
+        case HookFinished():
+            return _hook_finished(spec, state, event, now)
         case JailEntered():
             runs_outside = spec.jail is not None and spec.jail.post_jail == "outside"
-            todo = _hooks(spec, POST_JAIL_PHASES) if runs_outside else ()
+            todo = hooks.find_hooks(spec, *POST_JAIL_PHASES) if runs_outside else ()
             return _advance(spec, state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
@@ -291,7 +310,7 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
         case JailTimerExpired() if (
             state.phase == ALIVE and state.goal == RUN and state.deferred_reload
         ):
-            return _reload(spec, state, state.deferred_reload, state.brutal, now)
+            return _reload(spec, state, state.deferred_reload, state.forced_reload, now)
         case JailTimerExpired() if state.phase == ALIVE and state.stops > 1:
             return state, (
                 LogLine("timed out waiting for the jail to stop; killing it"),
@@ -312,33 +331,26 @@ def describe_phase(state: JailState) -> str:
     return "running" if state.ready else "booting"
 
 
-def _hooks(spec: MasterSpec, phases: tuple[str, ...]) -> tuple[Hook, ...]:
-    return tuple(hook for phase in phases for hook in spec.hooks if hook.phase == phase)
-
-
 def _prepare(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     state = state.replace(
-        phase=PREPARING, pending_hooks=_hooks(spec, PRE_JAIL_PHASES), master_started=False
+        phase=PREPARING,
+        pending_hooks=hooks.find_hooks(spec, *PRE_JAIL_PHASES),
+        master_started=False,
     )
     return _advance(spec, state, now)
 
 
 def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     """Run the next hook; after the last one, create the jail or start its master."""
-    queued: list[Action] = []
-    while state.pending_hooks:
-        hook, state = state.pending_hooks[0], state.replace(pending_hooks=state.pending_hooks[1:])
-        match hook.action:
-            case Print(text=text):
-                queued.append(LogLine(text))
-            case Exit(code=code):
-                queued.append(LogLine(f"{hook.origin.key}: exit"))
-                state, actions = _abort(state, code)
-                return state, (*queued, *actions)
-            case _:
-                text = "" if hook.private else f": {hook.origin.value}"
-                log_line = LogLine(f"running {hook.origin.key}{text}")
-                return state.replace(hook=hook), (*queued, log_line, RunHook(hook))
+    step = hooks.advance(state.pending_hooks)
+    state = state.replace(pending_hooks=step.rest)
+    queued = tuple(map(LogLine, step.output))
+    if step.hook is not None and step.exit_code is not None:
+        state, actions = _abort(state, step.exit_code)
+        return state, (*queued, LogLine(f"{step.hook.origin.key}: exit"), *actions)
+    if step.hook is not None:
+        log_line = LogLine(f"running {format_jail_hook(step.hook)}")
+        return state.replace(hook=step.hook), (*queued, log_line, RunHook(step.hook))
     if state.phase == ALIVE:
         return state.replace(master_started=True), (*queued, StartJailedMaster())
     state = state.replace(
@@ -362,9 +374,7 @@ def _abort(state: JailState, code: int) -> Result:
     return state.replace(phase=ENDED), (SetJailTimer(None), ExitMaster(code))
 
 
-def _hook_finished(
-    spec: MasterSpec, state: JailState, status: int, problem: str, now: Ns
-) -> Result:
+def _hook_finished(spec: MasterSpec, state: JailState, event: HookFinished, now: Ns) -> Result:
     hook = state.hook
     assert hook is not None
     state = state.replace(hook=None)
@@ -372,28 +382,30 @@ def _hook_finished(
         return _abort(state, 0 if state.code is None else state.code)
     if state.phase == WAITING:
         return state, ()  # the hook was killed because the jail exited
-    if status == 0:
+    failure = hooks.check(hook, event)
+    if failure is None:
         return _advance(spec, state, now)
-    reason = problem or format_status(status)
-    text = "" if hook.private else f": {hook.origin.value}"
-    safe = isinstance(hook.action, Exec) and hook.action.safe
-    consequence = "continuing" if safe else "stopping"
-    log_line = LogLine(f"{hook.origin.key}{text}: {reason}; {consequence}")
-    state, actions = _advance(spec, state, now) if safe else _abort(state, EXIT_HOOK)
-    return state, (log_line, *actions)
+    state, actions = _abort(state, hooks.EXIT_HOOK) if failure.fatal else _advance(spec, state, now)
+    return state, (LogLine(format_jail_hook_failure(hook, failure)), *actions)
 
 
-def _signalled(spec: MasterSpec, state: JailState, signal: int, now: Ns) -> Result:
-    name = SIGNAL_NAMES.get(signal, f"signal {signal}")
-    if signal == SIGHUP:
-        return _reload(spec, state, name, False, now)
-    if signal == SIGTERM and not spec.die_on_term and state.goal != STOP:
-        return _reload(spec, state, f"{name} with die-on-term = false", True, now)
-    if signal in (SIGTERM, SIGINT, SIGQUIT):
-        return _stop(state, signal, name, now)
-    if signal == SIGUSR1:
-        return state, _log_state(state, now)
-    return state, ()
+def _on_request(spec: MasterSpec, state: JailState, request: Request | None, now: Ns) -> Result:
+    """Handle a signal or FIFO command."""
+    match request:
+        case ReloadRequest(reason=reason, forced=forced):
+            return _reload(spec, state, reason, forced, now)
+        case ShutdownRequest(reason=reason, forced=forced, signal=signal):
+            state, first = _stop(state, signal, reason, now)
+            if not forced or state.stops > 1:
+                return state, first
+            state, second = _stop(state, signal, reason, now)
+            return state, (*first, *second)
+        case LogStats():
+            return state, _log_state(state, now)
+        case RequestIgnored() | None:
+            return state, ()
+        case _:
+            return state, (request,)
 
 
 def _log_state(state: JailState, now: Ns) -> tuple[Action, ...]:
@@ -401,33 +413,6 @@ def _log_state(state: JailState, now: Ns) -> tuple[Action, ...]:
         return (LogLine(f"jail: {state.phase}"),)
     line = LogLine(f"jail: up for {format_duration(Ns(now - state.created_at))}")
     return (line, SignalJail(SIGUSR1)) if state.master_started else (line,)
-
-
-def _fifo(  # noqa: PLR0911  # one return per command
-    spec: MasterSpec, state: JailState, command: str, now: Ns
-) -> Result:
-    reason = f"master-fifo {command}"
-    match command:
-        case "q":
-            return _stop(state, SIGTERM, reason, now)
-        case "Q":
-            state, first = _stop(state, SIGTERM, reason, now)
-            if state.stops > 1:
-                return state, first
-            state, second = _stop(state, SIGTERM, reason, now)
-            return state, (*first, *second)
-        case "r" | "R":
-            return _reload(spec, state, reason, command == "R", now)
-        case "s":
-            return state, _log_state(state, now)
-        case "l" | "L":
-            return state, (ReopenLogs(rotate=command == "L"),)
-        case "P":
-            return state, (WritePidfiles(dropped=False),)
-        case _ if command in "0123456789":
-            return state, (SelectFifo(int(command)),)
-        case _:
-            return state, ()
 
 
 def _stop(  # noqa: PLR0911
@@ -461,23 +446,26 @@ def _stop(  # noqa: PLR0911
     return state, (SignalJail(signal),)
 
 
-def _reload(spec: MasterSpec, state: JailState, reason: str, brutal: bool, now: Ns) -> Result:
+def _reload(spec: MasterSpec, state: JailState, reason: str, forced: bool, now: Ns) -> Result:
     if state.goal == STOP or state.phase == ENDED:
         return state, (LogLine(f"reload ({reason}) ignored during shutdown"),)
     if spec.exit_on_reload:
         return _stop(state, SIGTERM, f"{reason} with exit-on-reload", now)
     busy = state.goal == RELOAD or state.phase == PREPARING or state.deferred_exit is not None
     if busy or (state.phase == ALIVE and not state.reloadable):
-        return state.replace(deferred_reload=reason, brutal=state.brutal or brutal), ()
-    bucket, delay = take_token(state.bucket, now)
-    if delay and state.phase == ALIVE:  # in other phases the timer is taken and no daemon runs
-        log_line = LogLine(format_log_event(ActionThrottled("reload", delay)))
-        brutal = brutal or (state.brutal and bool(state.deferred_reload))
-        return state.replace(deferred_reload=reason, brutal=brutal), (
-            log_line,
-            SetJailTimer(Ns(now + delay)),
+        return state.replace(
+            deferred_reload=reason, forced_reload=state.forced_reload or forced
+        ), ()
+    admitted = throttle.admit(state.buckets, "reload", now)
+    if not isinstance(admitted, ActionThrottled):
+        state = state.replace(buckets=admitted)
+    elif state.phase == ALIVE:  # in other phases the timer is taken and no daemon runs
+        forced = forced or (state.forced_reload and bool(state.deferred_reload))
+        return state.replace(deferred_reload=reason, forced_reload=forced), (
+            LogLine(format_log_event(admitted)),
+            SetJailTimer(now + admitted.delay),
         )
-    state = state.replace(brutal=brutal, deferred_reload="", bucket=bucket)
+    state = state.replace(forced_reload=forced, deferred_reload="")
     return state, (LogLine(f"{reason}: reloading"), LoadConfig())
 
 
@@ -492,7 +480,7 @@ def _loaded(spec: MasterSpec, state: JailState, now: Ns) -> Result:
         return state, ()
     state = state.replace(goal=RELOAD)
     log_line = LogLine("stopping the jail to recreate it")
-    return state, (log_line, KillJail() if state.brutal else SignalJail(SIGTERM))
+    return state, (log_line, KillJail() if state.forced_reload else SignalJail(SIGTERM))
 
 
 def _ready(spec: MasterSpec, state: JailState, now: Ns) -> Result:
@@ -506,7 +494,7 @@ def _allow_reloads(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     state = state.replace(reloadable=True)
     if not state.deferred_reload or state.goal != RUN:
         return state, ()
-    return _reload(spec, state, state.deferred_reload, state.brutal, now)
+    return _reload(spec, state, state.deferred_reload, state.forced_reload, now)
 
 
 def _network_created(spec: MasterSpec, state: JailState, problem: str, now: Ns) -> Result:
@@ -587,7 +575,7 @@ def _recreate(
     queued.append(SetJailTimer(Ns(now + max(delay, 1))))
     if state.deferred_reload and state.hook is None:
         # The jail may never become ready with its current configuration.
-        result = _reload(spec, state, state.deferred_reload, state.brutal, now)
+        result = _reload(spec, state, state.deferred_reload, state.forced_reload, now)
         return _prepend_actions(queued, result)
     return state, tuple(queued)
 

@@ -2,7 +2,8 @@
 
 `step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
 defined in `phases`. `states` defines the state, `dependencies` orders starts and stops, and
-`requests` handles commands for individual daemons.
+`requests` handles commands for individual daemons. `decode`, `hooks` and `throttle` also serve the
+supervisor of a jail.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from lowsuper.core.master.dependencies import (
     is_inactive,
     is_ready,
 )
-from lowsuper.core.master.phases import SIGNAL_NAMES, awaits_state_changes, has_dispatch, step
+from lowsuper.core.master.phases import awaits_state_changes, has_dispatch, step
 from lowsuper.core.master.reconfigure import is_replacing, only_awaits_readiness
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, MasterState
 
@@ -23,7 +24,6 @@ __all__ = [
     "ENDED",
     "RELOADING",
     "RUNNING",
-    "SIGNAL_NAMES",
     "STOPPING",
     "MasterState",
     "awaits_state_changes",

@@ -9,7 +9,7 @@ continues when the awaited event arrives. Like `core.daemon`, this module perfor
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
+from lowsuper.core.base.signals import exit_code
 from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import (
     AnnounceReady,
@@ -37,12 +37,9 @@ from lowsuper.core.events import (
     KillHook,
     LoadConfig,
     Log,
-    LogStats,
     LordChanged,
     ReloadFileTouched,
-    ReopenLogs,
     RunHook,
-    SelectFifo,
     SignalReceived,
     StartOutcome,
     StartTriggered,
@@ -53,6 +50,7 @@ from lowsuper.core.events import (
 from lowsuper.core.master import (
     dependencies,
     devices,
+    hooks,
     legion,
     outcomes,
     reconfigure,
@@ -61,8 +59,9 @@ from lowsuper.core.master import (
     throttle,
     watched_files,
 )
+from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
+from lowsuper.core.master.hooks import EXIT_HOOK, find_hooks
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.reconfigure import find_hooks
 from lowsuper.core.master.states import (
     BOOTING,
     DRAIN,
@@ -79,9 +78,6 @@ from lowsuper.core.master.states import (
     MasterState,
 )
 from lowsuper.core.report.log_events import (
-    HookFailed,
-    HookOutput,
-    HookStarted,
     ReloadCompleted,
     ReloadStarted,
     RequestIgnored,
@@ -90,20 +86,16 @@ from lowsuper.core.report.log_events import (
     ShutdownStarted,
     StartupCompleted,
 )
-from lowsuper.core.spec.hook import Exec, Exit, Print
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction, MasterEvent
+    from lowsuper.core.master.decode import Request
+    from lowsuper.core.master.hooks import HookStep
     from lowsuper.core.master.states import Actions, Daemons, Result, Task
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
-
-SIGNAL_NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
-
-EXIT_ABANDONED = 125
-EXIT_HOOK = 1
 
 
 def step(
@@ -180,10 +172,14 @@ def _handle_event(  # noqa: C901, PLR0912
             return _advance(
                 spec, state.replace(since=now, tasks=_startup_tasks(spec)), daemons, now
             )
-        case SignalReceived():
-            return _on_signal(spec, state, event.signal, daemons, now)
-        case FifoCommand():
-            return _on_fifo_command(spec, state, event.command, daemons, now)
+        case SignalReceived() | FifoCommand() | ControlCommand():
+            is_stopping = state.phase in (STOPPING, ENDED)
+            request = decode_request(spec, event, is_stopping=is_stopping, dropped=state.dropped)
+            if request is not None:
+                return _on_request(spec, state, request, daemons, now)
+            if isinstance(event, ControlCommand):
+                return _on_control_command(spec, state, event, daemons, now)
+            return state, ()
         case ReloadFileTouched() | DaemonFileTouched():
             if state.phase in (STOPPING, ENDED):
                 return state, ()
@@ -227,8 +223,6 @@ def _handle_event(  # noqa: C901, PLR0912
         case StartTriggered(names=names):
             state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
-        case ControlCommand():
-            return _on_control_command(spec, state, event, daemons, now)
         case _:
             assert_never(event)
 
@@ -251,18 +245,15 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
     collected: list[MasterAction] = []
     while state.hook is None and (state.tasks or state.touch_hooks):
         if not state.tasks:
-            admitted, state, actions = throttle.admit(state, "touch hook", now)
+            admitted, state, actions = throttle.admit_or_delay(state, "touch hook", now)
             if not admitted:
                 return state, (*collected, *actions)
-            hook, *touched = state.touch_hooks
-            state, actions = _run_hook(
-                spec, state.replace(touch_hooks=tuple(touched)), hook, daemons, now
-            )
-            collected += actions
-            continue
+            state = state.replace(tasks=state.touch_hooks[:1], touch_hooks=state.touch_hooks[1:])
         task, rest = state.tasks[0], state.tasks[1:]
         if not isinstance(task, str):
-            state, actions = _run_hook(spec, state.replace(tasks=rest), task, daemons, now)
+            pending = _leading_hooks(state.tasks)
+            state = state.replace(tasks=state.tasks[len(pending) :])
+            state, actions = _run_hooks(spec, state, hooks.advance(pending), daemons, now)
             collected += actions
             continue
         if task == DRAIN and not reconfigure.is_drained(spec, state, daemons):
@@ -278,29 +269,31 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
     return state, tuple(collected)
 
 
-def _run_hook(
-    spec: MasterSpec, state: MasterState, hook: Hook, daemons: Daemons, now: Ns
+def _run_hooks(
+    spec: MasterSpec, state: MasterState, step: HookStep, daemons: Daemons, now: Ns
 ) -> Result:
-    """Start a hook. The state machine handles `print` and `exit` hooks itself."""
-    action = hook.action
-    option, text = _describe_hook(hook)
-    log = Log(HookStarted(option, text))
-    if isinstance(action, Print):
-        return state, (log, Log(HookOutput(action.text)))
-    if not isinstance(action, Exit):
-        return state.replace(hook=hook), (log, RunHook(hook))
-    state = state.replace(code=action.code)
+    """Start the next hook, or shut down if it is an `exit` hook."""
+    log = tuple(map(Log, step.log))
+    state = state.replace(tasks=(*step.rest, *state.tasks))
+    if step.hook is None:
+        return state, log
+    if step.exit_code is None:
+        return state.replace(hook=step.hook), (*log, RunHook(step.hook))
+    state = state.replace(code=step.exit_code)
     if state.phase == STOPPING:
-        # uWSGI exits immediately here, so the remaining hooks are skipped.
-        tasks = tuple(task for task in state.tasks if isinstance(task, str))
-        return state.replace(tasks=tasks), (log,)
-    state, actions = _shut_down(spec, state, option, daemons, now, requested=False)
-    return state, (log, *actions)
+        return state, log
+    state, actions = _shut_down(spec, state, step.hook.origin.key, daemons, now, requested=False)
+    return state, (*log, *actions)
 
 
-def _describe_hook(hook: Hook) -> tuple[str, str]:
-    """Return a hook's option name and value for the log, hiding a private value."""
-    return hook.origin.key, "(private)" if hook.private else hook.origin.value
+def _leading_hooks(tasks: tuple[Task | Hook, ...]) -> tuple[Hook, ...]:
+    """Return the hooks that precede the first other task."""
+    leading = []
+    for task in tasks:
+        if isinstance(task, str):
+            break
+        leading.append(task)
+    return tuple(leading)
 
 
 def _perform_task(
@@ -387,44 +380,21 @@ def _run_deferred_reload(spec: MasterSpec, state: MasterState, daemons: Daemons,
     return _apply(state, daemons)
 
 
-def _on_signal(
-    spec: MasterSpec, state: MasterState, signal: int, daemons: Daemons, now: Ns
+def _on_request(
+    spec: MasterSpec, state: MasterState, request: Request, daemons: Daemons, now: Ns
 ) -> Result:
-    name = SIGNAL_NAMES.get(signal, f"signal {signal}")
-    if signal == SIGHUP:
-        return _reload(spec, state, name, False, daemons, now)
-    if signal == SIGTERM and not spec.die_on_term and state.phase not in (STOPPING, ENDED):
-        return _reload(spec, state, f"{name} with die-on-term = false", True, daemons, now)
-    if signal in (SIGTERM, SIGINT, SIGQUIT):
-        return _shut_down(spec, state, name, daemons, now)
-    if signal == SIGUSR1:
-        return state, (LogStats(),)
-    return state, ()
-
-
-def _on_fifo_command(
-    spec: MasterSpec, state: MasterState, command: str, daemons: Daemons, now: Ns
-) -> Result:
-    reason = f"master-fifo {command}"
-    match command:
-        case "q":
-            return _shut_down(spec, state, reason, daemons, now)
-        case "Q":
+    """Handle a request that concerns the master as a whole."""
+    match request:
+        case ReloadRequest(reason=reason, forced=forced):
+            return _reload(spec, state, reason, forced, daemons, now)
+        case ShutdownRequest(reason=reason, forced=True):
             return _force_shutdown(spec, state, reason, daemons, now)
-        case "r" | "R":
-            return _reload(spec, state, reason, command == "R", daemons, now)
-        case "s":
-            return state, (LogStats(),)
-        case "l" | "L":
-            return state, (ReopenLogs(rotate=command == "L"),)
-        case "P":
-            return state, (WritePidfiles(dropped=state.dropped),)
-        case "p":
-            return state, (Log(RequestIgnored(reason, "there are no workers to pause")),)
-        case _ if command in "0123456789":
-            return state, (SelectFifo(int(command)),)
+        case ShutdownRequest(reason=reason):
+            return _shut_down(spec, state, reason, daemons, now)
+        case RequestIgnored():
+            return state, (Log(request),)
         case _:
-            return state, ()
+            return state, (request,)
 
 
 def _force_shutdown(
@@ -441,30 +411,22 @@ def _force_shutdown(
 def _on_control_command(
     spec: MasterSpec, state: MasterState, event: ControlCommand, daemons: Daemons, now: Ns
 ) -> Result:
-    """Handle a command from the control socket."""
-    match event.command:
-        case "reload":
-            return _reload(spec, state, f"reload ({event.client})", False, daemons, now)
-        case "apply" if state.phase not in (STOPPING, ENDED):
-            return _apply(state, daemons)
-        case "shutdown":
-            return _shut_down(spec, state, f"shutdown ({event.client})", daemons, now)
-        case "kill":
-            return _force_shutdown(spec, state, f"kill ({event.client})", daemons, now)
-        case _ if state.phase in (STOPPING, ENDED):
-            request = f"{' '.join((event.command, *event.names))} ({event.client})"
-            return state, (Log(RequestIgnored(request, "the master is shutting down")),)
-        case _:
-            configured = index_of(spec).by_name
-            names = tuple(name for name in event.names if name in configured)
-            if event.command == "rolling-restart" or state.failed_rollouts:
-                if event.command == "rolling-restart":
-                    return rollout.request(state, names, daemons), ()
-                state = rollout.forget_failures(state, names)
-            state, actions = requests.handle_command(spec, state, event.command, names, daemons)
-            # A cancelled start may have been the last one that the current task was waiting for.
-            state, more = _advance(spec, state, daemons, now)
-            return state, (*actions, *more)
+    """Handle `apply`, or a control command for individual daemons."""
+    if state.phase in (STOPPING, ENDED):
+        request = f"{' '.join((event.command, *event.names))} ({event.client})"
+        return state, (Log(RequestIgnored(request, "the master is shutting down")),)
+    if event.command == "apply":
+        return _apply(state, daemons)
+    configured = index_of(spec).by_name
+    names = tuple(name for name in event.names if name in configured)
+    if event.command == "rolling-restart":
+        return rollout.request(state, names, daemons), ()
+    if state.failed_rollouts:
+        state = rollout.forget_failures(state, names)
+    state, actions = requests.handle_command(spec, state, event.command, names, daemons)
+    # A cancelled start may have been the last one that the current task was waiting for.
+    state, more = _advance(spec, state, daemons, now)
+    return state, (*actions, *more)
 
 
 def _reload(  # noqa: PLR0917
@@ -478,7 +440,7 @@ def _reload(  # noqa: PLR0917
     pending = state.replace(reload_pending=True, pending_forced=state.pending_forced or forced)
     if not _can_reload(state, daemons):
         return pending, ()
-    admitted, state, actions = throttle.admit(state, "reload", now)
+    admitted, state, actions = throttle.admit_or_delay(state, "reload", now)
     if not admitted:
         return pending.replace(delayed=state.delayed), actions
     if state.reload_pending:  # this reload also satisfies the delayed one
@@ -586,12 +548,12 @@ def _shut_down(
         stop_actions = (Broadcast(Stop()),)
     shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
     # Hooks meant for the unprivileged user must not run if privileges were never dropped.
-    hooks = (
+    exit_hooks = (
         ()
         if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec)
         else find_hooks(spec, "as-user-atexit")
     )
-    tasks = (DRAIN, *hooks, FINISH)
+    tasks = (DRAIN, *exit_hooks, FINISH)
     state = state.replace(
         phase=STOPPING,
         since=now,
@@ -630,7 +592,7 @@ def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -
 def _on_files_settled(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Restart daemons or reload now that the watched files have stopped changing."""
     if state.changed_files:
-        admitted, state, actions = throttle.admit(state, "restart by touch", now)
+        admitted, state, actions = throttle.admit_or_delay(state, "restart by touch", now)
         if not admitted:
             return state, actions
     path = state.reload_file
@@ -657,18 +619,14 @@ def _on_hook_finished(
     hook = state.hook
     assert hook is not None, "no hook is running"
     state = state.replace(hook=None)
-    if event.status == 0:
+    failure = hooks.check(hook, event, is_stopping=state.phase == STOPPING)
+    if failure is None:
         return _advance(spec, state, daemons, now)
-    safe = isinstance(hook.action, Exec) and hook.action.safe
-    harmless = hook.phase in ("touch", "as-user-atexit")
-    fatal = not safe and state.phase != STOPPING and not harmless
-    option, text = _describe_hook(hook)
-    log_event = HookFailed(option, text, event.status, fatal, event.problem)
-    if fatal:
+    if failure.fatal:
         reason = f"the {hook.phase} hook failed"
         state, actions = _shut_down(
             spec, state.replace(code=EXIT_HOOK), reason, daemons, now, requested=False
         )
     else:
         state, actions = _advance(spec, state, daemons, now)
-    return state, (Log(log_event), *actions)
+    return state, (Log(failure), *actions)

@@ -11,6 +11,7 @@ from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS, ONESHOT
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon
 from lowsuper.core.master import dependencies, legion, overlap, requests, rollout
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.states import DRAIN, RELOAD, RELOADING, START, STARTED, STOP, MasterState
 from lowsuper.core.report.log_events import ApplyStarted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -22,13 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import ConfigApplied, ConfigReloaded
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.reload.succession import Successions
-    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-
-def find_hooks(spec: MasterSpec, *phases: str) -> tuple[Hook, ...]:
-    """Return the hooks of these phases, in file order, phase by phase."""
-    return tuple(hook for phase in phases for hook in spec.hooks if hook.phase == phase)
 
 
 def only_awaits_readiness(state: MasterState, daemons: Daemons) -> bool:

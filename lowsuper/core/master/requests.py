@@ -133,7 +133,9 @@ def start_triggered(spec: MasterSpec, state: MasterState, daemons: Daemons, now:
     delayed = []
     for each in index_of(spec).select(state.due):
         if each.start == ON_DEMAND:
-            admitted, state, more = throttle.admit(state, throttle.on_demand_start(each.name), now)
+            admitted, state, more = throttle.admit_or_delay(
+                state, throttle.on_demand_start(each.name), now
+            )
             actions = (*actions, *more)
             if not admitted:
                 delayed.append(each.name)

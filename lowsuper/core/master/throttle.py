@@ -18,24 +18,32 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.master.states import Actions, MasterState, Result
 
+    Buckets = tuple[tuple[str, Ns], ...]
 
-def admit(state: MasterState, action: str, now: Ns) -> tuple[bool, MasterState, Actions]:
-    """Return whether an action may run now; if not, set the master's timer for the next attempt.
+
+def admit(buckets: Buckets, action: str, now: Ns) -> Buckets | ActionThrottled:
+    """Return the new buckets if an action may run now, and otherwise how long it must wait.
 
     Args:
-        state: the master's state.
+        buckets: when each action's bucket is full again.
         action: identifies the bucket and names the action in the log.
         now: CLOCK_MONOTONIC in nanoseconds.
     """
-    buckets = {key: full for key, full in state.buckets if full > now}
-    buckets[action], delay = take_token(buckets.get(action, 0), now)
-    allowed = now + delay
-    if not delay:
-        return True, state.replace(buckets=tuple(buckets.items())), ()
-    if (action, allowed) in state.delayed:
+    in_use = {key: full for key, full in buckets if full > now}
+    in_use[action], delay = take_token(in_use.get(action, 0), now)
+    return ActionThrottled(action, delay) if delay else tuple(in_use.items())
+
+
+def admit_or_delay(state: MasterState, action: str, now: Ns) -> tuple[bool, MasterState, Actions]:
+    """Return whether an action may run now; if not, set the master's timer for the next attempt."""
+    result = admit(state.buckets, action, now)
+    if not isinstance(result, ActionThrottled):
+        return True, state.replace(buckets=result), ()
+    delayed = action, now + result.delay
+    if delayed in state.delayed:
         return False, state, ()
-    state, timer = set_timer(state.replace(delayed=(*state.delayed, (action, allowed))), now)
-    return False, state, (Log(ActionThrottled(action, delay)), *timer)
+    state, timer = set_timer(state.replace(delayed=(*state.delayed, delayed)), now)
+    return False, state, (Log(result), *timer)
 
 
 def refund(state: MasterState, actions: Iterable[str]) -> MasterState:

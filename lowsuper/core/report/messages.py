@@ -27,6 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.report.log_events import LogEvent, MasterLogEvent
+    from lowsuper.core.spec.hook import Hook
 
 ENOENT, ENOEXEC, EACCES, EAGAIN, EPERM = 2, 8, 13, 11, 1
 
@@ -342,6 +343,17 @@ def _format_hook_failure(event: log_events.HookFailed) -> str:
     else:
         description = "could not be started" if event.status < 0 else format_status(event.status)
     return f"{event.option}: {event.text}: {description}{'; giving up' if event.fatal else ''}"
+
+
+def format_jail_hook(hook: Hook) -> str:
+    """Name a hook that runs before the master of a jail has started, without a private value."""
+    return hook.origin.key if hook.private else f"{hook.origin.key}: {hook.origin.value}"
+
+
+def format_jail_hook_failure(hook: Hook, event: log_events.HookFailed) -> str:
+    """Describe the failure of a hook that runs before the master of a jail has started."""
+    reason = event.problem or format_status(event.status)
+    return f"{format_jail_hook(hook)}: {reason}; {'stopping' if event.fatal else 'continuing'}"
 
 
 def _format_daemon_count(count: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from typing import get_args
 
 import pytest
@@ -1179,7 +1180,7 @@ def test_ready_when_another_master_holds_a_smart_daemon_does_not_wait_for_it():
 def test_stop_waits_for_all_and_ends_with_0(number):
     play = Play(config(daemon("a"), daemon("b"), hooks=(hook("as-user-atexit"),))).boot()
     done = play.step(SignalReceived(number))
-    assert done == [Log(ShutdownStarted(master.SIGNAL_NAMES[number], 2)), Broadcast(Stop())]
+    assert done == [Log(ShutdownStarted(signal.Signals(number).name, 2)), Broadcast(Stop())]
     assert play.state.phase == STOPPING
     assert play.down("b") == []
     assert acts(play.down("a")) == [RunHook(play.spec.hooks[0])]
