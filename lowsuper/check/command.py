@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import os
+from importlib.util import find_spec
+
+from lowsuper.check import facts as machine
+from lowsuper.check.devices import check_devices
+from lowsuper.check.facts import read_privileges
 from lowsuper.check.jail import find_jail_problems, find_network_problems, split_jailed
+from lowsuper.check.privileges import privilege_warnings
 from lowsuper.check.problems import find_problems
 from lowsuper.check.timing import timing_warnings
+from lowsuper.check.users import find_user_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
+from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -19,6 +28,11 @@ from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import stdio
+from lowsuper.linux.capabilities import find_unavailable
+from lowsuper.linux.mount import list_mounts
+from lowsuper.network.namespace import has_link
+from lowsuper.process.plan import build_environment
+from lowsuper.process.user import missing_caps_problem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -76,12 +90,6 @@ def read_and_check(
     args: Sequence[str], *, runs_commands: bool
 ) -> tuple[MasterSpec | None, Sequence[ConfigProblem]]:
     """Load and validate a configuration; return the possibly partial spec and all problems."""
-    import os
-
-    from lowsuper.check import facts as machine
-    from lowsuper.config.read.files import load_config
-    from lowsuper.process.plan import build_environment
-
     try:
         spec: MasterSpec | None = load_config(args, os.environ, runs_commands=runs_commands)
         problems = list(spec.notices if spec else ())
@@ -101,8 +109,6 @@ def read_and_check(
             found += _check_capabilities(spec)
         found += timing_warnings(spec)
         if any(daemon.devices for daemon in spec.daemons):
-            from lowsuper.check.devices import check_devices
-
             found = check_devices(spec, found)
         if spec.legions:
             found += _check_legion_support(spec)
@@ -123,10 +129,6 @@ def read_and_check(
 
 def _check_privileges(spec: MasterSpec, facts: RealFacts) -> list[ConfigProblem]:
     """Return warnings about settings that need privileges the current user lacks."""
-    import os
-
-    from lowsuper.check.facts import read_privileges
-    from lowsuper.check.privileges import privilege_warnings
 
     def check_writable(path: str) -> str:
         path = os.path.abspath(path)
@@ -151,9 +153,6 @@ def _add_no_daemon_error(
 
 def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
     """Return errors for configured capabilities that are unavailable on this host."""
-    from lowsuper.linux.capabilities import find_unavailable
-    from lowsuper.process.user import missing_caps_problem
-
     missing = find_unavailable(spec.caps or ())
     found = [missing_caps_problem(spec, missing)] if missing else []
     for daemon in spec.daemons:
@@ -198,22 +197,13 @@ def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
 
 def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigProblem]:
     """Check a configuration with a jail, both on the host and inside the jail's root."""
-    import os
-
     from lowsuper.check.jail import JailSystemFacts
-    from lowsuper.linux.mount import list_mounts
-    from lowsuper.process.plan import build_environment
 
     assert spec.jail is not None
     found = find_jail_problems(spec, os.path.exists, tuple(list_mounts()))
     if spec.jail.needs_network_setup or spec.jail.netns is not None:
-        from lowsuper.network.namespace import has_link
-
         found += find_network_problems(spec, os.path.exists, has_link, _can_import)
     if spec.jail.users is not None:
-        from lowsuper.check.facts import read_privileges
-        from lowsuper.check.users import find_user_problems
-
         found += find_user_problems(spec, read_privileges())
     outer, inner = split_jailed(spec)
     found += find_problems(outer, host_facts)
@@ -226,8 +216,6 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
 
 
 def _can_import(name: str) -> bool:
-    from importlib.util import find_spec
-
     return find_spec(name) is not None
 
 

@@ -6,6 +6,13 @@ configuration requires and formats the report.
 
 from __future__ import annotations
 
+import os
+import sys
+from textwrap import wrap
+
+from lowsuper.check import namespaces as spaces
+from lowsuper.check.command import read_and_check
+from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
@@ -165,8 +172,6 @@ def format_table(
 
 
 def _wrap(text: str, columns: int) -> list[str]:
-    from textwrap import wrap
-
     if columns < MIN_WRAP_WIDTH or not text:
         return [text]
     return wrap(text, columns, break_on_hyphens=False)
@@ -200,9 +205,6 @@ def all_ok(rows: Iterable[ReportRow], needs: Collection[str] | None) -> bool:
 
 def main(args: Sequence[str]) -> int:
     """Run `lowsuper doctor` with the arguments after the subcommand; return the exit code."""
-    import os
-    import sys
-
     options, rest = split_known(args, (HELP, OptionSpec("json")))
     if "help" in options:
         stdio.write(USAGE)
@@ -229,11 +231,6 @@ def main(args: Sequence[str]) -> int:
 
 def _check(args: Sequence[str]) -> MasterSpec | None:
     """Load a configuration and print its problems; return None if it has errors."""
-    import sys
-
-    from lowsuper.check.command import read_and_check
-    from lowsuper.config.advice.diagnostics import format_problem
-
     spec, problems = read_and_check(args, runs_commands=False)
     for problem in problems:
         sys.stderr.write(f"{format_problem(problem)}\n")
@@ -242,7 +239,6 @@ def _check(args: Sequence[str]) -> MasterSpec | None:
 
 def _run_probes(root: str) -> list[ReportRow]:
     from lowsuper.check import host, images, probes
-    from lowsuper.check import namespaces as spaces
 
     calls = [*probes.probe_syscalls(), probes.probe_inotify(), *probes.probe_spawn()]
     namespaces = [*spaces.probe_namespaces()]

@@ -6,6 +6,8 @@ Checks that exercise a kernel feature are in `check.probes`.
 from __future__ import annotations
 
 import os
+import resource
+from importlib.util import find_spec
 
 from lowsuper.check.facts import HostFacts
 from lowsuper.check.probes import DEGRADED, MISSING, OK, ReportRow, read_number
@@ -210,8 +212,6 @@ def _check_seccomp(status: dict[str, str]) -> ReportRow:
 
 def _check_limits() -> Iterator[ReportRow]:
     """Check the limits on open files and processes."""
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     observed = f"{_format_limit(soft)} soft, {_format_limit(hard)} hard"
     effect = "the master needs up to 5 file descriptors per daemon and may run out"
@@ -240,8 +240,6 @@ def _format_limit(number: int) -> str:
 
 def _find_process_limits() -> Iterator[tuple[str, int]]:
     """Yield the name and value of each process limit; -1 means unlimited."""
-    import resource
-
     yield "RLIMIT_NPROC", resource.getrlimit(resource.RLIMIT_NPROC)[0]
     yield "kernel.threads-max", read_number("/proc/sys/kernel/threads-max")
     mounts = {}
@@ -410,8 +408,6 @@ def _read_unit_settings(unit: str) -> dict[str, str]:
 
 
 def _check_modules() -> Iterator[ReportRow]:
-    from importlib.util import find_spec
-
     for name, (state, effect, advice) in _MODULES.items():
         if find_spec(name) is None:
             yield ReportRow(f"module {name}", state, "not installed", effect, advice)

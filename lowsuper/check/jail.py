@@ -11,11 +11,14 @@ import stat
 from errno import ENOENT
 
 from lowsuper.check import facts
+from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.linux import native, passwd
+from lowsuper.network.namespace import has_link
+from lowsuper.network.pasta_command import check_replacement, find_pasta
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import read_own_identity, resolve, resolve_identity, resolve_master
 
@@ -78,9 +81,6 @@ def validate_replacement(
     Raises:
         LowsuperError: The new jail could not be created.
     """
-    from lowsuper.check.mount_points import find_mount_problems
-    from lowsuper.network.namespace import has_link
-
     old, new = before.jail, after.jail
     if old is None or new is None or any(hook.phase in OUTER_PHASES for hook in after.hooks):
         return
@@ -93,8 +93,6 @@ def validate_replacement(
     if errors := [each for each in problems if each.is_error]:
         raise ConfigError(errors)
     if new.published:
-        from lowsuper.network.pasta_command import check_replacement
-
         check_replacement(old, new.published)
 
 
@@ -287,8 +285,6 @@ def find_network_problems(
         reason = "pyroute2 is required to create network interfaces, but is not installed"
         found.append(ConfigProblem(origins[LINK_OPTION], reason, "", "pip install pyroute2"))
     if spec.jail.published:
-        from lowsuper.network.pasta_command import find_pasta
-
         try:
             find_pasta(spec.jail.published, exists)
         except UnsupportedError as error:
@@ -321,8 +317,6 @@ def find_jail_problems(
         exists: Returns whether a path exists.
         mounts: The host's mount points.
     """
-    from lowsuper.check.mount_points import find_mount_problems
-
     jail = spec.jail
     assert jail is not None
     outer, _ = split_jailed(spec)

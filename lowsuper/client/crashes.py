@@ -6,7 +6,6 @@ Only the control protocol is used, so the master can be behind a forwarded socke
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from signal import (
     SIGABRT,
     SIGBUS,
@@ -22,7 +21,7 @@ from signal import (
 from time import monotonic
 
 from lowsuper.client.connection import ClientError, NoMasterError
-from lowsuper.core.base.errors import escape_output
+from lowsuper.core.base.errors import escape_output, suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

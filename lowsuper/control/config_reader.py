@@ -7,7 +7,6 @@ of each unchanged daemon. The master deserializes the result in batches between 
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from _io import BytesIO
 from _pickle import Unpickler, UnpicklingError, dumps
@@ -19,6 +18,7 @@ from lowsuper.core.reload.names import keep_names
 from lowsuper.linux import passwd, ports
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.primitives import _signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

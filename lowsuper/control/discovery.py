@@ -6,7 +6,6 @@ code.
 
 from __future__ import annotations
 
-import _socket
 import fcntl
 import os
 import stat
@@ -16,6 +15,7 @@ from time import monotonic, sleep
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

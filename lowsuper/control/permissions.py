@@ -19,9 +19,8 @@ from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from _socket import socket
-
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.primitives import _socket
     from lowsuper.process.plan import UserIdentity
 
 _GID = Struct("I")
@@ -105,7 +104,7 @@ def _resolve(spec: MasterSpec, key: str, principal: str) -> int:
         raise SpawnPlanError(error.problem.replace(origin=origin)) from None
 
 
-def identify(connected: socket, permissions: ControlPermissions) -> ClientIdentity:
+def identify(connected: _socket.socket, permissions: ControlPermissions) -> ClientIdentity:
     """Return the credentials and permitted commands of a socket's peer.
 
     Raises:

@@ -6,8 +6,6 @@ access a disk run as jobs, and `init.hotplug` takes over those that do not finis
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import os
 from select import POLLIN, poll
 from time import monotonic_ns
@@ -45,7 +43,9 @@ from lowsuper.init.steps import (
 from lowsuper.linux import proc
 from lowsuper.linux.devices import device_number
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.network.namespace import bring_up_loopback
+from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
@@ -257,8 +257,6 @@ def _execute_lazy(  # noqa: RET503  # ends in assert_never
 
             return _result_of(configure_link(link, waits=True))
         case ConfigureDns(servers=servers):
-            from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
-
             return f"wrote {update_name_servers(CONFIGURED, servers)}"
         case _:
             assert_never(action)

@@ -6,20 +6,25 @@ the completion of a shutdown. It receives shutdown requests and the wait statuse
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EAGAIN, EBADF, ENOTSOCK
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.core.base.serialize import to_plain
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reexec import watchdog_risk
 from lowsuper.core.spec.machine import HALT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.init.devices import open_buttons, open_watchdog
+from lowsuper.init.log_file import MEMORY_LOG, follow_mounts, log_settings, replace_unwritable_logs
 from lowsuper.init.startup import StartupMonitor
 from lowsuper.linux import unix
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
+from lowsuper.log.master import MasterLog
+from lowsuper.master.early import EarlyBootDaemons
 from lowsuper.master.shutdown import OrderedShutdown
 
 TYPE_CHECKING = False
@@ -31,7 +36,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.init.hotplug import HotplugManager
-    from lowsuper.master.early import EarlyBootDaemons
     from lowsuper.master.master import MasterProcess
 
 
@@ -122,8 +126,6 @@ class InitChannel:
 
     def save_state(self) -> SavedInit:
         """Return the state that `resume` needs after a re-exec."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         return {
             "fd": InheritedFd(self.fd),
             "machine": to_plain(self._machine),
@@ -136,7 +138,6 @@ class InitChannel:
     @classmethod
     def resume(cls, saved: SavedInit) -> InitChannel:
         """Restore the channel from saved state after a re-exec."""
-        from lowsuper.core.base.serialize import find_classes, from_plain
         from lowsuper.master.resume import MODULES
 
         channel = _socket.socket(fileno=saved["fd"])
@@ -200,8 +201,6 @@ class InitChannel:
             self._master.log_line("changes to [machine] take effect at the next boot")
         self._log_settings = {}
         if spec.logto or spec.logto2:
-            from lowsuper.init.log_file import MEMORY_LOG, log_settings, replace_unwritable_logs
-
             self._log_settings = log_settings(spec)
             if self._master is None:
                 spec = replace_unwritable_logs(spec, self._report_failure, waits=True)
@@ -211,8 +210,6 @@ class InitChannel:
 
     def _report_failure(self, line: str) -> None:
         """Write an error to the console before the log file is open; `attach` repeats it there."""
-        from lowsuper.log.master import MasterLog
-
         self.failures.append(line)
         log = MasterLog()
         log.put(line)
@@ -270,23 +267,17 @@ class InitChannel:
 
     def _on_mounts(self, changed: dict[str, DeviceStatus]) -> None:
         if (master := self._master) is not None and self._log_settings:
-            from lowsuper.init.log_file import follow_mounts
-
             wanted = master.spec.replace(**self._log_settings)
             master.context.attempt(lambda: follow_mounts(master, wanted, changed))
 
     def _send_buttons(self, machine: MachineSpec) -> None:
         """Pass the power button descriptors to lowsuper-init."""
-        from lowsuper.init.devices import open_buttons
-
         for fd in open_buttons() if machine.power_button in SHUTDOWN_MODES else ():
             self.send(BUTTON, SHUTDOWN_MODES[machine.power_button], fd=fd)
             os.close(fd)
 
     def _send_watchdog(self, machine: MachineSpec) -> None:
         """Pass the watchdog descriptor to lowsuper-init."""
-        from lowsuper.init.devices import open_watchdog
-
         if machine.watchdog is not None:
             fd, timeout = open_watchdog(machine.watchdog)
             self._watchdog = timeout
@@ -333,8 +324,6 @@ class InitChannel:
         elif op == RESUME:
             self.is_resumed = True
         elif op == EARLY:
-            from lowsuper.master.early import EarlyBootDaemons
-
             self.early = EarlyBootDaemons(value)
 
     # Exit statuses of adopted daemons; implements `ExitStatusSource`.

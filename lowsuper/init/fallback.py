@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.config.advice.diagnostics import format_error_lines
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
 from lowsuper.core.spec.machine import DEGRADED, FALLBACK
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -18,6 +19,7 @@ from lowsuper.init.boot import (
     retry_failed_steps,
 )
 from lowsuper.linux.devices import boot_record_path
+from lowsuper.master.config_loader import ConfigLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -93,9 +95,6 @@ def record_failed_start(arguments: Sequence[str], status: int, channel: InitChan
 
 
 def _list_errors(arguments: Sequence[str], channel: InitChannel) -> Sequence[str]:
-    from lowsuper.config.advice.diagnostics import format_error_lines
-    from lowsuper.master.config_loader import ConfigLoader
-
     try:
         require_daemons(ConfigLoader(list(arguments), "/", channel).read(is_reload=False))
     except LowsuperError as error:

@@ -13,6 +13,7 @@ from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
 from lowsuper.linux.loop import READ
 from lowsuper.master.devices import RETRY_DELAY, observe_link
+from lowsuper.network.netlink import TIMEOUT, configure, find_index
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,8 +30,6 @@ TIMER, RETRY_TIMER = "hotplug", "hotplug retry"
 
 def configure_link(link: NetworkLink, *, waits: bool) -> JobState:
     """Configure an interface, and record its index so that a replacement can be recognized."""
-    from lowsuper.network.netlink import TIMEOUT, configure, find_index
-
     index, job = 0, JobState(DONE, ", ".join((*link.addresses, *link.gateways)) or "up")
     try:
         index = find_index(link.name, TIMEOUT if waits else 0)

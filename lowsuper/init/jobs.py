@@ -6,7 +6,6 @@ Its state is a file in `DIRECTORY` with three lines: the fields of `JobState`.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import gc
 import os
 from zlib import crc32
@@ -18,6 +17,7 @@ from lowsuper.init.disk_plan import RUNNING, JobState
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import native, proc
 from lowsuper.linux.fork import set_name
+from lowsuper.linux.primitives import _signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

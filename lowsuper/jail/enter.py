@@ -16,19 +16,22 @@ See setns(2), pid_namespaces(7) and user_namespaces(7). setns(2) accepts a pidfd
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
 from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
+from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 from lowsuper.linux import mount, native, passwd, proc, procfs
 from lowsuper.linux.pidfd import has_exited, open_pidfd
+from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.spawn import wait_readable
+from lowsuper.process.terminal import monitor_command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -380,8 +383,6 @@ def _join_and_fork(
 ) -> None:
     import prctl
 
-    from lowsuper.process.terminal import monitor_command
-
     # Block all signals, because this process must survive to reap the command.
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
     native.close_all_but(0, 1, 2, channel_fd, target.pidfd, target.root_fd)
@@ -456,9 +457,6 @@ def _build_filter(dropped_caps: int) -> bytes:
     The target's own filter cannot be read without stopping it; see PTRACE_SECCOMP_GET_FILTER.
     A target with the default capabilities of an image is assumed to have its strict filter too.
     """
-    from lowsuper.core.base.capabilities import CAPABILITIES
-    from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
-
     caps = [number for number in range(len(CAPABILITIES)) if not dropped_caps >> number & 1]
     remaining = int(proc.status()["CapBnd"], 16) & ~dropped_caps
     policy = SECCOMP_DEFAULT

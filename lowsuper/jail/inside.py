@@ -9,7 +9,6 @@ could overwrite a program that the host runs. For the cgroup descriptor, see `ja
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import ESRCH
 from time import monotonic
@@ -19,12 +18,15 @@ from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
-from lowsuper.jail import root
+from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
 from lowsuper.linux import mount, native, passwd
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
+from lowsuper.network import namespace
+from lowsuper.process.listen import open_low_ports
 from lowsuper.process.spawn import HELPER, Spawner, wait_readable
 
 TYPE_CHECKING = False
@@ -125,8 +127,6 @@ def _enter_and_run(
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     if jail.net or jail.netns is not None:
-        from lowsuper.network import namespace
-
         namespace.join_netns(jail)
 
     _enter(spec, channel, outer_pidfd, joined, lambda: _run_hooks(spec, spawner, null_fd))
@@ -172,12 +172,8 @@ def _enter(
     userns_fd = next((each.fd for each in joined if each.kind == mount.NEWUSER), -1)
     others = [each for each in joined if each.fd != userns_fd]
     if others:
-        from lowsuper.jail import chroot
-
         chroot.join(others)
     if userns_fd >= 0 and not jail.net and any(each.listen for each in spec.daemons):
-        from lowsuper.process.listen import open_low_ports
-
         open_low_ports(spec.daemons)
     if jail.way == NAMESPACE:
         root.enter(
@@ -191,8 +187,6 @@ def _enter(
             _die_with(outer_pidfd)  # the change of user cleared the death signal
             os.close(userns_fd)
     else:
-        from lowsuper.jail import chroot
-
         chroot.enter(jail, on_created, hold_lock, before_chroot)
     os.close(outer_pidfd)
 

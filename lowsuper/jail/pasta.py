@@ -6,7 +6,6 @@ nothing on the host and is killed when the outer process exits, so there is noth
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 
 from lowsuper.core.base.errors import LowsuperError
@@ -18,6 +17,7 @@ from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _signal
 from lowsuper.network.pasta_command import build_command
 
 TYPE_CHECKING = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import ENOMEM
 
@@ -12,6 +11,7 @@ from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import JailExited
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.pinning import pin_modules
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _socket
 import os
 import sys
 from errno import EAGAIN, EPIPE
@@ -14,7 +13,9 @@ from lowsuper.core.report.log_events import StartFailed
 from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, encode_config
 from lowsuper.linux import native, passwd
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import ChildProcess
@@ -85,8 +86,6 @@ class AgentProcess:
 
     def save_state(self) -> SavedAgent | None:
         """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         if self._run is None:
             return None
         channel = -1 if self._channel is None else self._channel.fileno()

@@ -9,7 +9,6 @@ If a restriction is unsupported or requires root, the agent runs without it and 
 
 from __future__ import annotations
 
-import contextlib
 import os
 import resource
 import sys
@@ -19,7 +18,7 @@ from signal import SIGKILL
 import prctl
 
 from lowsuper.core.base import bpf
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.syscalls import ARM, MACHINES, syscall_numbers
 from lowsuper.linux import capabilities, native
 
@@ -106,14 +105,14 @@ def _allow_if(number: int, argument: int, mask: int, expected: int) -> list[bpf.
 
 def _load_unwinder() -> None:
     """Preload libgcc: glibc needs it for pthread_exit(3) and aborts if it cannot load it then."""
-    with contextlib.suppress(OSError):  # other C libraries do not use it
+    with suppress(OSError):  # other C libraries do not use it
         native.ffi.dlopen("libgcc_s.so.1", os.RTLD_NOW | os.RTLD_NODELETE)
 
 
 def _find_last_fd() -> int:
     last = 2
     for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # listdir's own descriptor is already closed
+        with suppress(OSError):  # listdir's own descriptor is already closed
             os.fstat(int(name))
             last = max(last, int(name))
     return last

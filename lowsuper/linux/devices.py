@@ -5,7 +5,6 @@ No function here reads from a disk other than the root file system, because that
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import ENOBUFS, ENODEV
 from fcntl import ioctl
@@ -14,6 +13,7 @@ from struct import Struct
 
 from lowsuper.linux import proc
 from lowsuper.linux.netlink import NETLINK
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import _socket
 from struct import Struct
+
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -6,6 +6,7 @@ Unlike a PID, a pidfd keeps referring to the same process after the PID is reuse
 from __future__ import annotations
 
 import os
+import select
 from errno import ECHILD, EINVAL, ENOSYS, EPERM, ESRCH
 
 from lowsuper.core.base.errors import KernelError
@@ -129,8 +130,6 @@ def signal_non_child(pidfd: int, signal: int, *, group: bool = True) -> bool:
 
 def has_exited(pidfd: int) -> bool:
     """Return whether a process has exited, even if it has not been reaped."""
-    import select  # already loaded by the event loop
-
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(0))

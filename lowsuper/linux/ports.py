@@ -7,11 +7,11 @@ ephemeral port. See inet_csk_get_port() in Linux.
 
 from __future__ import annotations
 
-import _socket
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import move_high
+from lowsuper.linux.primitives import _socket
 
 _reserved: dict[tuple[str, str], int] = {}  # the sockets stay open until this process exits
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import time
 from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
+from fcntl import ioctl
 from select import POLLIN, poll
 
 from lowsuper.core.base.errors import KernelError
@@ -332,8 +333,6 @@ def translate_pid(inner_pid: int, init_pid: int) -> int:
 
 def _translate_by_ioctl(namespace_fd: int, inner_pid: int) -> int:
     """Translate a PID with the nsfs ioctls; return 0 if it is only a thread ID."""
-    from fcntl import ioctl
-
     pid = ioctl(namespace_fd, _NS_GET_PID_FROM_PIDNS, inner_pid)
     return pid if ioctl(namespace_fd, _NS_GET_TGID_FROM_PIDNS, inner_pid) == pid else 0
 

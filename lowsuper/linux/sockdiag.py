@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EADDRNOTAVAIL
 from struct import Struct
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.netlink import ACK, DUMP, read_attributes
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from select import POLLOUT, poll
 
 from lowsuper.core.base.errors import KernelError
 
@@ -22,8 +23,6 @@ def write(text: str, fd: int = 1) -> None:
         try:
             data = data[os.write(fd, data) :]
         except BlockingIOError:
-            from select import POLLOUT, poll
-
             poller = poll()
             poller.register(fd, POLLOUT)
             poller.poll()

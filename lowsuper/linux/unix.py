@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from _socket import SCM_RIGHTS, SO_PEERCRED, SOL_SOCKET
 from struct import Struct
+
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from _socket import socket
     from collections.abc import Iterable
 
 _FD = Struct("i")
@@ -27,7 +27,7 @@ def decode_fields(message: bytes) -> list[str]:
 def pack_fds(fds: Iterable[int]) -> list[tuple[int, int, bytes]]:
     """Return the ancillary data that passes descriptors with sendmsg(2)."""
     data = b"".join(map(_FD.pack, fds))
-    return [(SOL_SOCKET, SCM_RIGHTS, data)] if data else []
+    return [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, data)] if data else []
 
 
 def unpack_fds(ancillary: Iterable[tuple[int, int, bytes]]) -> list[int]:
@@ -35,15 +35,17 @@ def unpack_fds(ancillary: Iterable[tuple[int, int, bytes]]) -> list[int]:
     return [
         fd
         for level, kind, data in ancillary
-        if (level, kind) == (SOL_SOCKET, SCM_RIGHTS)
+        if (level, kind) == (_socket.SOL_SOCKET, _socket.SCM_RIGHTS)
         for (fd,) in _FD.iter_unpack(data[: len(data) - len(data) % _FD.size])
     ]
 
 
-def peer_credentials(connection: socket) -> tuple[int, int, int]:
+def peer_credentials(connection: _socket.socket) -> tuple[int, int, int]:
     """Return the PID, UID and GID that the peer had when it called connect(2) or listen(2).
 
     The PID is 0 if the peer is not visible in this PID namespace.
     """
-    pid, uid, gid = _UCRED.unpack(connection.getsockopt(SOL_SOCKET, SO_PEERCRED, _UCRED.size))
+    pid, uid, gid = _UCRED.unpack(
+        connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _UCRED.size)
+    )
     return pid, uid, gid

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 from time import monotonic
 
 from lowsuper.linux.native import lib
+from lowsuper.linux.primitives import _signal
 
 TIMEOUT = 30.0
 """Seconds without progress after which the remaining output is dropped."""

@@ -11,7 +11,6 @@ directory. Each side checks the other's credentials.
 
 from __future__ import annotations
 
-import _socket
 import os
 import stat
 import time
@@ -24,6 +23,7 @@ from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
+from lowsuper.linux.primitives import _socket
 from lowsuper.log.drain import count_unread
 from lowsuper.log.streams import (
     MASTER,

@@ -12,8 +12,6 @@ preserves message boundaries.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import os
 import stat
 from errno import EAGAIN
@@ -25,6 +23,7 @@ from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable

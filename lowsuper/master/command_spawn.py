@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.spec.lifecycle import ON_FAILURE, parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget

@@ -49,7 +49,6 @@ from lowsuper.process.plan import change_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import _socket
     from collections.abc import Callable
     from typing import Never
 
@@ -64,6 +63,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.inside import MasterRunner
     from lowsuper.jail.lifecycle import Action, Event
     from lowsuper.jail.setns import NamespaceClient
+    from lowsuper.linux.primitives import _socket
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
     from lowsuper.master.jail_network import JailNetwork

@@ -19,7 +19,7 @@ import os
 
 import lowsuper
 from lowsuper.control.instance_lock import InstanceLock
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
 from lowsuper.linux.loop import format_traceback
@@ -147,7 +147,7 @@ class MasterRestorer:
         base = snapshot.spec.chdir or snapshot.saved["start"]
         original = os.path.normpath(os.path.join(base, path))
         if original not in self._watched:
-            with contextlib.suppress(OSError):  # the working directory was removed
+            with suppress(OSError):  # the working directory was removed
                 return os.path.abspath(path)
         return original
 

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import _socket
-import contextlib
 import os
 from time import monotonic_ns, time_ns
 
 import lowsuper
 from lowsuper.core import events
 from lowsuper.core.base import serialize
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.daemon import states
 from lowsuper.core.master import states as master_states
 from lowsuper.core.reexec import ReexecSnapshot
 from lowsuper.core.spec import command, hook, jail, legion, machine, model, values
 from lowsuper.linux import passwd
 from lowsuper.linux.inherited_fds import set_inheritable
+from lowsuper.linux.primitives import _socket
 from lowsuper.master import state_file
 from lowsuper.master.main_loop import MainLoop
 from lowsuper.master.reexec import DRY_RUN_SUCCESS
@@ -136,7 +135,7 @@ def _open_placeholders(saved: SavedState) -> None:
     for fd in saved["fds"]:
         os.dup2(socket_fd, fd)
     for fd, path in directories.items():
-        with contextlib.suppress(OSError):  # `restore` fails if it needs the directory
+        with suppress(OSError):  # `restore` fails if it needs the directory
             directory_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
             os.dup2(directory_fd, fd)
             os.close(directory_fd)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 
 import lowsuper
-from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.linux import listener, native
 from lowsuper.linux.native import lib
@@ -80,7 +79,7 @@ def _upgrade_to_2(fields: dict[str, Any]) -> None:
         path = rest.rpartition(" ")[0]
         directory_fd = -1
         if kind == "unix":
-            with contextlib.suppress(KernelError):  # the socket file is then never removed
+            with suppress(KernelError):  # the socket file is then never removed
                 directory_fd = listener.open_socket_directory(path.rpartition("/")[0] or "/")[0]
         listeners[key] = [fd, directory_fd, *file]
 

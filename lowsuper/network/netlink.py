@@ -6,7 +6,6 @@ memory for an appliance.
 
 from __future__ import annotations
 
-import _socket
 import select
 from errno import EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV
 from struct import Struct
@@ -14,6 +13,7 @@ from time import monotonic
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

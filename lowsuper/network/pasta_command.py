@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EADDRINUSE, EADDRNOTAVAIL
 
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.spec import publish
 from lowsuper.linux import proc
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.cgroup import paths
+from lowsuper.cgroup.foreign import open_leaf
 from lowsuper.core.base.signals import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import proc, procfs
@@ -75,8 +76,6 @@ class KillDomainFinder:
         for other in wanted:
             if not other or other in seen_paths:
                 continue
-            from lowsuper.cgroup.foreign import open_leaf
-
             leaf = open_leaf(other)
             if leaf is None:
                 continue

@@ -15,6 +15,7 @@ from lowsuper.core.spec.identity import (
     ProcessInfo,
     is_same_process,
 )
+from lowsuper.process.script import find_script
 
 
 class DaemonRecord(Record):
@@ -183,8 +184,6 @@ def _find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str
 
 
 def _runs_script(process: ProcessInfo, program: ExpectedProgram) -> bool:
-    from lowsuper.process.script import find_script  # imported late: rarely needed
-
     script = find_script(process.argv, program.interpreter)
     return bool(script) and script in (program.script, program.script_path)
 

@@ -10,7 +10,6 @@ Without sock_diag(7), every listener is accepted.
 
 from __future__ import annotations
 
-import _socket
 import os
 import stat
 from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT
@@ -19,6 +18,7 @@ from time import monotonic_ns
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import procfs, sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.namespaces import current_directory, host_path, resolve
 
 TYPE_CHECKING = False

@@ -6,8 +6,6 @@ neither itself. The worker acknowledges every request, after any verdict that th
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import marshal
 import os
 from select import select
@@ -15,6 +13,7 @@ from time import monotonic
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.fork import die_with
+from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.streams import read_ring
 from lowsuper.log.tail import open_file
 from lowsuper.process.worker import MAX_MESSAGE

@@ -6,7 +6,6 @@ from where it ended when the daemon was started. `probes.matcher` does the match
 
 from __future__ import annotations
 
-import _socket
 import marshal
 import os
 from functools import partial
@@ -14,6 +13,7 @@ from functools import partial
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
+from lowsuper.linux.primitives import _socket
 from lowsuper.log.streams import read_ring, uses_logger
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
 from lowsuper.process.worker import Worker, fork

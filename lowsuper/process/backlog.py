@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import _socket
-from contextlib import closing, suppress
+from contextlib import closing
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.linux import sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False

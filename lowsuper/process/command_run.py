@@ -11,6 +11,7 @@ import os
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
+from lowsuper.process.credentials import mount_credentials
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NAMESPACES, SHIM, SpawnPlan
 from lowsuper.process.spawn import ChildProcess, send_survive
@@ -99,8 +100,6 @@ class CommandRun:
             plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
         plan, mount_fd = view.join_mounts(plan), -1
         if plan.credentials:
-            from lowsuper.process.credentials import mount_credentials
-
             plan, mount_fd = mount_credentials(plan, view.pid)
         try:
             return plan, view.call_inside(view.shared, lambda: self._context.spawner.spawn(plan))

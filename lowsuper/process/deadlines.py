@@ -14,6 +14,7 @@ from errno import ECONNRESET, ENOENT, ENOSPC, ETIMEDOUT
 from time import monotonic_ns
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.process.guard import (
     MAX_DOMAINS,
@@ -70,8 +71,6 @@ class CgroupKillDeadline:
 
     def save_state(self) -> SavedFence:
         """Return the arguments for `resume` after a re-exec."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         kill_fd = InheritedFd(self.kill_fd)
         return self.id, self.name, int(self.survives), self.until, int(self.published), kill_fd
 

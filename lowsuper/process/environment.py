@@ -11,6 +11,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import HookFinished
+from lowsuper.core.spec.hook import SetVariable
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.process.plan import (
     Environment,
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedEnvironment
-    from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+    from lowsuper.core.spec.hook import ChangeDirectory
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
 
@@ -101,8 +102,6 @@ class ExecContext:
 
     def apply_hook(self, action: ChangeDirectory | SetVariable) -> HookFinished:
         """Run a hook that sets a variable or changes directory, and return its result."""
-        from lowsuper.core.spec.hook import SetVariable
-
         if isinstance(action, SetVariable):
             self._hook_variables[action.change.name] = action.change
             self.environment = change_environment(self.environment, (action.change,))

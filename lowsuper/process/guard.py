@@ -7,6 +7,7 @@ socket.
 from __future__ import annotations
 
 import os
+import select
 from errno import EAGAIN, ECONNRESET
 
 from lowsuper.core.base.errors import KernelError
@@ -204,8 +205,6 @@ def publish_deadline(kill_fd: int, deadline: Ns) -> bool:
 
 def wait_writable(fd: int, timeout_ms: int) -> bool:
     """Wait until `fd` is writable; return False on timeout."""
-    import select  # already loaded by the event loop
-
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
     return bool(poll.poll(timeout_ms))

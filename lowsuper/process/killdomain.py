@@ -19,6 +19,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedErr
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pidfd as process
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.guard import GuardProcess, start_guard
@@ -110,8 +111,6 @@ class KillDomainManager:
 
     def save_state(self) -> SavedKillDomainManager:
         """Return the state for `resume` after a re-exec."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         tree, guard = self._tree, self._guard
         return {
             "tried": self._tried,

@@ -7,6 +7,7 @@ afterwards.
 from __future__ import annotations
 
 import os
+import resource
 from errno import EMFILE
 
 from lowsuper.core.base.errors import KernelError
@@ -117,8 +118,6 @@ class FdReserve:
 
     def __init__(self) -> None:
         """Read RLIMIT_NOFILE, which the master has already raised as far as possible."""
-        import resource
-
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._limit = 1 << 30 if limit < 0 else limit
         self._min_free = min(RESERVED_FDS, self._limit // 4) + FDS_PER_START

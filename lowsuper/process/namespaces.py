@@ -6,11 +6,12 @@ duration of one call, which is safe because the master is single-threaded.
 
 from __future__ import annotations
 
-import _socket
 import os
 
 from lowsuper.linux import mount
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.plan import NAMESPACES
+from lowsuper.process.private_mounts import join_mounts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,8 +50,6 @@ class NamespaceView:
         """Return the plan for a command that must see the daemon's private /tmp."""
         if not self.has_tmp:
             return plan
-        from lowsuper.process.private_mounts import join_mounts
-
         return join_mounts(plan, self.pid)
 
     def open_socket(self, family: int, kind: int, protocol: int = 0) -> _socket.socket:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from stat import S_ISREG
 
+from lowsuper.core.spec.command import static_argv
 from lowsuper.core.spec.identity import NO_SCRIPT, ExpectedProgram
 from lowsuper.linux.procfs import (
     ELF,
@@ -15,6 +16,7 @@ from lowsuper.linux.procfs import (
     READ,
     decode,
 )
+from lowsuper.process.script import find_script, needs_script
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,8 +40,6 @@ def look_up_program(
         None if the program is missing or cannot be determined statically. The result's `script` is
         NO_SCRIPT for an interpreter whose script is unknown.
     """
-    from lowsuper.core.spec.command import static_argv
-
     argv = static_argv(command)
     command_path = ""
     for _ in range(MAX_INTERPRETERS + 1):
@@ -150,8 +150,6 @@ def _describe_binary(
         argv: Its command line, with "" for words that need shell expansion.
         directory: The working directory.
     """
-    from lowsuper.process.script import find_script, needs_script
-
     try:
         status = os.stat(file)
     except OSError:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import resource
+
 from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False
@@ -15,8 +17,6 @@ def merge_limits(
     inherited: Iterable[SpawnLimit], configured: Iterable[ResourceLimit]
 ) -> tuple[SpawnLimit, ...]:
     """Merge a daemon's resource limits into the defaults. The last one per resource wins."""
-    import resource  # already loaded at master start-up
-
     limits = {limit.resource: limit for limit in inherited}
     for limit in configured:
         number: int = getattr(resource, f"RLIMIT_{limit.resource.upper()}")

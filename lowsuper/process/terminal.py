@@ -15,12 +15,12 @@ See credentials(7), tcsetpgrp(3) and termios(3).
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import os
+import termios
 from select import POLLIN, poll
 
 from lowsuper.linux import native
+from lowsuper.linux.primitives import _signal, _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -309,8 +309,6 @@ class TerminalJob:
         return True
 
     def _read_modes(self) -> list[int | list[bytes | int]] | None:
-        import termios
-
         try:
             return termios.tcgetattr(0)
         except termios.error:
@@ -318,8 +316,6 @@ class TerminalJob:
 
     def _restore_modes(self) -> None:
         """Restore the terminal settings after the command was killed."""
-        import termios
-
         if self._modes is not None:
             try:
                 termios.tcsetattr(0, termios.TCSADRAIN, self._modes)

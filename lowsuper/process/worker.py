@@ -7,7 +7,6 @@ master and is killed when the master exits. The master reaps it like any other c
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EAGAIN, ECHILD
 
@@ -16,6 +15,7 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native, pidfd
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.daemon_run import UNKNOWN_STATUS
 from lowsuper.process.spawn import ChildProcess, wait_readable
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.launch import LaunchError
+from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote.agent import identify_namespace
 from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
 from lowsuper.pytest_remote.forwards import EphemeralPortError, Forwards

@@ -6,9 +6,9 @@ import os
 import stat
 import tarfile
 import tempfile
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote.ssh import MachineError
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ import shutil
 import socket
 import subprocess
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import IO, Any, Literal
 
 from lowsuper.client.launch import LaunchError
+from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote import agent
 
 OPTIONS = (

@@ -8,14 +8,13 @@ program sends nothing. When it exits or closes its socket, all daemons are stopp
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import os
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.session.channel import RunnerChannel
 from lowsuper.session.front import CommandRunner
 from lowsuper.session.resources import make_world_writable

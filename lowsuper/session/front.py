@@ -7,8 +7,6 @@ subreaper, or PID 1 of a container, and reaps orphans. `session.state_machine` m
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
-import _socket
 import os
 import sys
 from select import POLLIN, poll
@@ -19,6 +17,7 @@ from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.linux import mount, native, pidfd, unix
 from lowsuper.linux.loop import READ, EventLoop
+from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.process.spawn import HELPER, wait_readable
 from lowsuper.process.terminal import TerminalJob, list_children, monitor_command
 from lowsuper.session import state_machine

@@ -7,11 +7,11 @@ belongs to the network namespace, and the kernel releases it when its last holde
 
 from __future__ import annotations
 
-import _socket
 import os
 
 from lowsuper.config.daemon.ports import DEFAULT
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.primitives import _socket
 
 ADDRESS_PLACEHOLDER, DIRECTORY_PLACEHOLDER = "run-address", "run-dir"
 MAX_ATTEMPTS = 100

@@ -19,6 +19,8 @@ its secret annually.
 from __future__ import annotations
 
 import os
+import warnings
+from importlib import import_module
 
 from lowsuper.config.instance.ciphers import SUITES
 from lowsuper.core.base.errors import UnsupportedError
@@ -208,8 +210,6 @@ class _UwsgiCipher:
 
 def _import_decrepit(name: str) -> object:
     """Import a module of deprecated ciphers; return None if `cryptography` predates it."""
-    from importlib import import_module
-
     try:
         return import_module(f"cryptography.hazmat.decrepit.ciphers.{name}")
     except ModuleNotFoundError:
@@ -222,8 +222,6 @@ def _find_class(name: str, *modules: object) -> Any:  # noqa: ANN401  # no commo
     Newer versions of `cryptography` move deprecated ciphers to `decrepit`. Older versions warn
     about them without offering that location, so warnings are suppressed.
     """
-    import warnings
-
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         for module in modules:
