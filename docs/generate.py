@@ -13,7 +13,7 @@ an entry in one of the section 5 manual pages:
 
 This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
 and exports the entries as plain text for `lowsuper help`. The tests check each example, and each
-default written in bold, against the parser.
+default written in bold, against the parser. It also adds new requests to the protocol's schema.
 
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
@@ -37,11 +37,13 @@ from lowsuper.config.instance import (
     machine,
     options,
 )
+from lowsuper.core.verbs import REQUESTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 PAGES = sorted(ROOT.glob("docs/*.5.rst"))
+SCHEMA_FILE = ROOT / "lowsuper/schema/control-1.json"
 INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
 HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
@@ -150,6 +152,14 @@ def format_help(entry: Entry) -> Iterator[str]:
     yield f"{INDENT}See {entry.page}(5)."
 
 
+def update_schema() -> str:
+    """Return the schema of the control protocol, with any new requests appended."""
+    schema = json.loads(SCHEMA_FILE.read_text(encoding="utf-8"))
+    names = schema["$defs"]["request"]["properties"]["do"]["enum"]
+    names += [name for name in REQUESTS if name not in names]
+    return json.dumps(schema, indent=1) + "\n"
+
+
 def generate() -> dict[Path, str]:
     """Return the up-to-date contents of every file that this script maintains."""
     pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
@@ -163,7 +173,12 @@ def generate() -> dict[Path, str]:
         "comment": "Generated from docs/*.5.rst by docs/generate.py. Do not edit.",
         "entries": [{"names": each.names, "lines": [*format_help(each)]} for each in entries],
     }
-    return {**pages, INDEX_PAGE: index, HELP_FILE: json.dumps(help_data, indent=1) + "\n"}
+    return {
+        **pages,
+        INDEX_PAGE: index,
+        HELP_FILE: json.dumps(help_data, indent=1) + "\n",
+        SCHEMA_FILE: update_schema(),
+    }
 
 
 def main() -> int:

@@ -5,10 +5,10 @@ As in uWSGI, the command-line options of a master are configuration options.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
-import lowsuper
 from lowsuper import importer
 from lowsuper.core.base.errors import (
     EXIT_INTERNAL_ERROR,
@@ -27,49 +27,17 @@ if TYPE_CHECKING:
     from lowsuper.master.start import ControllerChannel
 
 
-USAGE = """\
-usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
-       lowsuper [run] --OPTION [VALUE]...
-       lowsuper run [FILE.ini] [--timeout TIME] [--strict] [--quiet] [--keep-logs DIR] -- COMMAND...
-       lowsuper check FILE.ini [--json] [--exec]
-       lowsuper SUBCOMMAND [NAME]... [-n INSTANCE] [--OPTION]...
-       lowsuper enter [--user NAME] FILE|NAME|PID [-- COMMAND...]
-       lowsuper doctor [FILE.ini] [--json]
-       lowsuper boot [FILE.ini]
-       lowsuper image pull|list|prune [REFERENCE]...
-       lowsuper convert FILE
-       lowsuper example [NAME]
-       lowsuper help [KEY|OPTION|SUBCOMMAND]
-       lowsuper --version | --help
-
-A process supervisor: starts, restarts and stops the daemons of a uWSGI-style configuration.
-
-  run      supervise the daemons in the foreground (default); with COMMAND, run it once
-           they are ready, then stop them and exit with its status
-  check    validate a configuration without starting anything
-  enter    run a shell or a command in a jail
-  doctor   test which features this host supports, and suggest fixes
-  boot     bring up and supervise a whole system (started by lowsuper-init)
-  image    fetch, list and delete OCI images
-  convert  convert a uWSGI, supervisord, Compose or systemd file, or a Procfile
-  example  list the example configurations, or print one
-
-Subcommands for a running supervisor (the master); see lowsuper SUBCOMMAND --help:
-  status list why logs events tree plot legion wait is-active is-ready is-failed
-  start stop restart try-restart signal reset-failed adopt
-  reload diff apply reexec shutdown instances completion
-  poweroff reboot halt kexec (only if lowsuper-init is PID 1)
-
-Every configuration option can also be given on the command line:
-  lowsuper --attach-daemon "memcached -p 11311 -u nobody"
-
-Signals: SIGTERM or SIGINT shuts down gracefully, and a second one kills the daemons.
-SIGHUP reloads the configuration. SIGUSR1 logs the current state.
-Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a hook failed;
-78 if the configuration is invalid; 125 if lowsuper itself failed.
-
-See lowsuper(8) and lowsuper.conf(5).
-"""
+_MODULES = {
+    "check": "check.command",
+    "doctor": "check.doctor",
+    "enter": "jail.enter_command",
+    "convert": "convert.command",
+    "image": "image.command",
+    "example": "commands.example",
+}
+"""The modules of the subcommands that need no master. For the others, see `core.verbs`."""
+_GC_THRESHOLD = 50_000  # more objects than importing the client allocates
+_NEWER_SUBCOMMANDS = ("convert", "image", "example", "plot")  # see `_is_shadowed_by_file`
 
 
 def _undo_locale_coercion() -> None:
@@ -137,76 +105,39 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
         return EXIT_INTERNAL_ERROR
 
 
-def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one case each
+def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
     match args:
         case ["help", arg, *_] if arg not in ("--help", "-h"):
-            from lowsuper.commands import help as entry
-
-            return entry.main(args[1:])
+            return _call("commands.help", args[1:])
         case [] if _is_configured_by_environment():
             return _start(args)
-        case [] | ["--help" | "-h" | "help", *_]:
-            _write(USAGE, 1 if args else 2)
-            return 0 if args else 2
-        case ["--version" | "version", *_]:
-            _write(f"lowsuper {lowsuper.__version__}\n")
-            return 0
-        case ["check", *rest]:
-            from lowsuper.check.command import main as check
-
-            return check(rest)
-        case ["doctor", *rest]:
-            from lowsuper.check import doctor
-
-            return doctor.main(rest)
-        case ["enter", *rest]:
-            from lowsuper.jail import enter_command
-
-            return enter_command.main(rest)
+        case [] | ["--help" | "-h" | "help" | "--version" | "version", *_]:
+            return _call("commands.usage", args)
         case ["boot", *rest]:
-            from lowsuper.init.command import main as boot
-
-            return boot(rest, _serve)
+            return _call("init.command", rest, _serve)
         case ["run", *rest] if "--" in rest or rest[:1] in (["--help"], ["-h"]):
-            from lowsuper.session.command import main as run
-
-            return run(rest, _serve)
-        case ["convert", *rest] if not _is_shadowed_by_file(args[0]):
-            from lowsuper.convert.command import main as convert
-
-            return convert(rest)
-        case ["image", *rest] if not _is_shadowed_by_file(args[0]):
-            from lowsuper.image.command import main as image
-
-            return image(rest)
-        case ["example", *rest] if not _is_shadowed_by_file(args[0]):
-            from lowsuper.commands import example
-
-            return example.main(rest)
-        case ["plot", *_] if _is_shadowed_by_file(args[0]):
+            return _call("session.command", rest, _serve)
+        case [name, *_] if name in _NEWER_SUBCOMMANDS and _is_shadowed_by_file(name):
             return _start(args)
+        case [name, *rest] if name in _MODULES:
+            return _call(_MODULES[name], rest)
         case _:
             return _control_or_start(args)
 
 
-def _write(text: str, fd: int = 1) -> None:
-    from lowsuper.linux.stdio import write
-
-    write(text, fd)
+def _call(module: str, *arguments: object) -> int:
+    """Import the module of a subcommand, and call its `main` function."""
+    code: int = __import__(f"lowsuper.{module}", fromlist=["main"]).main(*arguments)
+    return code
 
 
 def _is_configured_by_environment() -> bool:
     """Return whether an environment variable such as UWSGI_INI specifies a file or daemon."""
     if not any(name.startswith(("UWSGI_", "LOWSUPER_")) for name in os.environ):
         return False
-    from lowsuper.config.instance import options
-    from lowsuper.config.read import arguments
-    from lowsuper.config.read import ini as text
+    from lowsuper.config.read.arguments import names_file_or_daemon
 
-    for option in arguments.parse_environment(os.environ):
-        if option.name in text.FORMATS or options.is_daemon(option.name):
-            return True
-    return False
+    return names_file_or_daemon(os.environ)
 
 
 def _is_shadowed_by_file(subcommand: str) -> bool:
@@ -234,14 +165,25 @@ def _control_or_start(args: list[str]) -> int:
                     "run: missing -- before the command; usage: lowsuper run FILE -- COMMAND"
                 )
             raise
-    # File names usually contain a dot or a slash, so a normal start avoids this import.
-    if any(arg.replace("-", "").isalpha() and not arg.startswith("-") for arg in args):
+    if _may_contain_subcommand(args):
+        gc.set_threshold(_GC_THRESHOLD)
         from lowsuper.commands.main import main as control
 
         code = control(args)
         if code is not None:
             return code
     return _start(args)
+
+
+def _may_contain_subcommand(args: list[str]) -> bool:
+    """Return False for most command lines of a master, which then never loads the client."""
+    # File names usually contain a dot or a slash.
+    words = [arg for arg in args if arg.replace("-", "").isalpha() and not arg.startswith("-")]
+    if not words:
+        return False
+    from lowsuper.core.verbs import SUBCOMMANDS
+
+    return args[0] in words or not SUBCOMMANDS.keys().isdisjoint(words)
 
 
 def _lacks_dashes(args: list[str], error: ConfigError) -> bool:

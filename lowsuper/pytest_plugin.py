@@ -9,8 +9,11 @@ from __future__ import annotations
 import sys
 import warnings
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
+
+import lowsuper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -117,10 +120,6 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
     With session scope, the file is read from pytest's root directory. Otherwise the search starts
     in the test's directory and continues upwards. See lowsuper-python(7).
     """
-    from pathlib import Path
-
-    import lowsuper
-
     config = request.config
     directory = config.rootpath
     if request.scope != "session":
@@ -206,12 +205,11 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 def _describe_daemons() -> Iterator[tuple[str, str]]:
     """Yield report sections with the output, history and restart decision of each daemon."""
     for master in _list_masters():
-        from lowsuper.client.connection import ClientError
         from lowsuper.core.base.errors import escape_output
 
         for name, text in master.describe(LINES).items():
             yield f"Daemon {name}", text
-        with suppress(ClientError, OSError), master.open_another() as connection:
+        with suppress(lowsuper.ClientError, OSError), master.open_another() as connection:
             for name in connection.status():
                 why = connection.why(name)
                 lines = [*(each["line"] for each in why.history), why.failure, why.decision]

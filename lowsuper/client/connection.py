@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from errno import EACCES, ECONNREFUSED, ECONNRESET, ENOENT, EPERM, EPIPE
+from select import POLLIN, poll
 from time import monotonic
 
+from lowsuper.control import discovery
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import unix
@@ -69,8 +71,6 @@ class ControlConnection:
 
     def __init__(self, path: str, name: str, deadline: float | None) -> None:
         """Connect to the socket. See `Client` for the arguments and exceptions."""
-        from lowsuper.control import discovery
-
         self._buffer = b""
         self._is_last = False  # true once no further request may be sent
         self._timeout: float | None = None
@@ -150,8 +150,6 @@ class ControlConnection:
 
     def wait_readable(self, timeout: float) -> bool:
         """Return whether the socket becomes readable within `timeout` seconds."""
-        from select import POLLIN, poll
-
         poller = poll()
         poller.register(self.socket, POLLIN)
         return bool(poller.poll(max(0.0, timeout) * 1000))

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import contextmanager
+from shlex import join
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client
@@ -302,8 +303,6 @@ def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
     elif hasattr(value, "items"):
         texts = [f"{inner}={each}" for inner, each in value.items()]
     elif key in COMMAND_KEYS:
-        from shlex import join
-
         texts = [join(value)]
     else:
         texts = list(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from select import POLLIN, poll
 from time import monotonic
 
 from lowsuper.client.connection import ClientError, ControlConnection, WaitTimeoutError
@@ -549,8 +550,6 @@ def _read_events(connection: Client, events: Iterator[Fields]) -> Iterator[Field
 
 def _wait_for_exit(pidfd: int) -> None:
     """Wait a limited time for the master to exit after it has closed the connection."""
-    from select import POLLIN, poll
-
     poller = poll()
     poller.register(pidfd, POLLIN)
     poller.poll(TIMEOUT * 1000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from select import POLLIN, poll
 from time import monotonic
 
 from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
@@ -169,8 +170,6 @@ class _EventWaiter:
 
     def _subscribe(self) -> None:
         """Open a second connection for the events."""
-        from select import POLLIN, poll
-
         self._events = self._master.open_another()
         try:
             self._events.listen()

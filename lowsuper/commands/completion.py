@@ -1,7 +1,7 @@
 """`lowsuper completion SHELL`: generate a completion script for bash, zsh or fish.
 
-Subcommands and options come from the tables in `commands.subcommands`. The script queries the
-master for daemon names at completion time, and offers none if no master is running.
+Subcommands and options come from `core.verbs` and `commands.subcommands`. The script queries
+the master for daemon names at completion time, and offers none if no master is running.
 """
 
 from __future__ import annotations
@@ -10,32 +10,21 @@ from lowsuper.commands import screen
 from lowsuper.commands.subcommands import (
     COMMON_OPTIONS,
     LOCAL_SUBCOMMANDS,
-    NONE,
     SPECIFIC_OPTIONS,
-    SUBCOMMANDS,
     UsageError,
+    list_options,
 )
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.verbs import NONE, SUBCOMMANDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from lowsuper.commands.subcommands import Invocation
-    from lowsuper.core.base.options import OptionSpec
 
 SHELLS = ("bash", "zsh", "fish")
-LOCAL_DESCRIPTIONS = {
-    "run": "supervise daemons, optionally only while a command runs",
-    "check": "validate a configuration",
-    "enter": "run a shell or a command in a jail",
-    "doctor": "test which features this host supports",
-    "boot": "bring up and supervise a whole system",
-    "convert": "convert the configuration of another supervisor",
-    "image": "fetch, list and delete OCI images",
-    "example": "list or print example configurations",
-    "help": "show help for a key, option or subcommand",
-    "version": "print the version",
-}
 _VALUES = {
     "color": "auto always never",
     "signal": "HUP INT QUIT USR1 USR2 TERM KILL STOP CONT",
@@ -56,21 +45,10 @@ def write(call: Invocation) -> int:
 
 def describe_subcommands() -> dict[str, str]:
     """Return the one-line description of every subcommand, keyed by name."""
-    assert LOCAL_DESCRIPTIONS.keys() == set(LOCAL_SUBCOMMANDS), (
-        "every subcommand must have a description"
-    )
     return {
         **{name: subcommand.description for name, subcommand in SUBCOMMANDS.items()},
-        **LOCAL_DESCRIPTIONS,
+        **LOCAL_SUBCOMMANDS,
     }
-
-
-def list_options(subcommand: str) -> tuple[OptionSpec, ...]:
-    """Return the options that a subcommand accepts."""
-    specific = tuple(
-        each for each in SPECIFIC_OPTIONS if each.name in SUBCOMMANDS[subcommand].options
-    )
-    return (*specific, *COMMON_OPTIONS)
 
 
 def _option_flags(subcommand: str) -> str:
@@ -88,7 +66,7 @@ def _subcommands_with_names() -> list[str]:
     return [
         name
         for name, subcommand in SUBCOMMANDS.items()
-        if subcommand.names != NONE and name != "completion"
+        if subcommand.operands != NONE and name != "completion"
     ]
 
 
@@ -156,9 +134,6 @@ complete -o filenames -F _lowsuper lowsuper
 
 def _list_keys() -> str:
     """Return all daemon keys and master options, as completions for `lowsuper help`."""
-    from lowsuper.config.daemon import keys
-    from lowsuper.config.instance import options
-
     return " ".join(dict.fromkeys((*keys.NAMES, *options.NAMES)))
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from os.path import normpath
+
+from lowsuper.client import ClientError
 from lowsuper.commands import screen
 
 TYPE_CHECKING = False
@@ -14,20 +17,29 @@ if TYPE_CHECKING:
 PREFIXES = ("mount:", "link:")
 
 
+def may_name_device(names: Sequence[str]) -> bool:
+    """Return whether an argument has the form of a device name."""
+    return any(name.startswith(PREFIXES) for name in names)
+
+
+def _matches(name: str, pattern: str) -> bool:
+    from fnmatch import fnmatchcase  # slow to import, and needed only if a device is named
+
+    return fnmatchcase(name, pattern)
+
+
 def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
-    """Return a status response with the named daemons and all devices.
+    """Return a status response with the named daemons (default: all) and all devices.
 
     Raises:
         ClientError: The request failed, or a name matches neither a daemon nor a device.
     """
-    from fnmatch import fnmatchcase
-
-    from lowsuper.client import ClientError
-
+    if not may_name_device(names):
+        return master.request("status", names=names or None)
     response = master.request("status")
     patterns = []
     for name in names:
-        is_daemon = any(fnmatchcase(each["name"], name) for each in response["daemons"])
+        is_daemon = any(_matches(each["name"], name) for each in response["daemons"])
         if is_daemon or not name.startswith(PREFIXES):
             patterns.append(name)
         elif not select_devices(response, [name]):
@@ -39,15 +51,14 @@ def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
 
 def select_devices(response: dict[str, Any], names: Sequence[str]) -> list[dict[str, Any]]:
     """Return the devices that match names or patterns. A daemon's name takes precedence."""
-    from fnmatch import fnmatchcase
-    from os.path import normpath
-
+    if not may_name_device(names):
+        return []
     daemons = {each["name"] for each in response["daemons"]}
     patterns = [normpath(x) for x in names if x.startswith(PREFIXES) and x not in daemons]
     return [
         each
         for each in response.get("devices", ())
-        if any(fnmatchcase(normpath(each["name"]), pattern) for pattern in patterns)
+        if any(_matches(normpath(each["name"]), pattern) for pattern in patterns)
     ]
 
 

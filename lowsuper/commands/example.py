@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 
+import lowsuper
 from lowsuper.commands import screen
 from lowsuper.commands.subcommands import FAILED, USAGE, print_error
+from lowsuper.core.base.options import HELP, OPERAND, OptionParser
+from lowsuper.core.base.suggest import nearest_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,26 +25,26 @@ Print the example configuration NAME, or list all examples:
 
 def main(args: Sequence[str]) -> int:
     """Print an example or list all examples; return 1 if the name is unknown."""
-    import lowsuper
-
+    parser = OptionParser(args, (HELP,))
+    option, operand = next(parser.parse_known(), (OPERAND, ""))
+    if option == HELP.name:
+        screen.write(_HELP)
+        return 0
+    if operand.startswith("-") or parser.remaining:
+        screen.write(_HELP, 2)
+        return USAGE
     directory = os.path.join(lowsuper.__path__[0], "examples")
     names = sorted(
         file.removesuffix(_SUFFIX) for file in os.listdir(directory) if file.endswith(_SUFFIX)
     )
     texts = {name: _read(os.path.join(directory, name + _SUFFIX)) for name in names}
-    if any(arg.startswith("-") for arg in args) or len(args) > 1:
-        wants_help = args[0] in ("-h", "--help")
-        screen.write(_HELP, 1 if wants_help else 2)
-        return 0 if wants_help else USAGE
     if not args:
         width = max(map(len, names))
         lines = (f"{name.ljust(width)}  {_summarize(text)}\n" for name, text in texts.items())
         screen.write("".join(lines))
         return 0
-    name = args[0].removesuffix(_SUFFIX)
+    name = operand.removesuffix(_SUFFIX)
     if name not in texts:
-        from lowsuper.core.base.suggest import nearest_name
-
         nearest = nearest_name(name, names)
         hint = f"did you mean {nearest}?" if nearest else "run lowsuper example for a list"
         print_error(f"example: unknown example {name}; {hint}")

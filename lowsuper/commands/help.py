@@ -7,17 +7,22 @@ import json
 import os
 import re
 
+import lowsuper
 from lowsuper.commands import screen
+from lowsuper.commands.main import format_help
 from lowsuper.commands.subcommands import (
     FAILED,
     LOCAL_SUBCOMMANDS,
     SEE_ALSO,
-    SUBCOMMANDS,
     print_error,
 )
+from lowsuper.config.advice.hints import find_advice
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
+from lowsuper.convert.uwsgi import IGNORED_REASONS
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.verbs import SUBCOMMANDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,8 +41,6 @@ class HelpEntry(Record):
 @functools.cache
 def load_entries() -> list[HelpEntry]:
     """Read the entries that docs/generate.py extracted from the manual."""
-    import lowsuper
-
     with open(
         os.path.join(lowsuper.__path__[0], "commands", "help.json"), encoding="utf-8"
     ) as file:
@@ -66,13 +69,9 @@ def describe(word: str) -> Iterator[str]:
     if not options.find_row(word) and not options.find_reader_option(word):
         yield from _describe_uwsgi_option(word)
     if word in SUBCOMMANDS:
-        from lowsuper.commands.main import format_help
-
         yield format_help(word).removesuffix(SEE_ALSO).rstrip() + "\n"
     elif word in LOCAL_SUBCOMMANDS:
-        from lowsuper.commands.completion import LOCAL_DESCRIPTIONS
-
-        yield f"lowsuper {word}: {LOCAL_DESCRIPTIONS[word]}; see lowsuper --help\n"
+        yield f"lowsuper {word}: {LOCAL_SUBCOMMANDS[word]}; see lowsuper --help\n"
 
 
 def _describe_uwsgi_option(word: str) -> Iterator[str]:
@@ -80,16 +79,11 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
     if (refusal := options.explain_unsupported(word)) is not None:
         yield f"{word} (uWSGI option)\n    {'; '.join(filter(None, refusal))}\n"
     elif category := options.ignored_category(word):
-        from lowsuper.convert.uwsgi import IGNORED_REASONS
-
         yield f"{word} (uWSGI option)\n    Ignored: {IGNORED_REASONS[category]}.\n"
 
 
 def _suggest(word: str) -> str:
     """Suggest similar names, and settings whose description mentions the word."""
-    from lowsuper.config.advice.hints import find_advice
-    from lowsuper.core.base.suggest import nearest_name
-
     if advice := find_advice(word, keys.NAMES):  # a setting of another supervisor
         return advice
     entries = load_entries()

@@ -2,35 +2,26 @@
 
 from __future__ import annotations
 
+from lowsuper.commands.screen import write
 from lowsuper.commands.subcommands import (
-    ANY,
     BROKEN_PIPE,
     COMMON_OPTIONS,
-    FAILED,
-    FOREIGN_SUBCOMMANDS,
     INTERRUPTED,
-    LOCAL_SUBCOMMANDS,
-    NONE,
-    ONE,
-    ONE_OR_MORE,
     SEE_ALSO,
     SPECIFIC_OPTIONS,
-    SUBCOMMANDS,
     USAGE,
     Invocation,
     UsageError,
-    exit_code,
+    list_options,
     print_error,
 )
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.options import OPERAND, OptionError, OptionParser, OptionSpec
+from lowsuper.core.verbs import ANY, NONE, ONE, ONE_OR_MORE, SUBCOMMANDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from types import ModuleType
-
-    from lowsuper.client import ClientError
 
 
 def find_subcommand(args: Sequence[str]) -> int:
@@ -60,10 +51,9 @@ def find_subcommand(args: Sequence[str]) -> int:
 def main(args: Sequence[str]) -> int | None:
     """Run a control subcommand and return its exit code, or None if none was given."""
     if find_subcommand(args) < 0:
-        text = explain_unknown(args[0])
-        if text:
-            print_error(text)
-        return USAGE if text else None
+        from lowsuper.commands.errors import report_unknown
+
+        return report_unknown(args[0])
     try:
         call = parse(args)
         return _run(call)
@@ -76,34 +66,8 @@ def main(args: Sequence[str]) -> int | None:
         return INTERRUPTED
 
 
-def explain_unknown(arg: str) -> str:
-    """Return an error message for a mistyped subcommand, or "" for a file or an option."""
-    from os.path import lexists
-
-    if not arg.replace("-", "").isalpha() or arg.startswith("-") or lexists(arg):
-        return ""
-    from lowsuper.core.base.suggest import nearest_name
-
-    nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
-        arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
-    )
-    hint = f"did you mean {nearest}?" if nearest else _explain_key(arg) or "see lowsuper --help"
-    return f"{arg}: no such subcommand or file; {hint}"
-
-
-def _explain_key(arg: str) -> str:
-    """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
-    from lowsuper.config.advice.hints import find_name
-    from lowsuper.config.daemon.keys import NAMES
-
-    key = arg if arg in NAMES else find_name(arg, NAMES)
-    return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
-
-
 def _run(call: Invocation) -> int:
     if call.has("help"):
-        from lowsuper.commands.screen import write
-
         write(format_help(call.subcommand))
         return 0
     try:
@@ -111,91 +75,15 @@ def _run(call: Invocation) -> int:
     except UsageError:
         raise
     except LowsuperError as error:
-        return _report_error(call, error)
+        from lowsuper.commands.errors import report_error
 
-
-def _report_error(call: Invocation, error: LowsuperError) -> int:
-    """Report an error and return its exit code."""
-    from lowsuper.client import ClientError
-
-    if not isinstance(error, ClientError):
-        print_error(str(error))
-        return FAILED
-    if call.has("json"):
-        from lowsuper.commands.screen import write
-        from lowsuper.core.base import jsonline
-
-        failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
-        write(jsonline.encode(error.answer or failed) + "\n")
-    else:
-        problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
-        print_error("\n".join(problems) or error.message + _suggest(call, error))
-    return exit_code(call, error)
-
-
-def _suggest(call: Invocation, error: ClientError) -> str:
-    """Return a "did you mean" suffix for an unknown daemon name, or ""."""
-    if error.code != "unknown-name":
-        return ""
-    from lowsuper.commands.status import query_masters
-    from lowsuper.core.base.suggest import nearest_name
-
-    responses, _ = query_masters(call.replace(names=()))
-    daemon_names = [
-        fields["name"] for _, response, _ in responses for fields in response["daemons"]
-    ]
-    if "all" in call.names:
-        return f"; did you mean {_command_for_all(call.subcommand)}?"
-    nearest = [nearest_name(name, daemon_names) for name in call.names if name not in daemon_names]
-    suggestions = " or ".join(name for name in nearest if name)
-    return f"; did you mean {suggestions}?" if suggestions else ""
-
-
-def _command_for_all(subcommand: str) -> str:
-    """Return the command line that applies a subcommand to all daemons."""
-    if "all" in SUBCOMMANDS[subcommand].options:
-        return f"{subcommand} --all"
-    return subcommand if SUBCOMMANDS[subcommand].names == ANY else f"{subcommand} '*'"
+        return report_error(call, error)
 
 
 def load_handler(subcommand: str) -> Callable[[Invocation], int]:
     """Import and return the function that implements a subcommand."""
-    module, _, name = SUBCOMMANDS[subcommand].handler.partition(".")
-    return getattr(_load(module), name)  # type: ignore[no-any-return]
-
-
-def _load(module: str) -> ModuleType:  # noqa: PLR0911  # one lazy import per module
-    if module == "status":
-        from lowsuper.commands import status
-
-        return status
-    if module == "show":
-        from lowsuper.commands import show
-
-        return show
-    if module == "act":
-        from lowsuper.commands import act
-
-        return act
-    if module == "completion":
-        from lowsuper.commands import completion
-
-        return completion
-    if module == "plot":
-        from lowsuper.commands import plot
-
-        return plot
-    if module == "power":
-        from lowsuper.commands import power
-
-        return power
-    if module == "legion":
-        from lowsuper.commands import legion
-
-        return legion
-    from lowsuper.commands import tree
-
-    return tree
+    module, _, name = SUBCOMMANDS[subcommand].command.partition(".")
+    return getattr(__import__(f"lowsuper.commands.{module}", fromlist=[name]), name)  # type: ignore[no-any-return]
 
 
 # Argument parsing.
@@ -210,12 +98,7 @@ def parse(args: Sequence[str]) -> Invocation:
     index = find_subcommand(args)
     subcommand = args[index]
     options, _ = _parse_arguments(args[:index], subcommand, COMMON_OPTIONS)
-    specific = tuple(
-        each for each in SPECIFIC_OPTIONS if each.name in SUBCOMMANDS[subcommand].options
-    )
-    later_options, names = _parse_arguments(
-        args[index + 1 :], subcommand, specific + COMMON_OPTIONS
-    )
+    later_options, names = _parse_arguments(args[index + 1 :], subcommand, list_options(subcommand))
     options |= later_options
     if "timeout" in options:
         options["timeout"] = _parse_timeout(options["timeout"])
@@ -268,11 +151,11 @@ def _parse_timeout(text: str) -> str:
 def _require_names(call: Invocation) -> None:
     subcommand, count = SUBCOMMANDS[call.subcommand], len(call.names)
     synopsis = _synopsis(call.subcommand)
-    if subcommand.names == NONE and count:
+    if subcommand.operands == NONE and count:
         raise UsageError(f"{call.subcommand}: unexpected argument; usage: {synopsis}")
-    if subcommand.names == ONE and count != 1:
+    if subcommand.operands == ONE and count != 1:
         raise UsageError(f"{call.subcommand}: expected exactly one argument; usage: {synopsis}")
-    if subcommand.names == ONE_OR_MORE and not count and not call.has("all"):
+    if subcommand.operands == ONE_OR_MORE and not count and not call.has("all"):
         hint = "; use --all for all daemons" if "all" in subcommand.options else ""
         raise UsageError(f"{call.subcommand}: missing daemon name; usage: {synopsis}{hint}")
     if call.has("all") and count and call.subcommand != "signal":
@@ -286,7 +169,7 @@ def _synopsis(name: str) -> str:
     subcommand = SUBCOMMANDS[name]
     operands = (
         subcommand.synopsis
-        or {NONE: "", ANY: "[NAME]...", ONE_OR_MORE: "NAME...", ONE: "NAME"}[subcommand.names]
+        or {NONE: "", ANY: "[NAME]...", ONE_OR_MORE: "NAME...", ONE: "NAME"}[subcommand.operands]
     )
     return f"lowsuper {name} {operands}".rstrip()
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import os
+from os.path import lexists
 
-from lowsuper.commands import screen
+from lowsuper.client import Daemon
+from lowsuper.commands import screen, table
+from lowsuper.commands.devices import (
+    format_devices,
+    select_devices,
+)
 from lowsuper.commands.subcommands import STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING
+from lowsuper.core.base import jsonline
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
-    from lowsuper.client import Client, Daemon
     from lowsuper.commands.procs import MemoryUsageReader
     from lowsuper.commands.subcommands import Invocation
 
@@ -21,46 +27,17 @@ MAX_MEMORY_READS = 200
 """Above this number of daemons, reading their memory usage dominates the run time of `status`."""
 
 
-def may_name_device(call: Invocation) -> bool:
-    """Return whether an argument has the form of a device name."""
-    return any(name.startswith(("mount:", "link:")) for name in call.names)
-
-
-def fetch_status(call: Invocation, master: Client) -> dict[str, Any]:
-    """Request the status of the named daemons and devices, or of all."""
-    if not may_name_device(call):
-        return master.request("status", names=call.names or None)
-    from lowsuper.commands.devices import request_status
-
-    return request_status(master, call.names)
-
-
-def named_devices(call: Invocation, response: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the devices of a status response that the arguments name."""
-    if not may_name_device(call):
-        return []
-    from lowsuper.commands.devices import select_devices
-
-    return select_devices(response, call.names)
-
-
 def render_status(
     call: Invocation, response: dict[str, Any], memory: MemoryUsageReader
 ) -> tuple[str, list[Daemon]]:
     """Format a status response; return the text and the daemons that it lists."""
-    from lowsuper.client import Daemon
-
-    if named := named_devices(call, response):
+    if named := select_devices(response, call.names):
         response = {**response, "devices": named}
     if call.has("json"):
         daemons = [Daemon(dict(fields)) for fields in response["daemons"]]
         for fields, size in zip(response["daemons"], memory.read(daemons), strict=True):
             fields["memory"] = size
-        from lowsuper.core.base import jsonline
-
         return jsonline.encode(response) + "\n", daemons
-    from lowsuper.commands import table
-
     daemons = [Daemon(fields) for fields in response["daemons"]]
     show_memory = len(daemons) <= MAX_MEMORY_READS or screen.is_terminal() or call.has("memory")
     sizes = memory.read(daemons) if show_memory else [None] * len(daemons)
@@ -68,14 +45,12 @@ def render_status(
     color = screen.wants_color(call.options.get("color", "auto"))
     text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
     if response.get("devices") and (named or not call.names):
-        from lowsuper.commands.devices import format_devices
-
         text = "" if named and not daemons else f"{text}\n"
         text += format_devices(response["devices"])
     if response.get("legions") and not call.names:
-        from lowsuper.commands.table import format_legion_state
-
-        text += "".join(f"legion {format_legion_state(legion)}" for legion in response["legions"])
+        text += "".join(
+            f"legion {table.format_legion_state(legion)}" for legion in response["legions"]
+        )
     return text + ("" if call.names else format_degraded_boot(response)), daemons
 
 
@@ -93,8 +68,6 @@ def format_degraded_boot(response: dict[str, Any]) -> str:
 
 def status_exit_code(daemons: Iterable[Daemon]) -> int:
     """Return the LSB status code of the first inactive daemon, or 0 if there is none."""
-    from os.path import lexists
-
     for daemon in daemons:
         if daemon.is_active or daemon.state == "done":
             continue
@@ -129,6 +102,4 @@ def daemon_to_json(daemon: Daemon) -> dict[str, object]:
 
 def print_json(fields: dict[str, object]) -> None:
     """Print a successful result as a JSON object."""
-    from lowsuper.core.base import jsonline
-
     screen.write(jsonline.encode({"schema": 1, "ok": True, **fields}) + "\n")

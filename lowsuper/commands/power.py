@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.client import ClientError, WaitTimeoutError
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
 from lowsuper.core.base.errors import LowsuperError
 
@@ -26,8 +27,6 @@ class NotInitError(LowsuperError):
 
 def end(call: Invocation) -> int:
     """Shut down the system and report which daemons are still stopping."""
-    from lowsuper.client import ClientError, WaitTimeoutError
-
     require_init(call.subcommand)
     if call.has("no-block"):
         signal_init(call.subcommand)

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
     from lowsuper.client import Daemon
 
@@ -21,19 +20,7 @@ _READ = os.O_RDONLY | os.O_CLOEXEC
 _BYTES = 65536
 
 
-class Process(Record):
-    """Information about a process, read from /proc. The field names are JSON keys."""
-
-    pid: int
-    parent: int
-    state: str  # state letter; see proc(5)
-    name: str
-    command: str  # command line, or the name in brackets if it is empty
-    memory: int | None  # resident set size in bytes
-    waits_in: str = ""  # wchan: the kernel function in which the process sleeps
-
-
-def _read(path: str, dir_fd: int | None = None) -> bytes:
+def read_head(path: str, dir_fd: int | None = None) -> bytes:
     """Return the first 64 KiB of a file, or b"" if it cannot be read."""
     try:
         fd = os.open(path, _READ, dir_fd=dir_fd)
@@ -82,12 +69,12 @@ class MemoryUsageReader:
             return None if not pid else resident_size(pid)
         parent = leaf.rpartition("/")[0]
         if parent not in self._unaccounted:
-            text = _read(f"{leaf}/memory.current")
+            text = read_head(f"{leaf}/memory.current")
             if text:
                 return int(text)
             if os.path.isdir(leaf):  # the memory controller is off for its siblings too
                 self._unaccounted.add(parent)
-        pids = _read(f"{leaf}/cgroup.procs").split()
+        pids = read_head(f"{leaf}/cgroup.procs").split()
         if len(pids) == 1:
             return resident_size(int(pids[0]))
         sizes = [size for each in pids if (size := resident_size(int(each))) is not None]
@@ -98,7 +85,7 @@ class MemoryUsageReader:
 
 def resident_size(pid: int) -> int | None:
     """Return the RSS of a process in bytes, or None if the process has exited."""
-    fields = _read(f"/proc/{pid}/statm").split()
+    fields = read_head(f"/proc/{pid}/statm").split()
     if not fields:
         return None
     return int(fields[1]) * _PAGE or None
@@ -156,25 +143,7 @@ def children(pid: int) -> list[int]:
     except OSError:
         return []
     return [
-        int(each) for task in tasks for each in _read(f"/proc/{pid}/task/{task}/children").split()
+        int(each)
+        for task in tasks
+        for each in read_head(f"/proc/{pid}/task/{task}/children").split()
     ]
-
-
-def read_process(pid: int) -> Process | None:
-    """Read a process's details from /proc, or return None if it no longer exists."""
-    try:
-        stat = proc.stat(pid)
-    except OSError:
-        return None
-    name, state = stat.comm, stat.state
-    cmdline = _read(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
-    command = cmdline.decode("utf-8", "surrogateescape") or f"[{name}]"
-    waits_in = ""
-    if state == "D":
-        waits_in = _read(f"/proc/{pid}/wchan").decode("ascii", "replace").removeprefix("0")
-    return Process(pid, stat.ppid, state, name, command, resident_size(pid), waits_in)
-
-
-def read_processes(pids: Sequence[int]) -> dict[int, Process]:
-    """Return the details of the processes that still exist, keyed by pid."""
-    return {pid: found for pid in pids if (found := read_process(pid)) is not None}

@@ -8,6 +8,9 @@ from __future__ import annotations
 from time import monotonic
 
 from lowsuper.commands import screen
+from lowsuper.commands.table import format_seconds
+from lowsuper.commands.tree import STATES, read_process
+from lowsuper.core.base import jsonline
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,8 +105,6 @@ class ShutdownReporter:
         self.waiting = [describe_waiting(each, pids_visible=self._pids_visible) for each in pending]
         names = [str(each.get("name")) for each in pending]
         if self._call.has("json"):
-            from lowsuper.core.base import jsonline
-
             screen.write(jsonline.encode({"schema": 1, "waiting": pending}) + "\n")
             return
         if self._progress.is_terminal:
@@ -130,10 +131,6 @@ def describe_waiting(fields: dict[str, Any], *, pids_visible: bool) -> str:
         fields: An entry of the `waiting` list in the master's report.
         pids_visible: The pid is valid in this pid namespace.
     """
-    from lowsuper.commands.procs import read_process
-    from lowsuper.commands.table import format_seconds
-    from lowsuper.commands.tree import STATES
-
     pid, state = fields.get("pid"), str(fields.get("process_state") or "")
     text = f"{_WAITING_FOR}{screen.escape(str(fields.get('name')))}"
     if pid:

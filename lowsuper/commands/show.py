@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
+from time import CLOCK_MONOTONIC, clock_gettime
+
+from lowsuper.client import Client, ClientError, Daemon, list_instances
 from lowsuper.commands import screen
+from lowsuper.commands.devices import (
+    format_devices,
+    is_faulty,
+    request_status,
+    select_devices,
+)
 from lowsuper.commands.output import (
-    fetch_status,
     format_degraded_boot,
-    named_devices,
     print_daemons,
     print_json,
 )
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError, print_error
+from lowsuper.commands.table import (
+    COLORS,
+    UNREADY,
+    display_state,
+    format_seconds,
+    format_table,
+    format_uptime,
+    is_flapping,
+)
 from lowsuper.core.base.errors import LowsuperError
 
 TYPE_CHECKING = False
@@ -19,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from lowsuper.client import Daemon, Reasons
+    from lowsuper.client import Reasons
     from lowsuper.client.master import TargetState
     from lowsuper.commands.subcommands import Invocation
 
@@ -63,14 +79,9 @@ def _test_states(
 
 def why(call: Invocation) -> int:
     """Report faulty devices, and each named daemon or by default each unhealthy daemon."""
-    from time import CLOCK_MONOTONIC, clock_gettime
-
-    from lowsuper.client import Daemon
-    from lowsuper.commands.devices import format_devices, is_faulty
-
     with call.connect() as master:
-        status = fetch_status(call, master)
-        named = named_devices(call, status)
+        status = request_status(master, call.names)
+        named = select_devices(status, call.names)
         devices = [x for x in status.get("devices", ()) if x in named or is_faulty(x)]
         daemons = list(map(Daemon, status["daemons"]))
         names = [each.name for each in daemons if call.names or not _is_healthy(each)]
@@ -96,10 +107,6 @@ def why(call: Invocation) -> int:
 
 def _is_healthy(daemon: Daemon) -> bool:
     """Return whether a daemon is intentionally inactive, or ready and not in a restart loop."""
-    from time import CLOCK_MONOTONIC, clock_gettime
-
-    from lowsuper.commands.table import UNREADY, display_state, is_flapping
-
     is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
     is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
     now = clock_gettime(CLOCK_MONOTONIC)
@@ -108,8 +115,6 @@ def _is_healthy(daemon: Daemon) -> bool:
 
 def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
     """Format the `lowsuper why` report of one daemon, wrapped to `width` unless it is 0."""
-    from lowsuper.commands.table import COLORS
-
     state = screen.escape(reasons.state)
     if color:
         state = screen.colorize(state, COLORS.get(reasons.state, screen.YELLOW))
@@ -146,16 +151,12 @@ def _wrap(prefix: str, text: str, width: int) -> str:
 
 
 def _ago(timestamp: float | None, now: float) -> str:
-    from lowsuper.commands.table import format_uptime
-
     if timestamp is None:
         return ""
     return f"{format_uptime(now - timestamp)} ago" if now - timestamp >= 1 else "just now"
 
 
 def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
-    from lowsuper.commands.table import format_seconds
-
     last, next_try = "", ""
     if (last_exit := reasons.exit) is not None:
         last = last_exit.status
@@ -269,15 +270,11 @@ def wait(call: Invocation) -> int:
 
 def instances(call: Invocation) -> int:
     """List the running masters."""
-    from lowsuper.client import ClientError, list_instances
-
     masters = list_instances()
     if call.has("json"):
         keys = ("name", "pid", "file", "socket")
         print_json({"instances": [{key: getattr(each, key) for key in keys} for each in masters]})
         return 0
-    from lowsuper.commands.table import format_table
-
     rows = []
     for each in masters:
         try:
@@ -292,8 +289,6 @@ def instances(call: Invocation) -> int:
 
 
 def _query_phase(socket: str, name: str, deadline: float | None) -> str:
-    from lowsuper.client import Client
-
     if not socket:
         return "no socket"
     with Client(socket, name, end=deadline) as master:

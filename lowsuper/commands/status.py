@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
+import gc
+
+from lowsuper.client import ClientError, discovery
 from lowsuper.commands import screen
+from lowsuper.commands.devices import request_status, select_devices
 from lowsuper.commands.output import (
-    fetch_status,
-    named_devices,
     print_json,
     render_status,
     status_exit_code,
 )
+from lowsuper.commands.procs import MemoryUsageReader
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, exit_code, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from lowsuper.client import ClientError, Daemon
-    from lowsuper.commands.procs import MemoryUsageReader
+    from lowsuper.client import Daemon
     from lowsuper.commands.subcommands import Invocation
 
 
 def status(call: Invocation) -> int:
     """Print each master's status table. With names, the exit code reflects their state."""
-    import gc
-
     gc.disable()  # a collection would scan thousands of live objects and free nothing
     if call.has("watch"):
         from lowsuper.commands.watch import watch
@@ -35,7 +35,7 @@ def status(call: Invocation) -> int:
     for number, (heading, response, memory) in enumerate(results):
         text, listed = render_status(call, response, memory)
         daemons += listed
-        if not all(each["available"] for each in named_devices(call, response)):
+        if not all(each["available"] for each in select_devices(response, call.names)):
             code = code or STATUS_NOT_RUNNING
         if len(results) > 1 and not call.has("json"):
             text = "\n" * (number > 0) + f"{heading}\n{text}"
@@ -56,16 +56,13 @@ def query_masters(
     Raises:
         ClientError: All requests failed.
     """
-    from lowsuper.client import ClientError, discovery
-    from lowsuper.commands.procs import MemoryUsageReader
-
     masters = discovery.find_masters(call.options.get("instance"))
     results: list[tuple[str, dict[str, Any], MemoryUsageReader]] = []
     problems: list[ClientError] = []
     for each in masters:
         try:
             with discovery.connect_instance(each, call.response_deadline) as master:
-                response = fetch_status(call, master)
+                response = request_status(master, call.names)
                 instance = response.get("instance")
                 memory = MemoryUsageReader(
                     pids_visible=master.sees(instance), jail=master.find_jail(instance)

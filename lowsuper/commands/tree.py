@@ -6,16 +6,20 @@ from lowsuper.commands import screen
 from lowsuper.commands.procs import (
     daemon_pids,
     map_jail_pids,
-    read_process,
-    read_processes,
+    read_head,
+    resident_size,
     with_descendants,
 )
 from lowsuper.commands.table import COLORS, format_size
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.record import Record
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from lowsuper.client import Daemon
-    from lowsuper.commands.procs import Process
     from lowsuper.commands.subcommands import Invocation
 
 STATES = {
@@ -26,6 +30,38 @@ STATES = {
     "Z": "a zombie",
 }
 """Descriptions of process states. Ordinary sleep is not shown."""
+
+
+class Process(Record):
+    """Information about a process, read from /proc. The field names are JSON keys."""
+
+    pid: int
+    parent: int
+    state: str  # state letter; see proc(5)
+    name: str
+    command: str  # command line, or the name in brackets if it is empty
+    memory: int | None  # resident set size in bytes
+    waits_in: str = ""  # wchan: the kernel function in which the process sleeps
+
+
+def read_process(pid: int) -> Process | None:
+    """Read a process's details from /proc, or return None if it no longer exists."""
+    try:
+        stat = proc.stat(pid)
+    except OSError:
+        return None
+    name, state = stat.comm, stat.state
+    cmdline = read_head(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
+    command = cmdline.decode("utf-8", "surrogateescape") or f"[{name}]"
+    waits_in = ""
+    if state == "D":
+        waits_in = read_head(f"/proc/{pid}/wchan").decode("ascii", "replace").removeprefix("0")
+    return Process(pid, stat.ppid, state, name, command, resident_size(pid), waits_in)
+
+
+def read_processes(pids: Sequence[int]) -> dict[int, Process]:
+    """Return the details of the processes that still exist, keyed by pid."""
+    return {pid: found for pid in pids if (found := read_process(pid)) is not None}
 
 
 def show(call: Invocation) -> int:
@@ -46,8 +82,6 @@ def show(call: Invocation) -> int:
             for name, each in daemons.items()
         }
     if call.has("json"):
-        from lowsuper.core.base import jsonline
-
         trees = [
             {"name": name, "processes": [_fields(each) for each in processes.values()]}
             for name, processes in by_daemon.items()

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import os
 import signal
+import termios
 from select import POLLIN, poll
 from time import CLOCK_MONOTONIC, clock_gettime, monotonic
 
 from lowsuper.client import ClientError, discovery
 from lowsuper.commands import screen
 from lowsuper.commands.dashboard import DashboardState, split_keys
-from lowsuper.commands.output import fetch_status, may_name_device, render_status, status_exit_code
+from lowsuper.commands.devices import may_name_device, request_status
+from lowsuper.commands.output import render_status, status_exit_code
 from lowsuper.commands.procs import MemoryUsageReader
+from lowsuper.commands.show import format_why
+from lowsuper.commands.subcommands import print_error
+from lowsuper.commands.table import summarize
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -72,7 +77,7 @@ class _WatchedMaster:
         self._call, self.master, self.heading = call, master, heading
         self.events = master.open_another()
         try:
-            self.events.listen(() if may_name_device(call) else call.names)
+            self.events.listen(() if may_name_device(call.names) else call.names)
             self.refresh()
         except BaseException:
             self.close()
@@ -85,7 +90,7 @@ class _WatchedMaster:
 
     def refresh(self) -> None:
         """Fetch the current status from the master."""
-        self.response: dict[str, Any] = fetch_status(self._call, self.master)
+        self.response: dict[str, Any] = request_status(self.master, self._call.names)
 
     def render(self, *, full_screen: bool) -> tuple[str, list[Daemon]]:
         """Return the formatted table and the daemons that it lists."""
@@ -176,8 +181,6 @@ class _WatchLoop:
         )
 
     def _draw_screen(self, tables: list[tuple[str, str]]) -> None:
-        from lowsuper.commands.table import summarize
-
         board = self._board
         board.set_rows(list(self._rows))
         size = os.get_terminal_size(1)
@@ -206,8 +209,6 @@ class _WatchLoop:
 
     def _read_page(self, lines: int) -> list[str]:
         """Return the `why` report or the logs of the selected daemon."""
-        from lowsuper.commands.show import format_why
-
         source, daemon = self._rows[self._board.rows[self._board.selected]]
         try:
             if self._board.page == "why":
@@ -240,8 +241,6 @@ class _WatchLoop:
                     self._board.message = screen.escape(error.message)
 
     def _report_master_exit(self, code: int) -> int:
-        from lowsuper.commands.subcommands import print_error
-
         self._terminal.leave()
         print_error("the master has exited")
         return code or 1
@@ -289,8 +288,6 @@ class _FullScreenTerminal:
             return
         self._modes = []
         if self.has_keys:
-            import termios
-
             self._modes = termios.tcgetattr(0)
             modes = termios.tcgetattr(0)
             modes[3] &= ~(termios.ICANON | termios.ECHO)  # keep ISIG for Ctrl-C and Ctrl-Z
@@ -304,8 +301,6 @@ class _FullScreenTerminal:
         modes, self._modes = self._modes, None
         screen.write(LEAVE_SCREEN)
         if modes:
-            import termios
-
             termios.tcsetattr(0, termios.TCSANOW, modes)
 
     def _on_terminate(self, _number: int, _frame: FrameType | None) -> None:

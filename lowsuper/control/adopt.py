@@ -20,39 +20,24 @@ from lowsuper.core.master.dependencies import find_unmet_devices
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Protocol
-
-    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.context import RequestContext
+    from lowsuper.control.protocol import ControlRequest, ErrorCode
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.supervisor import Supervisor
 
-    class ProcessAdopter(Protocol):
-        """The methods of the daemon runner that `adopt` uses; see `master.daemons`."""
-
-        def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-            """Verify and record a user's claim that `pid` is a smart daemon's process."""
-
-        def cancel_adoption(self, name: str) -> None:
-            """Discard the pending adoption request for a smart daemon."""
-
 
 def adopt(
-    request: ControlRequest,
-    connection: ClientConnection,
-    supervisor: Supervisor,
-    runs: ProcessAdopter,
-    post: Callable[[str], None],
+    request: ControlRequest, connection: ClientConnection, context: RequestContext
 ) -> ResponseJob:
     """Verify the process named in `request` and adopt it as a smart daemon.
-
-    The master must not be shutting down. `post` queues a command, such as "start", for the daemon.
 
     Raises:
         RequestError: The process was not adopted.
     """
+    context.require_running()
+    supervisor, runs = context.supervisor, context.master.runs
     name, peer = request.name, connection.peer
     if peer.commands is not None:
         raise RequestError(NOT_PERMITTED, "only root and the master's owner may adopt a process")
@@ -73,11 +58,10 @@ def adopt(
         # Race: the daemon's state may have changed during verification.
         state = supervisor.states.get(name, Down())
         _require_adoptable(supervisor, spec, state)
-        command = "restart" if isinstance(state, Backoff) else "start"
-        post(command)
+        context.post(connection, "restart" if isinstance(state, Backoff) else "start", name)
         yield LATER
     except AdoptionError as error:
-        code = NOT_PERMITTED if error.is_forbidden else NOT_POSSIBLE
+        code: ErrorCode = NOT_PERMITTED if error.is_forbidden else NOT_POSSIBLE
         raise RequestError(code, str(error)) from None
     finally:
         runs.cancel_adoption(name)

@@ -37,7 +37,7 @@ class CommandHandler:
         self._waiters = waiters
 
     def change_state(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
-        """Handle start, stop, restart, try-restart and reset-failed."""
+        """Pass a command such as start or stop to the state machine of the master."""
         self._context.require_running()
         if not self._supervisor.is_drained:
             yield LATER  # the response needs up-to-date run IDs
@@ -113,12 +113,7 @@ class CommandHandler:
 
     def adopt(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Adopt a running process as a smart daemon."""
-        self._context.require_running()
-
-        def post(command: str) -> None:
-            self._context.post(connection, command, request.name)
-
-        return adopt(request, connection, self._supervisor, self._master.runs, post)
+        return adopt(request, connection, self._context)
 
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the master down, or report the progress of a shutdown."""

@@ -17,11 +17,10 @@ from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Mapping
+    from collections.abc import Callable, Generator, Iterator, Mapping
     from typing import Protocol
 
     from lowsuper.control import follow
-    from lowsuper.control.adopt import ProcessAdopter
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
@@ -41,11 +40,17 @@ if TYPE_CHECKING:
         def wait_for_reload(self, name: str, on_finished: Callable[[str], None]) -> bool:
             """Add a callback to a daemon's running command; return False if there is none."""
 
-    class DaemonControl(ProcessAdopter, Protocol):
+    class DaemonControl(Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
 
         def get_commands(self) -> ReloadCommands:
             """Return the runner of lifecycle commands."""
+
+        def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+            """Verify and record a user's claim that `pid` is a smart daemon's process."""
+
+        def cancel_adoption(self, name: str) -> None:
+            """Discard the pending adoption request for a smart daemon."""
 
         def leaf_of(self, name: str) -> str | None:
             """Return the path of a daemon's cgroup, or None if it has none."""

@@ -24,6 +24,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from lowsuper.control.protocol import Goal
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.report.history import DaemonHistory, LastExit
@@ -363,7 +364,7 @@ def failure_text(event: LogEvent | None) -> str | None:
 # Conditions for the `wait` request.
 
 
-def has_reached(goal: str, state: State, past: RunId | None, initial_run: RunId) -> bool:
+def has_reached(goal: Goal, state: State, past: RunId | None, initial_run: RunId) -> bool:
     """Return whether a daemon has reached the state that a client is waiting for.
 
     Args:
@@ -392,6 +393,6 @@ def has_reached(goal: str, state: State, past: RunId | None, initial_run: RunId)
     return isinstance(state, Up) and (goal == RUNNING or state.ready)
 
 
-def is_unreachable(goal: str, state: State) -> bool:
+def is_unreachable(goal: Goal, state: State) -> bool:
     """Return whether the daemon can no longer reach `goal` without an operator."""
     return goal in (RUNNING, READY) and isinstance(state, Finished)

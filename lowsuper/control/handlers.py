@@ -10,20 +10,18 @@ from __future__ import annotations
 from lowsuper.control.commands import CommandHandler
 from lowsuper.control.context import RequestContext
 from lowsuper.control.follow import EventStream
-from lowsuper.control.protocol import (
-    DAEMON_COMMANDS,
-    ControlRequest,
-)
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
 from lowsuper.control.waiting import WaitingClients
 from lowsuper.control.worker import WorkerPool
+from lowsuper.core.verbs import REQUESTS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.control.context import MasterControl
+    from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.daemon import State
     from lowsuper.core.reload import changes
@@ -50,26 +48,13 @@ class RequestHandler:
         context, workers = RequestContext(supervisor, master, front_pid), WorkerPool(loop)
         self._events, self._waiters = EventStream(), WaitingClients(loop, supervisor)
         self._queries = QueryHandler(context, name, workers, self._events, self._waiters)
-        self._commands = CommandHandler(context, self._waiters)
-        self._reloads = ReloadHandler(context, workers)
-        self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {
-            "hello": self._queries.hello,
-            "status": self._queries.status,
-            "starts": self._queries.starts,
-            "events": self._queries.follow_events,
-            "logs": self._queries.logs,
-            "wait": self._queries.wait,
-            "why": self._queries.explain,
-            "legion": self._queries.legion,
-            "signal": self._commands.signal,
-            "adopt": self._commands.adopt,
-            "shutdown": self._commands.shutdown,
-            "reexec": self._commands.reexec,
-            "diff": self._reloads.diff,
-            "apply": self._reloads.apply,
-            "reload": self._reload,
-            **dict.fromkeys(DAEMON_COMMANDS, self._commands.change_state),
-        }
+        commands = CommandHandler(context, self._waiters)
+        self._reloads = ReloadHandler(context, workers, commands)
+        objects = {"queries": self._queries, "commands": commands, "reloads": self._reloads}
+        self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {}
+        for verb in REQUESTS.values():
+            owner, _, method = verb.handler.partition(".")
+            self._handlers[verb.name] = getattr(objects[owner], method)
 
     @property
     def is_settled(self) -> bool:
@@ -79,11 +64,6 @@ class RequestHandler:
     def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Return the job that generates the response to a request."""
         return self._handlers[request.command](request, connection)
-
-    def _reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
-        if request.names:
-            return self._commands.reload_daemons(request, connection)
-        return self._reloads.reload(connection)
 
     def forward_connection(self, connection: object, peer: object, data: bytes) -> None:
         """Raise AssertionError, because a master handles every request itself."""

@@ -9,13 +9,27 @@ from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.verbs import REQUESTS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Mapping
+    from typing import Final, Literal
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.spec.model import DaemonSpec
+
+    ErrorCode = Literal[
+        "bad-request",
+        "unknown-verb",
+        "unknown-name",
+        "not-permitted",
+        "not-possible",
+        "failed",
+        "timeout",
+        "too-many",
+    ]
+    Goal = Literal["running", "ready", "stopped", "exited"]
 
 
 SCHEMA = 1
@@ -27,39 +41,21 @@ MAX_NAMES = 1000
 MAX_LINES = 10_000
 MAX_TIMEOUT = 1e9  # seconds
 
-(
-    BAD_REQUEST,
-    UNKNOWN_COMMAND,
-    UNKNOWN_NAME,
-    NOT_PERMITTED,
-    NOT_POSSIBLE,
-    FAILED,
-    TIMEOUT,
-    TOO_MANY,
-) = (
-    "bad-request",
-    "unknown-verb",
-    "unknown-name",
-    "not-permitted",
-    "not-possible",
-    "failed",
-    "timeout",
-    "too-many",
-)
+BAD_REQUEST: Final = "bad-request"
+UNKNOWN_COMMAND: Final = "unknown-verb"
+UNKNOWN_NAME: Final = "unknown-name"
+NOT_PERMITTED: Final = "not-permitted"
+NOT_POSSIBLE: Final = "not-possible"
+FAILED: Final = "failed"
+TIMEOUT: Final = "timeout"
+TOO_MANY: Final = "too-many"
 
-RUNNING, READY, STOPPED, EXITED = GOALS = ("running", "ready", "stopped", "exited")
+RUNNING: Final = "running"
+READY: Final = "ready"
+STOPPED: Final = "stopped"
+EXITED: Final = "exited"
+GOALS: tuple[Goal, ...] = (RUNNING, READY, STOPPED, EXITED)
 """The states that a `wait` request can wait for."""
-
-DAEMON_COMMANDS = ("start", "stop", "restart", "try-restart", "reset-failed")
-"""The per-daemon commands that the master state machine handles."""
-
-NEED_NAMES = (*DAEMON_COMMANDS, "signal", "wait")
-NEED_NAME = ("why", "logs", "adopt")
-COMMANDS = (
-    *("hello", "status", "events", "logs", "wait", "why"),
-    *DAEMON_COMMANDS,
-    *("reload", "signal", "diff", "apply", "adopt", "shutdown", "legion", "starts", "reexec"),
-)
 
 
 class RequestError(Exception):
@@ -70,7 +66,7 @@ class RequestError(Exception):
         message: A human-readable explanation.
     """
 
-    def __init__(self, code: str, message: str) -> None:
+    def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
         self.code, self.message = code, message
 
@@ -81,7 +77,7 @@ class ControlRequest(Record):
     command: str
     names: tuple[str, ...] = ()
     name: str = ""
-    goal: str = ""  # the state that `wait` waits for
+    goal: Goal = READY  # the state that `wait` waits for
     timeout: Ns | None = None
     past: tuple[tuple[str, RunId], ...] = ()
     signal: int = 0
@@ -113,7 +109,7 @@ def parse_request(line: bytes) -> ControlRequest:
     command = fields.get("do")
     if not isinstance(command, str):
         raise RequestError(BAD_REQUEST, "do: expected a command name")
-    if command not in COMMANDS:
+    if command not in REQUESTS:
         raise RequestError(UNKNOWN_COMMAND, f"unknown command {quote(command)}")
     request = ControlRequest(
         command,
@@ -132,14 +128,13 @@ def parse_request(line: bytes) -> ControlRequest:
         rolling=_parse_bool(fields, "rolling"),
         stderr=_parse_bool(fields, "stderr"),
     )
-    if command in NEED_NAMES and not request.names:
-        raise RequestError(BAD_REQUEST, f"{command}: names: at least one name is required")
-    if command in NEED_NAME and not request.name:
-        raise RequestError(BAD_REQUEST, f"{command}: name: missing required field")
-    if command == "adopt" and not request.pid:
-        raise RequestError(BAD_REQUEST, "adopt: pid: missing required field")
-    if command == "signal" and not request.signal:
-        raise RequestError(BAD_REQUEST, "signal: missing required field")
+    for field in REQUESTS[command].required:
+        if not getattr(request, field):
+            subject = command if field == command else f"{command}: {field}"
+            problem = (
+                "at least one name is required" if field == "names" else "missing required field"
+            )
+            raise RequestError(BAD_REQUEST, f"{subject}: {problem}")
     return request
 
 
@@ -194,12 +189,13 @@ def _parse_timeout(value: object) -> Ns | None:
     return int(value * SECOND)
 
 
-def _parse_goal(value: object) -> str:
+def _parse_goal(value: object) -> Goal:
     if value is None:
         return READY
-    if value not in GOALS:
-        raise _invalid_field("for", f"must be one of {', '.join(GOALS)}")
-    return str(value)
+    for goal in GOALS:
+        if goal == value:
+            return goal
+    raise _invalid_field("for", f"must be one of {', '.join(GOALS)}")
 
 
 def _parse_past(value: object) -> tuple[tuple[str, RunId], ...]:

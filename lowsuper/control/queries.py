@@ -28,6 +28,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import find_unmet_dependencies, find_waiting
 from lowsuper.core.master.dependencies import find_unmet_devices
+from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
@@ -269,8 +270,6 @@ class QueryHandler:
         """Look up the rolling restarts, and discard the cached status that they outdate."""
         master = self._supervisor.master
         if master.rollouts or master.failed_rollouts or self._rollout_stages:
-            from lowsuper.core.master.rollout import find_stages
-
             previous, self._rollout_stages = self._rollout_stages, find_stages(master)
             for name, _ in previous.items() ^ self._rollout_stages.items():
                 self.invalidate(name)

@@ -20,6 +20,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Generator
 
+    from lowsuper.control.commands import CommandHandler
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.master.states import Daemons
@@ -29,13 +30,18 @@ if TYPE_CHECKING:
 class ReloadHandler:
     """Handles requests that reread the configuration, and reports the result to clients."""
 
-    def __init__(self, context: RequestContext, workers: WorkerPool) -> None:
+    def __init__(
+        self, context: RequestContext, workers: WorkerPool, commands: CommandHandler
+    ) -> None:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
-        self._workers = workers
+        self._workers, self._commands = workers, commands
         self._waiters = ReloadWaiters()
 
-    def reload(self, connection: ClientConnection) -> ResponseJob:
-        """Reload the master's configuration."""
+    def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Reload the named daemons, or else the master's configuration."""
+        if request.names:
+            yield from self._commands.reload_daemons(request, connection)
+            return
         self._context.require_running()
         result = yield from self._load("reload", connection)
         if result is not None:

@@ -5,9 +5,30 @@ from __future__ import annotations
 import os
 import sys
 
+from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.spec.machine import REBOOT
+from lowsuper.core.base.options import HELP, OPERAND, OptionParser, OptionSpec
+from lowsuper.core.spec.machine import FALLBACK, REBOOT, MachineSpec
+from lowsuper.init.boot import (
+    BootInterruptedError,
+    BootRunner,
+    RebootRequiredError,
+    create_marker,
+    read_command_line,
+    read_system_state,
+    retry_failed_steps,
+    write_progress,
+)
+from lowsuper.init.channel import DOWN, SHELL, InitChannel, open_channel
+from lowsuper.init.fallback import (
+    has_alternative,
+    leave_fallback,
+    record_failed_start,
+    require_daemons,
+    select_config,
+)
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
+from lowsuper.log.master import MasterLog
 from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
 from lowsuper.process.plan import DEFAULT_PATH
 
@@ -16,9 +37,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from lowsuper.core.saved_state import SavedInit
-    from lowsuper.core.spec.machine import MachineSpec
-    from lowsuper.init.boot import BootRunner
-    from lowsuper.init.channel import InitChannel
 
 USAGE = """\
 usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
@@ -42,6 +60,7 @@ See lowsuper(8) and lowsuper-machine(5).
 """
 CONFIG = "/etc/lowsuper/init.ini"
 SINGLE = "single"
+PLAN = OptionSpec("plan")
 
 
 def main(arguments: Sequence[str], serve: Callable[[Sequence[str], InitChannel], int]) -> int:
@@ -54,17 +73,18 @@ def main(arguments: Sequence[str], serve: Callable[[Sequence[str], InitChannel],
     Raises:
         LowsuperError: The caller is not lowsuper-init, or an essential boot step failed.
     """
-    if arguments and arguments[0] in ("--help", "-h"):
+    # Only the first argument can be an option of `boot`. The others belong to the master.
+    parser = OptionParser(arguments, (HELP, PLAN))
+    option, _ = next(parser.parse_known(), (OPERAND, ""))
+    if option == HELP.name:
         sys.stdout.write(USAGE)
         return 0
-    if list(arguments) == ["--plan"]:
+    if option == PLAN.name and not parser.remaining:
         from lowsuper.init.early import main as plan
 
         return plan(CONFIG)
     if BOOT_REEXEC_VARIABLE in os.environ:
         return resume_after_reexec()
-    from lowsuper.init.channel import open_channel
-
     channel = open_channel(os.environ)
     os.environ.setdefault("PATH", DEFAULT_PATH)  # the kernel does not set PATH
     channel.receive()
@@ -90,26 +110,6 @@ def boot_system(
     Raises:
         LowsuperError: An essential boot step failed.
     """
-    from lowsuper.core.spec.machine import FALLBACK
-    from lowsuper.init.boot import (
-        BootInterruptedError,
-        BootRunner,
-        RebootRequiredError,
-        create_marker,
-        read_command_line,
-        read_system_state,
-        retry_failed_steps,
-    )
-    from lowsuper.init.channel import DOWN, SHELL
-    from lowsuper.init.fallback import (
-        has_alternative,
-        leave_fallback,
-        record_failed_start,
-        require_daemons,
-        select_config,
-    )
-    from lowsuper.log.master import MasterLog
-
     if channel.is_resumed:
         retry_failed_steps()
         leave_fallback()
@@ -165,7 +165,6 @@ def resume_after_reexec() -> int:
     Raises:
         LowsuperError: There is no saved state to resume from.
     """
-    from lowsuper.init.channel import InitChannel
     from lowsuper.master.resume import main as resume
 
     channels: list[InitChannel] = []
@@ -185,8 +184,6 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
 
     Configuration errors are reported later by the master, once all file systems are mounted.
     """
-    from lowsuper.init.boot import read_system_state, write_progress
-
     machine = read_machine(arguments)
     system = read_system_state(machine)
     boot.configure(machine, system)
@@ -201,9 +198,6 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:
     """Return the [machine] settings, ignoring configuration errors."""
-    from lowsuper.config.read.files import load_config
-    from lowsuper.core.spec.machine import MachineSpec
-
     try:
         spec = load_config(arguments, os.environ)
     except ConfigError as error:

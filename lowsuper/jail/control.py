@@ -32,11 +32,13 @@ from lowsuper.control.worker import (
     preview,
     timeout_message,
 )
+from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.signals import SIGHUP, SIGINT
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
+from lowsuper.core.verbs import REQUESTS
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.linux import native
 from lowsuper.process.listen import list_low_ports
@@ -151,23 +153,12 @@ class OuterRequestHandler:
         """Always true: the outer process handles all queued events in each loop iteration."""
         return True
 
-    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:  # noqa: PLR0911
+    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Return a job that responds to a request or forwards the client to the jail."""
-        match request.command:
-            case "hello":
-                return self._hello()
-            case "diff":
-                return self._diff(connection)
-            case "apply":
-                return self._apply(connection)
-            case "reload" if not request.names:
-                return self._reload(request, connection)
-            case "wait" if self._must_hold(request):
-                return self._wait(request, connection)
-            case "shutdown":
-                return self._shutdown(request, connection)
-            case _:
-                return self._forward(connection)
+        if not REQUESTS[request.command].outside_jail:
+            return self._forward()
+        job: ResponseJob = getattr(self, request.command)(request, connection)
+        return job
 
     def forward_connection(
         self, connection: _socket.socket, peer: ClientIdentity, data: bytes
@@ -208,7 +199,8 @@ class OuterRequestHandler:
             ReloadResult(None if spec is None else changes.ConfigDiff(), lines)
         )
 
-    def _hello(self) -> ResponseJob:
+    def hello(self, _request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
+        """Respond with the name, pid, version and phase of the outer process."""
         outer = self._outer
         instance = {
             "name": self._name,
@@ -220,8 +212,7 @@ class OuterRequestHandler:
         }
         yield success_response(instance=instance, **timestamp_fields(monotonic_ns()))
 
-    def _forward(self, connection: ClientConnection) -> ResponseJob:
-        del connection
+    def _forward(self) -> ResponseJob:
         if not self._outer.is_open:
             raise self._unavailable()
         yield FORWARD
@@ -256,10 +247,11 @@ class OuterRequestHandler:
             if not self._must_hold(request):
                 connection.wake()
 
-    def _wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+    def wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Hold a request until the jail exists, then forward it with the remaining timeout."""
-        import json
-
+        if not self._must_hold(request):
+            yield from self._forward()
+            return
         timer = ("control wait", connection.fd)
         deadline = None if request.timeout is None else monotonic_ns() + request.timeout
         if deadline is not None:
@@ -276,18 +268,20 @@ class OuterRequestHandler:
             self._loop.cancel_timer(timer)
         if deadline is not None:
             remaining = max(deadline - monotonic_ns(), 0) / SECOND
-            fields = {**json.loads(connection.line), "timeout": remaining}
-            connection.line = f"{json.dumps(fields)}\n".encode()
-        yield from self._forward(connection)
+            fields = {**decode(connection.line.decode()), "timeout": remaining}
+            connection.line = f"{encode(fields)}\n".encode()
+        yield from self._forward()
 
-    def _diff(self, connection: ClientConnection) -> ResponseJob:
+    def diff(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Respond with the changes that `apply` would make."""
+
         def compare() -> bytes:
             _, diff = _compare(self._outer.preview, self._outer.spec)
             return success_response(changes=describe_changes(diff))
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
-    def _apply(self, connection: ClientConnection) -> ResponseJob:
+    def apply(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Send the new daemons to the jailed master, then forward the client to apply them."""
         outer = self._outer
         if not outer.is_open:
@@ -310,7 +304,11 @@ class OuterRequestHandler:
         outer.offered = new
         yield FORWARD
 
-    def _reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+    def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Recreate the jail. A request to reload individual daemons is forwarded."""
+        if request.names:
+            yield from self._forward()
+            return
         outer = self._outer
         # A reload that is requested while the jail is busy is deferred.
         result = yield from self._reload_waiters.wait(
@@ -345,7 +343,8 @@ class OuterRequestHandler:
         if failure:
             raise RequestError(FAILED, failure)
 
-    def _shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+    def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Shut the jail down; the jailed master reports the progress."""
         if not request.watch:
             for _ in range(2 if request.kill else 1):
                 self._outer.post_master(SignalReceived(SIGINT))

@@ -7,15 +7,13 @@ import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lowsuper.client.launch import Launched
+from lowsuper.core.verbs import REQUESTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from lowsuper.client.daemon import Fields
     from lowsuper.client.master import Names
-
-READS_FILES = {"start", "restart", "try-restart", "signal", "reload", "diff", "apply", "reexec"}
-"""The requests after which the master or a daemon may read the project's files."""
 
 
 class PidGuard:
@@ -75,7 +73,7 @@ class RemoteClient(Launched):
 
     def request(self, do: str, **fields: Any) -> Fields:  # noqa: ANN401  # passed through
         """Send a request and return the decoded response."""
-        if do in READS_FILES:
+        if do in REQUESTS and REQUESTS[do].uses_files:
             self._run.update_files()
         try:
             return super().request(do, **fields)

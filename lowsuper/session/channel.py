@@ -27,8 +27,9 @@ from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonAdopted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, EnvChange, OutputTarget
-from lowsuper.linux import unix
+from lowsuper.linux import mount, unix
 from lowsuper.linux.loop import READ
+from lowsuper.log.tail import open_log
 from lowsuper.master.shutdown import OrderedShutdown
 
 TYPE_CHECKING = False
@@ -150,16 +151,11 @@ class RunnerChannel:
         if not is_jailed:
             return OutputTarget("file", path, piped=True)
         if path not in self._log_fds:
-            from lowsuper.log.tail import open_log
-
             self._log_fds[path] = open_log(path)
         return OutputTarget("open", path, fd=self._log_fds[path], piped=True)
 
     def report_jailed(self) -> None:
         """Report that this process supervises a jail and is controlled by signals."""
-        import lowsuper.log.tail  # noqa: F401  # cannot be imported inside the jail
-        from lowsuper.linux import mount
-
         mount.set_parent_death_signal(SIGINT)
         self._send("jailed")
         os.set_blocking(self.fd, False)
@@ -179,8 +175,6 @@ class RunnerChannel:
 
         Inside a jail, `jail_fd` is the channel to the outer process, which forwards the messages.
         """
-        import lowsuper.log.tail  # noqa: F401  # may be unreadable after the privilege drop
-
         self._master, self._supervisor = master, supervisor
         if jail_fd >= 0:
             self._send_fd, self._prefix = jail_fd, b"front\0"

@@ -7,6 +7,9 @@ import sys
 
 from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
 from lowsuper.core.base.units import parse_duration
+from lowsuper.session import attached
+from lowsuper.session.front import CommandRunner
+from lowsuper.session.resources import RunResources
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,8 +17,6 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.session.channel import RunnerChannel
-    from lowsuper.session.front import CommandRunner
-    from lowsuper.session.resources import RunResources
 
 USAGE = """\
 usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
@@ -107,8 +108,6 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
     except OSError as error:
         sys.stderr.write(f"lowsuper: run: --keep-logs {error.filename}: {error.strerror}\n")
         return EXIT_USAGE
-    from lowsuper.session.resources import RunResources
-
     resources = RunResources()
     try:
         return _create_runner(options, resources, serve).run()
@@ -136,8 +135,6 @@ def _create_runner(
 
     arguments = [*resources.arguments, *options.arguments]
     if options.client_fd is not None:
-        from lowsuper.session import attached
-
         if resources.problem is not None:
             raise resources.problem
         if attached.STDIN_NAME in arguments:
@@ -147,8 +144,6 @@ def _create_runner(
         return attached.AttachedRunner(
             options.client_fd, arguments, run_master, timeout=options.timeout, resources=resources
         )
-    from lowsuper.session.front import CommandRunner
-
     return CommandRunner(
         options.command,
         lambda channel: run_master(arguments, channel),

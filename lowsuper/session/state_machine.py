@@ -12,18 +12,25 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGKILL, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final, Literal
+
 TERMINATION_SIGNALS = (SIGHUP, SIGINT, SIGTERM)
 EXIT_CONFIG, EXIT_FAILED = 78, 125
 STOP_TIMEOUT: Ns = 10 * SECOND
 """The time that the command gets between SIGTERM and SIGKILL."""
 
-WAITING, RUNNING, STOPPING, ENDED = "waiting", "running", "stopping", "ended"
+WAITING: Final = "waiting"
+RUNNING: Final = "running"
+STOPPING: Final = "stopping"
+ENDED: Final = "ended"
 
 
 class RunnerState(Record):
     """The state of the `lowsuper run` front process."""
 
-    phase: str = WAITING
+    phase: Literal["waiting", "running", "stopping", "ended"] = WAITING
     code: int | None = None  # the exit code; None until the command exits or the run fails
     signals: int = 0  # the number of termination signals received
     master_alive: bool = True
@@ -120,7 +127,6 @@ class ExitRunner(Record):
     code: int
 
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
     Event = (
         AllDaemonsReady

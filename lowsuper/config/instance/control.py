@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from lowsuper.core.spec.model import ControlRule
+from lowsuper.core.verbs import READ, REQUESTS
 
-READ_REQUESTS = ("hello", "status", "events", "logs", "wait", "why", "legion", "starts")
-"""The read-only control requests."""
-ALL_REQUESTS = (
-    *READ_REQUESTS,
+# Released masters saved `read` and `all` in this order. With another order, an unchanged rule would
+# count as changed after a re-exec. Later requests follow automatically.
+_RELEASED_ORDER = (
+    *("hello", "status", "events", "logs", "wait", "why", "legion", "starts"),
     *("start", "stop", "restart", "try-restart", "reset-failed", "reload", "signal"),
     *("diff", "apply", "adopt", "shutdown", "reexec"),
 )
-"""All requests of the control protocol."""
+ALL_REQUESTS = tuple(dict.fromkeys((*_RELEASED_ORDER, *REQUESTS)))
+READ_REQUESTS = tuple(name for name in ALL_REQUESTS if REQUESTS[name].access == READ)
 
 
 def parse_socket(text: str) -> str:

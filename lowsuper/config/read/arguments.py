@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.config.instance import options
 from lowsuper.config.read.expand import suggest
+from lowsuper.config.read.ini import FORMATS
 from lowsuper.config.read.option import Option
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -155,6 +156,12 @@ def parse_arguments(arguments: Sequence[str]) -> tuple[Option, ...]:
         raise ConfigError(parser.problems)
     files = [Option("ini", name, ConfigOrigin(COMMAND_LINE, 0, "", name)) for name in parser.files]
     return (*parser.options, *files)
+
+
+def names_file_or_daemon(environ: Mapping[str, str]) -> bool:
+    """Return whether a variable such as UWSGI_INI specifies a configuration file or a daemon."""
+    names = (option.name for option in parse_environment(environ))
+    return any(name in FORMATS or options.is_daemon(name) for name in names)
 
 
 def parse_environment(environ: Mapping[str, str]) -> tuple[Option, ...]:

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from lowsuper.commands.completion import SHELLS, list_options
-from lowsuper.commands.subcommands import SUBCOMMANDS
+from lowsuper.core.verbs import SUBCOMMANDS
 from tests.support.masters import DEADLINE, RUNTIME
 
 TEXT = "".join(

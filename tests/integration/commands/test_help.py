@@ -6,6 +6,7 @@ import pytest
 
 from lowsuper import cli
 from lowsuper.commands import help as entry
+from lowsuper.commands import usage
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import machine, options
 from tests.support.masters import ROOT
@@ -18,7 +19,7 @@ def say(capfd, *words):
 
 
 def test_help_alone_is_the_usage(capfd):
-    assert say(capfd, "help") == (0, cli.USAGE, "")
+    assert say(capfd, "help") == (0, usage.USAGE, "")
 
 
 def test_every_key_and_option_has_an_entry():

@@ -6,11 +6,24 @@ import re
 
 import pytest
 
-from lowsuper import cli, client
+from lowsuper import client
 from lowsuper.client import Daemon, Exit, Reasons
-from lowsuper.commands import act, main, output, progress, screen, show, subcommands, table
+from lowsuper.commands import (
+    act,
+    errors,
+    main,
+    output,
+    progress,
+    reload,
+    screen,
+    show,
+    subcommands,
+    table,
+    usage,
+)
 from lowsuper.commands.main import find_subcommand, format_help, parse
 from lowsuper.commands.subcommands import UsageError
+from lowsuper.core.verbs import SUBCOMMANDS
 
 
 def typed(line):
@@ -122,15 +135,15 @@ def test_signal_that_a_daemon_is_named_like_comes_first():
 # Help.
 
 
-@pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
+@pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_every_subcommand_has_help_and_appears_in_the_usage(name):
     text = format_help(name)
     assert text.startswith(f"usage: lowsuper {name}")
-    assert subcommands.SUBCOMMANDS[name].description in text
-    assert f" {name}" in cli.USAGE.split("SUBCOMMAND --help")[1].split("\n\n")[0]
+    assert SUBCOMMANDS[name].description in text
+    assert f" {name}" in usage.USAGE.split("SUBCOMMAND --help")[1].split("\n\n")[0]
 
 
-@pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
+@pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_every_verb_has_a_function(name):
     assert callable(main.load_handler(name))
 
@@ -142,18 +155,18 @@ def test_help_shows_letters_that_work():
 
 
 def test_misspelled_subcommand_gets_a_hint():
-    assert "did you mean status?" in main.explain_unknown("statsu")
-    assert "did you mean doctor?" in main.explain_unknown("docter")
-    assert "did you mean signal?" in main.explain_unknown("kill")
-    assert set(subcommands.FOREIGN_SUBCOMMANDS.values()) <= {
-        *subcommands.SUBCOMMANDS,
+    assert "did you mean status?" in errors.explain_unknown("statsu")
+    assert "did you mean doctor?" in errors.explain_unknown("docter")
+    assert "did you mean signal?" in errors.explain_unknown("kill")
+    assert set(errors.FOREIGN_SUBCOMMANDS.values()) <= {
+        *SUBCOMMANDS,
         *subcommands.LOCAL_SUBCOMMANDS,
     }
-    assert not subcommands.FOREIGN_SUBCOMMANDS.keys() & {
-        *subcommands.SUBCOMMANDS,
+    assert not errors.FOREIGN_SUBCOMMANDS.keys() & {
+        *SUBCOMMANDS,
         *subcommands.LOCAL_SUBCOMMANDS,
     }
-    assert main.explain_unknown("/etc/x") == main.explain_unknown("x.ini") == ""
+    assert errors.explain_unknown("/etc/x") == errors.explain_unknown("x.ini") == ""
 
 
 @pytest.mark.parametrize(
@@ -165,13 +178,13 @@ def test_misspelled_subcommand_gets_a_hint():
     ],
 )
 def test_subcommand_of_another_supervisor_suggests_the_equivalent(word, hint):
-    assert hint in main.explain_unknown(word)
+    assert hint in errors.explain_unknown(word)
 
 
 def test_existing_file_name_gets_no_hint(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "statsu").touch()
-    assert main.explain_unknown("statsu") == ""
+    assert errors.explain_unknown("statsu") == ""
 
 
 # Exit codes.
@@ -422,13 +435,13 @@ def test_each_change_is_printed_on_one_line():
         "changed": {"api": ["command", "uid"]},
         "master": ["reload-mercy"],
     }
-    assert act.format_changes(changes).splitlines() == [
+    assert reload.format_changes(changes).splitlines() == [
         "+ new",
         "- old",
         "~ api       command, uid",
         "~ (master)  reload-mercy",
     ]
-    assert act.format_changes({"added": []}) == "no changes\n"
+    assert reload.format_changes({"added": []}) == "no changes\n"
 
 
 def test_changes_show_old_and_new_value():
@@ -446,7 +459,7 @@ def test_changes_show_old_and_new_value():
             value("umask", "022", "027") | {"daemon": None},
         ],
     }
-    assert act.format_changes(changes).splitlines() == [
+    assert reload.format_changes(changes).splitlines() == [
         "~ api       command:",
         f"    - {long}",
         f"    + {long} --more",

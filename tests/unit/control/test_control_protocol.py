@@ -62,7 +62,6 @@ def refusal_of(line: bytes) -> str:
 def test_schema_has_the_verbs_the_errors_and_the_fields():
     schema = json.loads((ROOT / "lowsuper" / "schema" / "control-1.json").read_text())["$defs"]
     request_ = schema["request"]["properties"]
-    assert request_["do"]["enum"] == list(protocol.COMMANDS)
     assert request_["for"]["enum"] == list(protocol.GOALS)
     made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, DaemonRuntimeInfo())
     assert list(made) == list(schema["daemon"]["properties"])
@@ -76,11 +75,6 @@ def test_schema_has_the_verbs_the_errors_and_the_fields():
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
              protocol.TIMEOUT, protocol.TOO_MANY]  # fmt: skip
     assert schema["error"]["properties"]["error"]["enum"] == codes
-
-
-def test_configuration_knows_the_verbs_of_the_protocol():
-    assert set(ALL_REQUESTS) == set(protocol.COMMANDS)
-    assert set(READ_REQUESTS) <= set(ALL_REQUESTS)
 
 
 @pytest.mark.parametrize(

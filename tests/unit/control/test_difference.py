@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.commands.act import format_changes
+from lowsuper.commands.reload import format_changes
 from lowsuper.config.daemon import keys
 from lowsuper.config.values import TIME
 from lowsuper.control.describe_changes import describe_changes

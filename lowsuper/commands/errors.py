@@ -1,0 +1,104 @@
+"""Report an unknown subcommand or a failed request, with a suggestion where possible."""
+
+from __future__ import annotations
+
+from os.path import lexists
+
+from lowsuper.client import ClientError
+from lowsuper.commands.screen import write
+from lowsuper.commands.status import query_masters
+from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.verbs import ANY, SUBCOMMANDS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.commands.subcommands import Invocation
+    from lowsuper.core.base.errors import LowsuperError
+
+FOREIGN_SUBCOMMANDS = {
+    **dict.fromkeys(("tail", "log", "journal"), "logs"),
+    **dict.fromkeys(("update", "daemon-reload"), "apply"),
+    **dict.fromkeys(("condrestart", "reload-or-restart"), "try-restart"),
+    **dict.fromkeys(("show", "explain"), "why"),
+    **dict.fromkeys(("quit", "exit"), "shutdown"),
+    "kill": "signal",
+    "reread": "diff",
+    **dict.fromkeys(("daemon-reexec", "upgrade"), "reexec"),
+    **dict.fromkeys(("ls", "list-units"), "list"),
+    "ps": "status",
+    "top": "tree",
+    "down": "stop",
+    "exec": "enter",
+    "up": "run",
+    "enable": "start",
+    "disable": "stop",
+}
+"""Maps the subcommands of other supervisors to lowsuper's, for "did you mean" hints."""
+
+
+def report_unknown(arg: str) -> int | None:
+    """Report a mistyped subcommand and return the exit code, or None for a file or an option."""
+    text = explain_unknown(arg)
+    if not text:
+        return None
+    print_error(text)
+    return USAGE
+
+
+def explain_unknown(arg: str) -> str:
+    """Return an error message for a mistyped subcommand, or "" for a file or an option."""
+    if not arg.replace("-", "").isalpha() or arg.startswith("-") or lexists(arg):
+        return ""
+    nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
+        arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
+    )
+    hint = f"did you mean {nearest}?" if nearest else _explain_key(arg) or "see lowsuper --help"
+    return f"{arg}: no such subcommand or file; {hint}"
+
+
+def _explain_key(arg: str) -> str:
+    """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
+    # Slow to import, and a failed `status` has no use for them.
+    from lowsuper.config.advice.hints import find_name
+    from lowsuper.config.daemon.keys import NAMES
+
+    key = arg if arg in NAMES else find_name(arg, NAMES)
+    return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
+
+
+def report_error(call: Invocation, error: LowsuperError) -> int:
+    """Report an error and return its exit code."""
+    if not isinstance(error, ClientError):
+        print_error(str(error))
+        return FAILED
+    if call.has("json"):
+        failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
+        write(jsonline.encode(error.answer or failed) + "\n")
+    else:
+        problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
+        print_error("\n".join(problems) or error.message + _suggest(call, error))
+    return exit_code(call, error)
+
+
+def _suggest(call: Invocation, error: ClientError) -> str:
+    """Return a "did you mean" suffix for an unknown daemon name, or ""."""
+    if error.code != "unknown-name":
+        return ""
+    responses, _ = query_masters(call.replace(names=()))
+    daemon_names = [
+        fields["name"] for _, response, _ in responses for fields in response["daemons"]
+    ]
+    if "all" in call.names:
+        return f"; did you mean {_command_for_all(call.subcommand)}?"
+    nearest = [nearest_name(name, daemon_names) for name in call.names if name not in daemon_names]
+    suggestions = " or ".join(name for name in nearest if name)
+    return f"; did you mean {suggestions}?" if suggestions else ""
+
+
+def _command_for_all(subcommand: str) -> str:
+    """Return the command line that applies a subcommand to all daemons."""
+    if "all" in SUBCOMMANDS[subcommand].options:
+        return f"{subcommand} --all"
+    return subcommand if SUBCOMMANDS[subcommand].operands == ANY else f"{subcommand} '*'"

@@ -1,0 +1,146 @@
+"""`lowsuper reload`, `diff` and `apply`: the subcommands that reread the configuration."""
+
+from __future__ import annotations
+
+from lowsuper.client import ClientError
+from lowsuper.commands import screen
+from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
+from lowsuper.commands.output import print_json
+from lowsuper.commands.progress import ProgressLine
+from lowsuper.config import values
+from lowsuper.config.daemon import keys
+from lowsuper.core.base.units import format_duration
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
+    from lowsuper.client import Daemon
+    from lowsuper.commands.subcommands import Invocation
+
+MAX_INLINE_LENGTH = 50
+"""Maximum combined length of an old and a new value that `diff` prints on one line."""
+
+
+def reload(call: Invocation) -> int:
+    """Reload the master's configuration, or reload the named daemons."""
+    with call.connect() as master:
+        if call.names:
+            request_on_running(master, list(call.names), lambda: master.reload(call.names))
+            return report_success(call, {"names": list(call.names)})
+        changes: dict[str, Any] = {}
+        is_valid, restarts = True, ""
+        try:
+            changes = master.diff()
+        except ClientError as error:
+            if error.code not in ("unknown-verb", "not-possible", "failed"):
+                raise  # configuration errors are reported by the reload below
+            is_valid = error.code != "failed"
+        if is_valid and not call.has("json") and not call.has("quiet"):
+            screen.write(format_changes(changes, unchanged_text=""))
+            try:
+                restarts = _describe_restarts(master.status().values())
+            except ClientError as error:
+                if error.code != "not-possible":  # a jail that is down can still be reloaded
+                    raise
+        with master.open_another() as outer:  # `status` passes a connection into the jail
+            outer.request("reload", patience=None, wait=not call.has("no-block"))
+        screen.write(restarts)  # only now, because the master can still refuse a valid file
+    return report_success(call, {"changes": changes} if changes else {})
+
+
+def diff(call: Invocation) -> int:
+    """Print what a reload would change."""
+    with call.connect() as master:
+        changes = master.diff()
+    if call.has("json"):
+        print_json({"changes": changes})
+    elif not call.has("quiet"):
+        color = screen.wants_color(call.options.get("color", "auto"))
+        screen.write(format_changes(changes, color=color))
+    return 0
+
+
+def apply(call: Invocation) -> int:
+    """Apply configuration changes without restarting unchanged daemons."""
+    with call.connect() as master:
+        deadline = call.deadline
+        with ProgressLine(call) as progress:
+            response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
+        if call.has("json"):
+            print_json({name: response[name] for name in response if name not in ("schema", "ok")})
+        elif not call.has("quiet"):
+            color = screen.wants_color(call.options.get("color", "auto"))
+            screen.write(format_changes(response.get("changes", {}), color=color))
+        if not call.has("no-block"):
+            with ProgressLine(call) as progress:
+                master.await_up(response, deadline, tell=progress.show_daemons)
+    return 0
+
+
+def _describe_restarts(daemons: Iterable[Daemon]) -> str:
+    """Return a line that counts the daemons that a reload restarts and leaves running."""
+    active = [each for each in daemons if each.state not in STOPPED_STATES]
+    smart = sum(each.smart for each in active)
+    plain = len(active) - smart
+    parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
+    parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []
+    return f"{', '.join(parts)} (use apply to restart only changed daemons)\n" if plain else ""
+
+
+def format_changes(
+    changes: dict[str, Any], *, color: bool = False, unchanged_text: str = "no changes\n"
+) -> str:
+    """Format the differences between the running configuration and the files.
+
+    Each field takes one line, or three if its values are long.
+
+    Args:
+        changes: The result of `Client.diff`.
+        unchanged_text: The text to return if there are no differences.
+    """
+    values: dict[str | None, list[str]] = {}
+    for each in changes.get("values", ()):
+        values.setdefault(each["daemon"], []).append(_format_value(each))
+    rows = [("+", name, "", screen.GREEN) for name in changes.get("added", ())]
+    rows += [("-", name, "", screen.RED) for name in changes.get("removed", ())]
+    changed = changes.get("changed") or {}
+    for name, fields in changed.items():
+        rows += [("~", name, x, screen.YELLOW) for x in values.get(name, [", ".join(fields)])]
+    if changes.get("master"):
+        texts = values.get(None, [", ".join(changes["master"])])
+        rows += [("~", "(master)", text, screen.YELLOW) for text in texts]
+    for image in changes.get("uncached", ()):
+        text = f"{image} is not cached yet; fetching it may change and restart its daemons"
+        rows.append(("?", "(image)", text, screen.YELLOW))
+    if not rows:
+        return unchanged_text
+    width = max(len(name) for _, name, _, _ in rows)
+    lines = []
+    for mark, name, text, tint in rows:
+        first, *more = text.split("\n")
+        line = f"{mark} {screen.escape(name):<{width}}  {screen.escape(first)}".rstrip()
+        lines.append(screen.colorize(line, tint) if color else line)
+        lines += [f"    {screen.escape(each)}" for each in more]
+    return "\n".join(lines) + "\n"
+
+
+def _add_time_unit(name: str, text: str | None) -> str | None:
+    """Format a duration that the master sent in nanoseconds; return other values unchanged."""
+    key = keys.find_key(name)
+    if key is not None and key.value_type == values.TIME and text and text.isdecimal():
+        return format_duration(int(text))
+    return text
+
+
+def _format_value(fields: dict[str, Any]) -> str:
+    """Format a field's old and new value, or just its name if the master withholds them."""
+    key, old, new = fields["key"], fields["old"], fields["new"]
+    if old is None and new is None:
+        return f"{key} {fields.get('variable', '')}".rstrip()
+    old, new = _add_time_unit(key, old), _add_time_unit(key, new)
+    old, new = (repr(x)[1:-1] if x and "\n" in x else x or "(not set)" for x in (old, new))
+    if len(old) + len(new) > MAX_INLINE_LENGTH:
+        return f"{key}:\n- {old}\n+ {new}"
+    return f"{key}: {old} -> {new}"

@@ -1,0 +1,71 @@
+"""`lowsuper --help` and `lowsuper --version`."""
+
+from __future__ import annotations
+
+import lowsuper
+from lowsuper.core.verbs import DAEMON_VERBS, MASTER_VERBS, QUERY_VERBS, SYSTEM_VERBS
+from lowsuper.linux.stdio import write
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.core.verbs import Verb
+
+
+def _list(verbs: Sequence[Verb]) -> str:
+    return " ".join(verb.name for verb in verbs if verb.command)
+
+
+USAGE = f"""\
+usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
+       lowsuper [run] --OPTION [VALUE]...
+       lowsuper run [FILE.ini] [--timeout TIME] [--strict] [--quiet] [--keep-logs DIR] -- COMMAND...
+       lowsuper check FILE.ini [--json] [--exec]
+       lowsuper SUBCOMMAND [NAME]... [-n INSTANCE] [--OPTION]...
+       lowsuper enter [--user NAME] FILE|NAME|PID [-- COMMAND...]
+       lowsuper doctor [FILE.ini] [--json]
+       lowsuper boot [FILE.ini]
+       lowsuper image pull|list|prune [REFERENCE]...
+       lowsuper convert FILE
+       lowsuper example [NAME]
+       lowsuper help [KEY|OPTION|SUBCOMMAND]
+       lowsuper --version | --help
+
+A process supervisor: starts, restarts and stops the daemons of a uWSGI-style configuration.
+
+  run      supervise the daemons in the foreground (default); with COMMAND, run it once
+           they are ready, then stop them and exit with its status
+  check    validate a configuration without starting anything
+  enter    run a shell or a command in a jail
+  doctor   test which features this host supports, and suggest fixes
+  boot     bring up and supervise a whole system (started by lowsuper-init)
+  image    fetch, list and delete OCI images
+  convert  convert a uWSGI, supervisord, Compose or systemd file, or a Procfile
+  example  list the example configurations, or print one
+
+Subcommands for a running supervisor (the master); see lowsuper SUBCOMMAND --help:
+  {_list(QUERY_VERBS)}
+  {_list(DAEMON_VERBS)}
+  {_list(MASTER_VERBS)}
+  {_list(SYSTEM_VERBS)} (only if lowsuper-init is PID 1)
+
+Every configuration option can also be given on the command line:
+  lowsuper --attach-daemon "memcached -p 11311 -u nobody"
+
+Signals: SIGTERM or SIGINT shuts down gracefully, and a second one kills the daemons.
+SIGHUP reloads the configuration. SIGUSR1 logs the current state.
+Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a hook failed;
+78 if the configuration is invalid; 125 if lowsuper itself failed.
+
+See lowsuper(8) and lowsuper.conf(5).
+"""
+
+
+def main(args: Sequence[str]) -> int:
+    """Print the version or the usage. An empty command line is an error."""
+    if not args:
+        write(USAGE, 2)
+        return 2
+    write(f"lowsuper {lowsuper.__version__}\n" if args[0].endswith("version") else USAGE)
+    return 0
