@@ -313,7 +313,7 @@ def test_going_down_is_reported_once_and_releases_the_daemon(spec, state, event,
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
 @settings(max_examples=times(600), deadline=None)
-def test_step_settles_a_first_attempt_once(spec, state, event, now):
+def test_first_attempt_is_reported_once(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     first = [action for action in actions if isinstance(action, StartOutcome) and action.first]
     assert len(first) <= 1
@@ -332,7 +332,7 @@ def test_state_survives_serialization(state):
 
 
 @given(st.integers(0, 10**6), st.integers(0, 10**12), st.none() | st.integers(0, 10**12))
-def test_pause_has_its_bounds(spawns, age, longest):
+def test_restart_delay_is_bounded(spawns, age, longest):
     pause = default_restart_delay(spawns, age, longest)
     most = longest or DEFAULT_MAX_DELAY
     assert pause == 0 or min(SECOND, most) <= pause <= most

@@ -87,7 +87,7 @@ def test_apply_reports_changed_daemons():
 
 
 @pytest.mark.parametrize("way", ["apply", "reload"])
-def test_stopped_stays_stopped_over_a_change(way):
+def test_stopped_daemon_stays_stopped_after_a_change(way):
     old = config(daemon("a"), daemon("b"))
     new = config(daemon("a", stop_signal=3), daemon("b", stop_signal=3))
     world = SimulatedMaster(old).boot().run(SECOND)
@@ -122,7 +122,7 @@ def test_failed_daemon_can_be_started_manually():
     assert world.code == 0
 
 
-def test_files_are_read_when_all_is_done_that_came_before():
+def test_files_are_read_after_earlier_operations_complete():
     """A stop completes one reload and begins the next before the master has handled the stop."""
     old, new = config(daemon("a"), daemon("b")), config(daemon("c"))
     crashes = [Behaviour(lives=0, status=256)]
@@ -162,7 +162,7 @@ def test_restart_of_a_stopping_daemon_uses_the_new_configuration():
     assert up(world)["a"].kind == "oneshot"
 
 
-def test_second_stop_leaves_a_daemon_that_outlives_the_master_though_others_come_first():
+def test_second_stop_leaves_an_ordered_smart_daemon_running():
     daemons = (daemon("db", pidfile="/db.pid"), daemon("web", requires=("db",)))
     world = SimulatedMaster(config(*daemons), scripts={"web": [Behaviour(stops_after=None)]})
     world.boot().run(SECOND)

@@ -284,19 +284,19 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + times(6)))
-def test_random_history_keeps_the_rules(seed):
+def test_random_history_keeps_the_invariants(seed):
     for number in range(ROUNDS):
         History(seed * 1000 + number).play()
 
 
-def test_random_history_from_the_chosen_seed_keeps_the_rules():
+def test_random_history_from_the_chosen_seed_keeps_the_invariants():
     print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(1 if IS_REPLAY else ROUNDS):
         History(SEED + number).play()
 
 
 @pytest.mark.parametrize("seed", [7, 77, 777])
-def test_random_history_when_played_again_is_the_same(seed):
+def test_random_history_is_reproducible(seed):
     first, second = History(seed).play(), History(seed).play()
     assert first.host.trace == second.host.trace
 
@@ -414,12 +414,12 @@ class Changes:
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + times(4)))
-def test_random_changes_of_the_configuration_never_run_two_of_one(seed):
+def test_random_configuration_changes_never_duplicate_a_daemon(seed):
     for number in range(ROUNDS):
         Changes(seed * 1000 + number).play()
 
 
-def test_random_changes_from_the_chosen_seed_never_run_two_of_one():
+def test_random_changes_from_the_chosen_seed_never_duplicate_a_daemon():
     print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(1 if IS_REPLAY else ROUNDS):
         Changes(SEED + number).play()

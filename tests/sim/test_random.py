@@ -295,24 +295,24 @@ def play_masters(seed):
         finish(world)
 
 
-def test_masters_that_follow_each_other_keep_the_rules():
+def test_successive_masters_keep_the_invariants():
     for seed in (1272, *range(ROUNDS)):
         play_masters(seed)
 
 
-def test_masters_that_follow_each_other_from_the_chosen_seed_keep_the_rules():
+def test_successive_masters_from_the_chosen_seed_keep_the_invariants():
     print(f"seed: {SEED}")  # noqa: T201  # as below
     for number in range(1 if IS_REPLAY else ROUNDS):
         play_masters(SEED + number)
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + times(6)))
-def test_random_history_keeps_the_rules(seed):
+def test_random_history_keeps_the_invariants(seed):
     for number in range(ROUNDS):
         play(seed * 1000 + number)
 
 
-def test_random_history_from_the_chosen_seed_keeps_the_rules():
+def test_random_history_from_the_chosen_seed_keeps_the_invariants():
     print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(1 if IS_REPLAY else ROUNDS):
         play(SEED + number)
@@ -323,13 +323,13 @@ def test_trigger_during_a_pending_restart_starts_the_daemon_once():
 
 
 @pytest.mark.parametrize("seed", [7, 77, 777])
-def test_random_history_when_played_again_is_the_same(seed):
+def test_random_history_is_reproducible(seed):
     first, second = play(seed), play(seed)
     assert first.trace == second.trace
     assert first.code == second.code
 
 
-def test_world_when_a_rule_is_broken_names_seed_and_trace():
+def test_violated_invariant_reports_the_seed_and_trace():
     world = SimulatedMaster(config(daemon("a")), 4711).boot().run(SECOND)
     with pytest.raises(InvariantError, match=r"(?s)seed 4711.*a\.1: spawn"):
         world.spawn(world.spec.daemons[0], 2)

@@ -55,7 +55,7 @@ def stop(world, duration=100 * SECOND):
 # Start and stop.
 
 
-def test_boot_when_all_is_well_announces_once(seed):
+def test_successful_boot_announces_readiness_once(seed):
     world = start(daemon("a"), daemon("b"), seed=seed)
     assert world.said(StartupCompleted) == [StartupCompleted(2, 0, 0)]
     assert [entry[0] for entry in world.done] == ["pidfiles", "pidfiles", "announce"]
@@ -75,13 +75,13 @@ def test_boot_starts_in_file_order(seed):
     assert spawns == [f"{name}.1:" for name in names]
 
 
-def test_stop_asks_last_started_first(seed):
+def test_shutdown_signals_daemons_in_reverse_order(seed):
     world = stop(start(daemon("a"), daemon("b"), daemon("c"), seed=seed))
     assert [note.name for note in world.said(DaemonStopping)] == ["c", "b", "a"]
     assert world.code == 0
 
 
-def test_stop_when_term_ignored_kills_each_at_its_own_deadline(seed):
+def test_daemons_that_ignore_sigterm_are_killed_at_their_own_deadlines(seed):
     names = {"a": 2, "b": 5, "c": 3}
     world = start(
         *(daemon(name, stop_timeout=time * SECOND) for name, time in names.items()),
@@ -96,7 +96,7 @@ def test_stop_when_term_ignored_kills_each_at_its_own_deadline(seed):
     assert world.finished_at - begin == 5 * SECOND
 
 
-def test_stop_when_child_left_behind_ignores_term_kills_it(seed):
+def test_remaining_child_that_ignores_sigterm_is_killed(seed):
     world = start(
         daemon("a", stop_timeout=3 * SECOND), seed=seed, scripts={"a": [LEAVES_STUBBORN_CHILD]}
     )
@@ -106,14 +106,14 @@ def test_stop_when_child_left_behind_ignores_term_kills_it(seed):
     assert [note.waited for note in world.said(DaemonKilled)] == [3 * SECOND]
 
 
-def test_stop_when_it_forks_at_each_signal_kills_all(seed):
+def test_stop_kills_a_daemon_that_forks_on_each_signal(seed):
     storm = Behaviour(storms=True, leaves=3, leaves_stop_after=None)
     world = start(daemon("a", stop_timeout=SECOND), seed=seed, scripts={"a": [storm]})
     assert stop(world).code == 0
     assert world.said(DaemonKilled)
 
 
-def test_stop_when_it_dies_late_waits_for_it(seed):
+def test_stop_waits_for_a_daemon_that_dies_late(seed):
     world = start(
         daemon("a", stop_timeout=SECOND),
         seed=seed,
@@ -125,7 +125,7 @@ def test_stop_when_it_dies_late_waits_for_it(seed):
     assert [note.abandoned for note in world.said(DaemonStuck)] == [False]
 
 
-def test_stop_when_it_never_dies_abandons_it_with_125(seed):
+def test_stop_abandons_an_unkillable_daemon_with_125(seed):
     world = start(
         daemon("a", stop_timeout=SECOND), daemon("b"), seed=seed, scripts={"a": [DIES_NEVER]}
     )
@@ -135,7 +135,7 @@ def test_stop_when_it_never_dies_abandons_it_with_125(seed):
     assert [note.abandoned for note in world.said(DaemonStuck)] == [False, True]
 
 
-def test_second_term_kills_at_once(seed):
+def test_second_sigterm_kills_immediately(seed):
     world = start(daemon("a"), daemon("b"), seed=seed, scripts={"a": [IGNORES_TERM]})
     world.terminate()
     world.run(SECOND)
@@ -159,7 +159,7 @@ def test_second_sigterm_kills_a_helper_that_hangs_after_failing(seed):
     assert world.finished_at == begin
 
 
-def test_stop_when_it_hangs_before_exec_kills_at_once(seed):
+def test_stop_kills_a_stalled_spawn_immediately(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [Behaviour(exec_after=None)]})
     begin = world.time
     assert stop(world).code == 0
@@ -175,7 +175,7 @@ def test_stop_in_the_same_iteration_as_boot_exits_cleanly(seed):
     assert world.run(SECOND).code == 0
 
 
-def test_stop_during_the_start_of_many_ends_the_start(seed):
+def test_shutdown_cancels_the_remaining_starts(seed):
     world = SimulatedMaster(config(*(daemon(f"d{number}") for number in range(100))), seed)
     spawn = world.spawn
 
@@ -207,7 +207,7 @@ def test_unexpected_start_error_affects_only_that_daemon(seed):
     assert stop(world).code == 0
 
 
-def test_stop_when_touched_meanwhile_does_not_restart(seed):
+def test_touch_during_shutdown_does_not_restart(seed):
     world = start(daemon("a", stop_timeout=3 * SECOND), seed=seed, scripts={"a": [IGNORES_TERM]})
     begin = world.time
     world.terminate()
@@ -237,13 +237,13 @@ def test_simultaneous_start_timer_does_not_shorten_the_stop_timeout(seed):
 # Crashes and failures.
 
 
-def test_crash_when_quick_waits_longer_each_time(seed):
+def test_quick_crashes_increase_the_restart_delay(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [Behaviour(lives=0)]}, duration=12 * SECOND)
     begin = world.spawned["a"][0]
     assert [(time - begin) // SECOND for time in world.spawned["a"]] == [0, 1, 3, 6, 10]
 
 
-def test_crash_when_max_throttle_is_set_waits_no_longer(seed):
+def test_max_throttle_limits_the_restart_delay(seed):
     world = start(
         daemon("a", max_throttle=2 * SECOND),
         seed=seed,
@@ -254,14 +254,14 @@ def test_crash_when_max_throttle_is_set_waits_no_longer(seed):
     assert [(time - begin) // SECOND for time in world.spawned["a"]] == [0, 1, 3, 5, 7]
 
 
-def test_crash_after_stable_run_starts_the_count_again(seed):
+def test_crash_after_a_stable_run_resets_the_count(seed):
     script = [Behaviour(lives=0)] * 4 + [Behaviour(lives=40 * SECOND), Behaviour(lives=0)]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=55 * SECOND)
     times = [(time - world.spawned["a"][0]) // SECOND for time in world.spawned["a"]]
     assert times == [0, 1, 3, 6, 10, 50, 51, 53]
 
 
-def test_crash_after_four_seconds_restarts_at_once(seed):
+def test_crash_after_four_seconds_restarts_immediately(seed):
     world = start(
         daemon("a"), seed=seed, scripts={"a": [Behaviour(lives=4 * SECOND)]}, duration=9 * SECOND
     )
@@ -283,7 +283,7 @@ def test_leftover_children_are_stopped_before_a_crash_restart(seed):
     assert times == [0, 9]
 
 
-def test_spawn_when_clone_fails_a_few_times_recovers(seed):
+def test_daemon_recovers_from_failed_clones(seed):
     script = [Behaviour(clone_errno=EAGAIN)] * 3 + [Behaviour()]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=20 * SECOND)
     assert isinstance(world.state("a"), Up)
@@ -292,7 +292,7 @@ def test_spawn_when_clone_fails_a_few_times_recovers(seed):
     assert world.said(StartupCompleted) == [StartupCompleted(1, 1, 0)]
 
 
-def test_spawn_when_a_step_fails_reports_it_once_per_attempt(seed):
+def test_failed_setup_step_is_logged_once_per_attempt(seed):
     script = [Behaviour(fails=("chdir", ENOENT))]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=9 * SECOND)
     notes = world.said(StartFailed)
@@ -301,7 +301,7 @@ def test_spawn_when_a_step_fails_reports_it_once_per_attempt(seed):
     assert stop(world).code == 0
 
 
-def test_spawn_when_it_hangs_before_exec_does_not_hold_up_the_others(seed):
+def test_stalled_spawn_does_not_delay_other_daemons(seed):
     world = start(
         daemon("a"),
         daemon("b"),
@@ -321,7 +321,7 @@ def test_spawn_when_it_hangs_before_exec_does_not_hold_up_the_others(seed):
 # Touch.
 
 
-def test_touch_restarts_once_the_old_one_is_gone(seed):
+def test_touch_restarts_after_the_previous_run_exits(seed):
     slow = Behaviour(stops_after=2 * SECOND)
     world = start(daemon("a"), seed=seed, scripts={"a": [slow]})
     world.touch("a")
@@ -331,7 +331,7 @@ def test_touch_restarts_once_the_old_one_is_gone(seed):
     assert [time - world.spawned["a"][0] for time in world.spawned["a"]] == [0, 3 * SECOND]
 
 
-def test_touch_when_the_old_one_never_dies_does_not_start_another(seed):
+def test_touch_does_not_duplicate_an_unkillable_daemon(seed):
     world = start(daemon("a", stop_timeout=SECOND), seed=seed, scripts={"a": [DIES_NEVER]})
     world.touch("a")
     world.run(200 * SECOND)
@@ -342,7 +342,7 @@ def test_touch_when_the_old_one_never_dies_does_not_start_another(seed):
     assert world.finished_at - begin == 10 * SECOND
 
 
-def test_touch_during_backoff_starts_at_once(seed):
+def test_touch_during_backoff_starts_immediately(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [Behaviour(lives=0)]}, duration=8 * SECOND)
     assert isinstance(world.state("a"), Backoff)
     world.touch("a")
@@ -353,7 +353,7 @@ def test_touch_during_backoff_starts_at_once(seed):
 # Reload.
 
 
-def test_reload_when_a_daemon_is_slow_restarts_the_others_meanwhile(seed):
+def test_slow_daemon_does_not_delay_the_reload_of_others(seed):
     world = start(
         daemon("a", stop_timeout=9 * SECOND),
         daemon("b"),
@@ -370,7 +370,7 @@ def test_reload_when_a_daemon_is_slow_restarts_the_others_meanwhile(seed):
     assert stop(world).code == 0
 
 
-def test_reload_when_the_file_is_bad_changes_nothing(seed):
+def test_reload_of_an_invalid_file_changes_nothing(seed):
     world = start(daemon("a"), seed=seed)
     before = world.state("a")
     world.reload(None)
@@ -410,7 +410,7 @@ def test_reload_signal_is_used_for_reload_only(seed):
     assert [note.signal for note in world.said(DaemonStopping)] == [12, 3]
 
 
-def test_reload_when_the_old_one_never_dies_does_not_start_another(seed):
+def test_reload_does_not_duplicate_an_unkillable_daemon(seed):
     world = start(
         daemon("a", stop_timeout=SECOND), daemon("b"), seed=seed, scripts={"a": [DIES_NEVER]}
     )
@@ -423,7 +423,7 @@ def test_reload_when_the_old_one_never_dies_does_not_start_another(seed):
     assert world.finished_at - begin == 10 * SECOND
 
 
-def test_reload_brutal_kills_and_starts_again(seed):
+def test_forced_reload_kills_and_restarts(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [IGNORES_TERM]})
     world.fifo("R")
     world.run()
@@ -442,7 +442,7 @@ def test_reload_while_reloading_happens_afterwards(seed):
     assert len(world.said(ReloadStarted)) == 2
 
 
-def test_reload_when_touched_meanwhile_starts_the_new_configuration(seed):
+def test_touch_during_a_reload_starts_the_new_configuration(seed):
     old, new = config(daemon("a", stop_signal=2)), config(daemon("a", stop_signal=3))
     world = (
         SimulatedMaster(old, seed, {"a": [Behaviour(stops_after=2 * SECOND)]}).boot().run(SECOND)
@@ -456,7 +456,7 @@ def test_reload_when_touched_meanwhile_starts_the_new_configuration(seed):
     assert [note.signal for note in world.said(DaemonStopping)] == [2, 3]
 
 
-def test_reload_with_hooks_runs_them_between_all_ends_and_all_starts(seed):
+def test_reload_hooks_run_between_all_exits_and_all_starts(seed):
     world = start(
         daemon("a"),
         daemon("b"),
@@ -489,7 +489,7 @@ def test_reload_brings_back_a_daemon_that_was_removed_while_it_still_stops(seed)
 # Order.
 
 
-def test_after_waits_until_the_other_is_ready(seed):
+def test_after_waits_until_the_dependency_is_ready(seed):
     world = start(
         daemon("b", after=("a",)),
         daemon("a"),
@@ -502,7 +502,7 @@ def test_after_waits_until_the_other_is_ready(seed):
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-def test_after_when_reloaded_starts_both_again(seed, slow):
+def test_reload_restarts_daemons_ordered_by_after(seed, slow):
     world = start(
         daemon("a"),
         daemon("b", after=("a",)),
@@ -574,7 +574,7 @@ def test_simultaneous_control_exits_preserve_stop_timeouts(seed):
     assert not world.said(DaemonKilled)
 
 
-def test_control_when_stopped_by_the_operator_ends_with_0(seed):
+def test_requested_shutdown_with_a_control_daemon_exits_with_0(seed):
     world = start(
         daemon("c", control=True), seed=seed, scripts={"c": [Behaviour(stops_after=SECOND)]}
     )
@@ -584,7 +584,7 @@ def test_control_when_stopped_by_the_operator_ends_with_0(seed):
 # Hooks.
 
 
-def test_hook_when_it_fails_nothing_is_started(seed):
+def test_failed_hook_prevents_all_starts(seed):
     world = start(daemon("a"), seed=seed, hooks={"bad": (SECOND, 2 << 8)}, duration=0)
     world = SimulatedMaster(
         config(
@@ -603,7 +603,7 @@ def test_hook_when_it_fails_nothing_is_started(seed):
     assert [(note.status, note.fatal) for note in world.said(HookFailed)] == [(2 << 8, True)]
 
 
-def test_hook_when_it_cannot_be_started_is_fatal(seed):
+def test_hook_that_cannot_start_is_fatal(seed):
     world = SimulatedMaster(
         config(daemon("a"), hooks=(hook("asap", "bad"),)), seed, {}, {"bad": (0, -1)}
     )
@@ -611,7 +611,7 @@ def test_hook_when_it_cannot_be_started_is_fatal(seed):
 
 
 @pytest.mark.parametrize("phase", ["asap", "as-root", "as-user"])
-def test_stop_when_a_hook_hangs_kills_the_hook(seed, phase):
+def test_shutdown_kills_a_hung_hook(seed, phase):
     world = SimulatedMaster(
         config(daemon("a"), hooks=(hook(phase, "h"),)), seed, {}, {"h": (None, 0)}
     )
@@ -633,7 +633,7 @@ def test_each_further_sigterm_kills_one_hung_exit_hook(seed):
     assert world.code == 0
 
 
-def test_reload_when_a_hook_fails_ends_with_1(seed):
+def test_failed_hook_during_a_reload_exits_with_1(seed):
     world = start(daemon("a"), seed=seed, hooks={"bad": (0, 256)})
     world.reload(config(daemon("a"), hooks=(hook("as-user", "bad"),)))
     assert world.run(60 * SECOND).code == 1
@@ -642,7 +642,7 @@ def test_reload_when_a_hook_fails_ends_with_1(seed):
 # Signals and the FIFO.
 
 
-def test_term_when_die_on_term_is_false_reloads(seed):
+def test_sigterm_without_die_on_term_reloads(seed):
     world = start(daemon("a"), seed=seed, die_on_term=False, scripts={"a": [IGNORES_TERM]})
     world.terminate()
     world.run(SECOND)
@@ -651,14 +651,14 @@ def test_term_when_die_on_term_is_false_reloads(seed):
     assert world.run(60 * SECOND).code == 0
 
 
-def test_hup_when_exit_on_reload_stops(seed):
+def test_sighup_with_exit_on_reload_shuts_down(seed):
     world = start(daemon("a"), seed=seed, exit_on_reload=True)
     world.reload(world.spec)
     assert world.run(SECOND).code == 0
     assert len(world.spawned["a"]) == 1
 
 
-def test_hup_when_stopping_is_ignored_aloud(seed):
+def test_sighup_during_shutdown_is_ignored_and_logged(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [IGNORES_TERM]})
     world.terminate()
     world.reload(world.spec)
@@ -706,7 +706,7 @@ def test_thousand_daemons_of_all_kinds_stop_within_the_longest_stop_timeout():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_client_that_ends_with_its_database_waits_for_it(seed):
+def test_client_that_exits_with_its_database_waits_for_it(seed):
     scripts = {
         "db": [Behaviour(lives=40 * SECOND), Behaviour(fails=("chdir", 2)), Behaviour()],
         "app": [Behaviour(lives=40 * SECOND + SECOND // 2, status=256), Behaviour()],

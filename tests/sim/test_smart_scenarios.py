@@ -59,7 +59,7 @@ def is_up(world, name="d"):
 
 
 @pytest.mark.parametrize("program", [Program(writes_after=2 * SECOND), FORKS])
-def test_boot_is_ready_once_the_pidfile_names_it(host, program):
+def test_boot_is_ready_once_the_pidfile_is_valid(host, program):
     world = master(host, program=program)
     assert is_up(world)
     (note,) = world.said(DaemonStarted)
@@ -76,7 +76,7 @@ def test_plain_dependent_waits_for_the_pidfile_at_boot(host):
 
 
 @pytest.mark.parametrize("program", [Program(), FORKS, Program(workers=3)])
-def test_master_killed_and_the_next_finds_it(host, program):
+def test_next_master_adopts_the_daemon(host, program):
     first = master(host, program=program)
     pid = pid_of(host)
     first.kill_master()
@@ -87,7 +87,7 @@ def test_master_killed_and_the_next_finds_it(host, program):
     assert host.launches == {PATH: 1}
 
 
-def test_master_killed_and_the_pidfile_removed_and_the_next_finds_it_by_its_record(host):
+def test_next_master_adopts_by_record_without_a_pidfile(host):
     first = master(host)
     pid = pid_of(host)
     first.kill_master()
@@ -106,7 +106,7 @@ def test_next_master_resumes_waiting_for_the_pidfile(host):
     assert host.launches == {PATH: 1}
 
 
-def test_master_killed_and_the_daemon_too_and_the_next_starts_it(host):
+def test_next_master_starts_a_killed_daemon(host):
     first = master(host)
     first.kill_master()
     host.kill_main(PATH)
@@ -135,7 +135,7 @@ def test_stop_sends_the_notification_signal_without_waiting(host):
     assert not host.living(PATH)
 
 
-def test_reload_leaves_it_and_finds_it_again(host):
+def test_reload_readopts_the_daemon(host):
     world = master(host)
     pid = pid_of(host)
     world.reload(world.spec)
@@ -145,7 +145,7 @@ def test_reload_leaves_it_and_finds_it_again(host):
     assert host.launches == {PATH: 1}
 
 
-def test_reload_without_it_leaves_it_running(host):
+def test_reload_leaves_a_removed_daemon_running(host):
     world = master(host)
     world.reload(config())
     host.run(SECOND)
@@ -155,7 +155,7 @@ def test_reload_without_it_leaves_it_running(host):
 
 
 @pytest.mark.parametrize("notified", [False, True])
-def test_brutal_reload_leaves_it_and_finds_it_again(host, notified):
+def test_forced_reload_readopts_the_daemon(host, notified):
     world = master(host, smart(notify_pid=notified), daemon("p"))
     pid = pid_of(host)
     world.fifo("R")
@@ -204,7 +204,7 @@ def test_reload_with_another_pidfile_stops_a_daemon_that_waits_for_it(host):
 
 
 @pytest.mark.parametrize("slow", [0, SECOND])
-def test_reload_makes_a_smart_one_plain_and_back(host, slow):
+def test_reload_changes_a_daemon_from_smart_to_plain_and_back(host, slow):
     world = master(host, program=Program(stops_after=slow))
     world.scripts["d"].append(Behaviour(stops_after=slow))
     world.reload(config(daemon("d")))
@@ -220,7 +220,7 @@ def test_reload_makes_a_smart_one_plain_and_back(host, slow):
     assert host.launches == {PATH: 2}
 
 
-def test_reload_that_swaps_two_pidfiles_ends_both_first(host):
+def test_reload_that_swaps_pidfiles_stops_both_daemons_first(host):
     pair = smart("d"), smart("e")
     world = master(host, *pair, program=Program(stops_after=SECOND))
     before = pid_of(host), pid_of(host, "/e.pid")
@@ -231,7 +231,7 @@ def test_reload_that_swaps_two_pidfiles_ends_both_first(host):
     assert host.launches == {"/d.pid": 2, "/e.pid": 2}
 
 
-def test_reload_that_hands_a_pidfile_to_a_new_daemon_makes_that_wait(host):
+def test_new_owner_of_a_pidfile_waits_for_the_previous_owner(host):
     world = master(host, program=Program(stops_after=2 * SECOND))
     world.reload(config(smart().replace(pidfile="/new.pid"), smart("n").replace(pidfile=PATH)))
     host.run(SECOND)
@@ -270,7 +270,7 @@ def test_shutdown_waits_for_a_daemon_that_a_reload_is_stopping(host):
 
 
 @pytest.mark.parametrize("found", [False, True])
-def test_death_is_followed_by_a_start_at_once(host, found):
+def test_exit_is_followed_by_an_immediate_start(host, found):
     world = master(host)
     if found:
         world.kill_master()
@@ -286,7 +286,7 @@ def test_death_is_followed_by_a_start_at_once(host, found):
     assert world.notes[-1][0] - before <= SECOND // 20
 
 
-def test_death_by_failure_ends_leftover_processes_before_the_next_start(host):
+def test_crash_stops_leftover_processes_before_the_next_start(host):
     stay = Program(workers=2, workers_stay=True, workers_stop_after=None)
     world = master(host, smart(stop_timeout=2 * SECOND), program=stay)
     host.kill_main(PATH)
@@ -310,7 +310,7 @@ def test_upgrade_in_place_is_followed(host, late):
 
 
 @pytest.mark.parametrize("told", [False, True])
-def test_upgrade_that_fails_is_followed_back(host, told):
+def test_failed_upgrade_returns_to_the_old_process(host, told):
     """The old process rewrites the pidfile when it notices that the new one has exited."""
     world = master(host, program=Program(workers=1))
     old = host.main(PATH)
@@ -331,7 +331,7 @@ def test_upgrade_that_fails_is_followed_back(host, told):
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_pidfile_that_is_wrong_for_a_moment_is_not_mentioned(host, ends):
+def test_briefly_invalid_pidfile_is_not_logged(host, ends):
     world = master(host)
     pid = pid_of(host)
     host.write(PATH, None)
@@ -347,7 +347,7 @@ def test_pidfile_that_is_wrong_for_a_moment_is_not_mentioned(host, ends):
 
 
 @pytest.mark.parametrize("number", [None, 0, 1, DEAD])
-def test_pidfile_spoilt_under_a_live_daemon_starts_nothing(host, number):
+def test_corrupted_pidfile_of_a_running_daemon_starts_nothing(host, number):
     world = master(host)
     for _ in range(3):
         host.write(PATH, number)
@@ -358,7 +358,7 @@ def test_pidfile_spoilt_under_a_live_daemon_starts_nothing(host, number):
 
 
 @pytest.mark.parametrize("number", [None, 0, 1, DEAD])
-def test_pidfile_of_smart2_is_written_again(host, number):
+def test_own_pidfile_is_rewritten(host, number):
     world = master(host, smart(daemonize=True), program=Program(writes="never"))
     pid = pid_of(host)
     for _ in range(3):
@@ -368,7 +368,7 @@ def test_pidfile_of_smart2_is_written_again(host, number):
     assert len(world.said(PidfileMismatch)) == 1
 
 
-def test_smart2_pidfile_is_removed_when_the_daemon_exits(host):
+def test_own_pidfile_is_removed_when_the_daemon_exits(host):
     world = master(host, smart(daemonize=True), program=Program(writes="never", lives=SECOND))
     world.terminate()
     host.run(10 * SECOND)
@@ -389,7 +389,7 @@ def test_missing_pidfile_causes_retries_without_overlap(host, launcher):
     assert host.launches[PATH] - len(notes) in (0, 1)
 
 
-def test_launcher_that_fails_is_tried_again_under_the_throttle(host):
+def test_failed_launcher_is_retried_after_the_restart_delay(host):
     program = Program(lives=0, status=256, forks_after=SECOND)
     world = master(host, program=program, duration=7 * SECOND - 1)
     notes = world.said(PidfileWaitFailed)
@@ -414,7 +414,7 @@ def test_second_master_waits_and_takes_over(host):
     assert host.launches == {PATH: 1}
 
 
-def test_touch_restarts_it_with_all_that_belongs_to_it(host):
+def test_touch_restarts_all_processes_of_the_daemon(host):
     program = Program(workers=1, stops_after=None, workers_stop_after=None)
     world = master(host, smart(stop_timeout=2 * SECOND), program=program)
     old = pid_of(host)
@@ -436,7 +436,7 @@ def test_shutdown_stops_a_starting_daemon_without_a_pidfile(host):
     assert not host.living(PATH)
 
 
-def test_stop_while_it_is_restarted_waits_until_it_is_gone(host):
+def test_shutdown_during_a_restart_waits_for_the_exit(host):
     world = master(host, program=Program(stops_after=2 * SECOND))
     world.touch("d")
     host.run()

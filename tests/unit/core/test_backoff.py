@@ -31,7 +31,7 @@ from lowsuper.core.daemon.backoff import (
         (10**9, 0, 300),
     ],
 )
-def test_pause_counts_spawns_less_the_age(spawns, age, pause):
+def test_delay_is_the_start_count_minus_the_uptime(spawns, age, pause):
     assert default_restart_delay(spawns, age, None) == pause * SECOND
 
 
@@ -43,16 +43,16 @@ def test_max_throttle_caps_the_delay(longest, pause):
     assert default_restart_delay(1000, 0, longest) == pause * SECOND
 
 
-def test_pause_when_max_throttle_is_below_a_second_is_that():
+def test_max_throttle_may_be_below_one_second():
     assert default_restart_delay(1, 0, SECOND // 2) == SECOND // 2
 
 
 @pytest.mark.parametrize(
     ("age", "count"), [(0, 5), (STABLE_UPTIME - 1, 5), (STABLE_UPTIME, 0), (STABLE_UPTIME * 9, 0)]
 )
-def test_count_when_it_ran_stably_resets_the_count(age, count):
+def test_stable_run_resets_the_count(age, count):
     assert count_spawns(5, age) == count
 
 
-def test_limits_are_those_of_the_manual():
+def test_limits_match_the_manual():
     assert (QUICK_EXIT, STABLE_UPTIME, DEFAULT_MAX_DELAY) == (3 * SECOND, 30 * SECOND, 300 * SECOND)

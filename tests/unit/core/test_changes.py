@@ -25,7 +25,7 @@ def again(**texts):
 
 @pytest.mark.parametrize("name", ["main", "more"])
 @pytest.mark.parametrize("text", ["", " \n\n"])
-def test_file_that_has_lost_its_text_is_named(name, text):
+def test_newly_empty_file_is_reported(name, text):
     with pytest.raises(ConfigError) as caught:
         again(**{name: text})
     (problem,) = caught.value.problems
@@ -35,7 +35,7 @@ def test_file_that_has_lost_its_text_is_named(name, text):
     )
 
 
-def test_file_that_was_empty_before_or_says_why_is_taken():
+def test_previously_empty_or_commented_file_is_accepted():
     (one,) = again(more="; nothing more\n").daemons
     assert one.name == "one"
     assert len(again().daemons) == 2

@@ -261,17 +261,18 @@ def only(actions, kind):
     return found
 
 
-@pytest.mark.parametrize(("state", "event"), list(product(STATES, EVENTS)))
-def test_step_when_event_meets_state_follows_the_table(state, event):
-    expected, actions = TABLE[state][event]
-    before = STATES[state]
-    after, done = step(SPEC, before, EVENTS[event], NOW)
-    assert " ".join(map(name_of, done)) == actions
-    if expected == SAME:
-        assert after == before
-    else:
-        assert type(after).__name__ == expected
-        assert after != before
+@pytest.mark.parametrize("state", STATES)
+def test_transitions_match_the_table(state):
+    for name, event in EVENTS.items():
+        expected, actions = TABLE[state][name]
+        before = STATES[state]
+        after, done = step(SPEC, before, event, NOW)
+        assert " ".join(map(name_of, done)) == actions, name
+        if expected == SAME:
+            assert after == before, name
+        else:
+            assert type(after).__name__ == expected, name
+            assert after != before, name
 
 
 def test_table_has_every_state_and_event():
@@ -282,18 +283,16 @@ def test_table_has_every_state_and_event():
     assert TABLE.keys() == STATES.keys()
 
 
-@pytest.mark.parametrize(("state", "event"), list(product(STATES, RUN_EVENTS)))
-@pytest.mark.parametrize("other", [RUN - 1, RUN + 1])
-def test_step_when_event_is_of_another_run_changes_nothing(state, event, other):
-    before = STATES[state]
-    assert step(SPEC, before, EVENTS[event].replace(run=other), NOW) == (before, ())
+def test_event_of_another_run_is_ignored():
+    for state, event, run in product(STATES.values(), RUN_EVENTS, (RUN - 1, RUN + 1)):
+        assert step(SPEC, state, EVENTS[event].replace(run=run), NOW) == (state, ()), event
 
 
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize(
     "event", [PidfileChanged(), ProcessFound(RUN, 7, 0, 0, "cgroup", BORN, "x")]
 )
-def test_step_when_the_daemon_is_plain_knows_no_pidfile(state, event):
+def test_plain_daemon_ignores_pidfile_events(state, event):
     assert step(SPEC, STATES[state], event, NOW) == (STATES[state], ())
 
 
@@ -304,14 +303,14 @@ def test_states_lists_every_class_that_a_state_can_hold():
 # Starting.
 
 
-def test_start_when_down_counts_the_run_up():
+def test_start_increments_the_run_id():
     after, actions = step(SPEC, Down(RUN), Start(), NOW)
     assert after == Starting(RUN + 1, NOW, 1, first_attempt=True)
     assert actions == (Spawn(RUN + 1), SetTimer(RUN + 1, NOW + SLOW_SPAWN_TIMEOUT))
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_exec_ok_when_starting_tells_pid_identity_and_whether_it_was_the_first(first):
+def test_exec_ok_reports_pid_identity_and_first_attempt(first):
     after, actions = step(SPEC, Starting(RUN, BORN, 4, first_attempt=first), EXEC_OK, NOW)
     assert after == Up(RUN, BORN, 4, 77)
     assert notes(actions) == [DaemonStarted("web", 77, 33, 33, "cgroup")]
@@ -330,12 +329,12 @@ def test_exec_ok_when_starting_tells_pid_identity_and_whether_it_was_the_first(f
         TimerExpired(RUN),
     ],
 )
-def test_starting_when_not_the_first_settles_nothing(event):
+def test_later_attempt_reports_no_first_outcome(event):
     _, actions = step(SPEC, Starting(RUN, BORN, 4), event, NOW)
     assert not [action for action in actions if isinstance(action, StartOutcome)]
 
 
-def test_timer_when_starting_settles_the_first_attempt_once():
+def test_stalled_spawn_reports_the_first_attempt_once():
     after, actions = step(
         SPEC,
         Starting(RUN, BORN, 1, first_attempt=True),
@@ -361,7 +360,7 @@ def test_timer_when_starting_settles_the_first_attempt_once():
         ("SpawnAborted", Reload(), RELOADED),
     ],
 )
-def test_stop_when_nothing_runs_yet_kills_at_once_and_then(state, event, then):
+def test_stop_before_exec_kills_immediately(state, event, then):
     after, actions = step(SPEC, STATES[state], event, NOW)
     assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 0, then, killed=True)
     assert actions[:2] == (KillProcesses(RUN), SetTimer(RUN, NOW + KILL_TIMEOUT))
@@ -389,14 +388,14 @@ def test_exec_ok_and_exit_give_the_same_delay_in_either_order(ok_first):
     assert state == Backoff(RUN, 2, NOW + 2 * SECOND)
 
 
-def test_broken_when_something_is_left_waits_until_it_is_gone():
+def test_aborted_spawn_waits_for_remaining_processes():
     state, actions = step(SPEC, STATES["SpawnAborted"], Exited(RUN, 9, has_processes=True), NOW)
     assert actions == (KillProcesses(RUN),)
     state, actions = step(SPEC, state, KillDomainEmpty(RUN), BORN + SECOND)
     assert state == Backoff(RUN, 1, BORN + 2 * SECOND)
 
 
-def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
+def test_stop_of_an_aborted_spawn_does_not_wait_for_the_exited_helper():
     state, _ = step(SPEC, STATES["SpawnAborted"], Exited(RUN, 9, has_processes=True), NOW)
     state, actions = step(SPEC, state, Stop(), NOW)
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", None)]
@@ -415,7 +414,7 @@ def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
         (Restart("touch /t"), 2, "touch /t", RESTART),
     ],
 )
-def test_up_when_asked_to_stop_gets_its_signal_and_its_stop_timeout(event, signal, why, then):
+def test_stop_uses_the_stop_signal_and_stop_timeout(event, signal, why, then):
     after, actions = step(SPEC, STATES["Up"], event, NOW)
     assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then, escalates=why == "reload")
     assert actions == (
@@ -430,12 +429,12 @@ def test_stop_signal_can_be_limited_to_the_main_process():
     assert only(actions, SendSignal) == SendSignal(RUN, 2, group=False, send_cont=True)
 
 
-def test_reload_when_there_is_no_reload_signal_uses_the_stop_signal():
+def test_reload_signal_defaults_to_the_stop_signal():
     _, actions = step(SPEC.replace(reload_signal=None), STATES["Up"], Reload(), NOW)
     assert only(actions, SendSignal) == SendSignal(RUN, 2, send_cont=True)
 
 
-def test_kill_when_up_gives_no_stop_timeout():
+def test_kill_skips_the_stop_timeout():
     after, actions = step(SPEC, STATES["Up"], Kill(), NOW)
     assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 77, DOWN, killed=True)
     assert actions[0] == KillProcesses(RUN)
@@ -452,7 +451,7 @@ def test_kill_when_up_gives_no_stop_timeout():
         (30 * SECOND, 5, Starting(RUN + 1, NOW, 1)),
     ],
 )
-def test_exited_when_up_waits_as_the_throttle_says(age, spawns, expected):
+def test_exit_is_followed_by_the_restart_delay(age, spawns, expected):
     state = Up(RUN, NOW - age, spawns, 77)
     after, actions = step(SPEC, state, Exited(RUN, 9, has_processes=False), NOW)
     assert after == expected
@@ -462,7 +461,7 @@ def test_exited_when_up_waits_as_the_throttle_says(age, spawns, expected):
         assert only(actions, SetTimer) == SetTimer(RUN, NOW + pause)
 
 
-def test_exited_for_lack_of_memory_says_of_which():
+def test_oom_kill_reports_the_memory_limit():
     _, actions = step(
         SPEC, STATES["Up"], Exited(RUN, 9, has_processes=False, oom="memory.max 1M"), NOW
     )
@@ -470,7 +469,7 @@ def test_exited_for_lack_of_memory_says_of_which():
     assert died.oom == "memory.max 1M"
 
 
-def test_start_that_failed_gives_the_most_specific_advice():
+def test_failed_start_gives_the_most_specific_advice():
     failure = SpawnFailed(RUN, "cgroup", 2, "memory.max = 1M", cloned=False, advice="ask for it")
     _, actions = step(SPEC, STATES["Starting"], failure, NOW)
     (note,) = notes(actions)
@@ -504,7 +503,7 @@ def test_control_exit_is_reported_once_no_process_remains(left):
 BACKGROUND = Up(RUN, BORN, 1, 77, background=True)
 
 
-def test_exited_with_0_soon_when_something_is_left_is_a_way_into_the_background():
+def test_early_exit_0_with_remaining_processes_counts_as_daemonizing():
     up = Up(RUN, BORN, 1, 77)
     age = DAEMONIZE_WINDOW - 1
     after, actions = step(SPEC, up, Exited(RUN, 0, has_processes=True), BORN + age)
@@ -522,13 +521,13 @@ def test_exited_with_0_soon_when_something_is_left_is_a_way_into_the_background(
         (CONTROL, Exited(RUN, 0, has_processes=True), BORN),
     ],
 )
-def test_exited_otherwise_is_an_end(spec, event, now):
+def test_other_exits_end_the_run(spec, event, now):
     _, actions = step(spec, Up(RUN, BORN, 1, 77), event, now)
     assert DaemonDied in [type(note) for note in notes(actions)]
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_exited_into_the_background_before_exec_ok_is_ready_without_a_timer(first):
+def test_daemonizing_before_exec_ok_is_ready_without_a_timer(first):
     starting = Starting(RUN, BORN, 1, first_attempt=first)
     after, actions = step(SPEC, starting, Exited(RUN, 0, has_processes=True), BORN)
     assert after == Up(RUN, BORN, 1, 0, background=True)
@@ -541,7 +540,7 @@ def test_exited_into_the_background_before_exec_ok_is_ready_without_a_timer(firs
     ("event", "then"),
     [(Stop(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART), (Kill(), DOWN)],
 )
-def test_background_when_asked_to_stop_waits_for_leftover_processes(event, then):
+def test_stop_of_a_background_daemon_waits_for_its_processes(event, then):
     after, actions = step(SPEC, BACKGROUND, event, NOW)
     assert (after.then, after.main_exited) == (then, True)
     assert [type(action) for action in actions][:2] in (
@@ -552,13 +551,13 @@ def test_background_when_asked_to_stop_waits_for_leftover_processes(event, then)
     assert isinstance(after, Starting if then == RESTART else Down)
 
 
-def test_background_when_empty_starts_again():
+def test_background_daemon_restarts_when_its_domain_is_empty():
     after, actions = step(SPEC, BACKGROUND, KillDomainEmpty(RUN), NOW)
     assert after == Starting(RUN + 1, NOW, 2)
     assert notes(actions) == [DaemonDied("web", 77, None, NOW - BORN, False, 0, False)]
 
 
-def test_background_when_something_exits_again_changes_nothing():
+def test_background_daemon_ignores_another_exit():
     event = Exited(RUN, 0, has_processes=False)
     assert step(SPEC, BACKGROUND, event, NOW) == (BACKGROUND, ())
 
@@ -578,14 +577,14 @@ def stopping(then, **changes):
 
 
 @pytest.mark.parametrize("then", [DOWN, RELOADED])
-def test_gone_when_nothing_follows_is_down_without_a_timer(then):
+def test_completed_stop_is_down_without_a_timer(then):
     after, actions = step(SPEC, stopping(then), Exited(RUN, 0, has_processes=False), NOW)
     assert after == Down(RUN)
     note = DaemonStopped("web", 77, 0, NOW - BORN)
     assert actions == (Log(note), CancelTimer(), DaemonDown("web"))
 
 
-def test_gone_when_restarted_starts_at_once_with_a_new_count():
+def test_requested_restart_is_immediate_and_resets_the_count():
     after, actions = step(SPEC, stopping(RESTART), Exited(RUN, 0, has_processes=False), NOW)
     assert after == Starting(RUN + 1, NOW, 1)
     assert only(actions, Spawn) == Spawn(RUN + 1)
@@ -600,20 +599,20 @@ def test_gone_when_restarted_starts_at_once_with_a_new_count():
     ],
 )
 @pytest.mark.parametrize("then", [CRASHED, UNREADY])
-def test_gone_when_crashed_is_throttled_by_the_age_at_the_crash(age, expected, then):
+def test_restart_delay_depends_on_the_uptime_at_the_crash(age, expected, then):
     state = stopping(then, main_exited=True, started_at=BORN - age, status=9)
     after, _ = step(SPEC, state, KillDomainEmpty(RUN), NOW)
     assert after == expected
 
 
-def test_gone_when_control_was_not_ready_does_not_end_the_master():
+def test_unready_control_daemon_does_not_stop_the_master():
     state = stopping(UNREADY, main_exited=True, status=0)
     after, actions = step(CONTROL, state, KillDomainEmpty(RUN), NOW)
     assert isinstance(after, Backoff)
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
 
 
-def test_emptied_before_the_exit_is_ignored():
+def test_empty_domain_before_the_exit_is_ignored():
     assert step(SPEC, stopping(DOWN), KillDomainEmpty(RUN), NOW) == (stopping(DOWN), ())
 
 
@@ -639,7 +638,7 @@ def test_start_during_a_final_stop_restarts_the_daemon(then, sequel):
     assert step(SPEC, stopping(then), Start(), NOW) == (stopping(sequel), ())
 
 
-def test_stop_when_stopping_keeps_the_first_deadline():
+def test_second_stop_keeps_the_first_deadline():
     before = stopping(RESTART)
     after, actions = step(SPEC, before, Stop(), NOW - 1)
     assert (after.deadline, actions) == (before.deadline, ())
@@ -683,14 +682,14 @@ def test_unkillable_daemon_with_pending_work_is_reported_stuck_and_awaited(then)
 
 @pytest.mark.parametrize("then", [RELOADED, RESTART, CRASHED, UNREADY])
 @pytest.mark.parametrize("event", [Stop(), Kill()])
-def test_stop_when_stuck_without_a_timer_sets_one(then, event):
+def test_stop_of_a_stuck_daemon_sets_a_timer(then, event):
     state = stopping(then, killed=True, stuck_logged=True)
     after, actions = step(SPEC, state, event, NOW + SECOND)
     assert actions == (SetTimer(RUN, NOW + SECOND + KILL_TIMEOUT),)
     assert (after.then, after.deadline) == (DOWN, NOW + SECOND + KILL_TIMEOUT)
 
 
-def test_exec_ok_when_stopping_brings_the_pid():
+def test_exec_ok_during_a_stop_records_the_pid():
     after, actions = step(SPEC, stopping(DOWN, pid=0), EXEC_OK, NOW)
     assert (after.pid, actions) == (77, ())
 
@@ -698,18 +697,18 @@ def test_exec_ok_when_stopping_brings_the_pid():
 # Waiting.
 
 
-def test_backoff_when_its_time_has_come_counts_on():
+def test_expired_backoff_keeps_the_start_count():
     after, _ = step(SPEC, Backoff(RUN, 4, NOW), TimerExpired(RUN), NOW)
     assert after == Starting(RUN + 1, NOW, 5)
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
-def test_backoff_when_started_manually_resets_the_count(event):
+def test_manual_start_during_backoff_resets_the_count(event):
     after, _ = step(SPEC, Backoff(RUN, 4, NOW), event, BORN)
     assert after == Starting(RUN + 1, BORN, 1)
 
 
-def test_backoff_when_the_failure_is_reported_late_reports_it():
+def test_late_spawn_failure_is_logged_during_backoff():
     _, actions = step(SPEC, Backoff(RUN, 4, NOW + SECOND), FAILURE, NOW)
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", SECOND)]
 
@@ -718,7 +717,7 @@ def test_backoff_when_the_failure_is_reported_late_reports_it():
 
 
 @pytest.mark.parametrize("needs", [{"requires": ("db",)}, {"wants": ("db",)}])
-def test_start_by_itself_waits_for_those_that_it_needs(needs):
+def test_automatic_restart_waits_for_dependencies(needs):
     spec = SPEC.replace(**needs)
     first, actions = step(spec, Down(RUN), Start(), NOW)
     assert isinstance(first, Starting), "the master has seen to them"

@@ -490,22 +490,23 @@ def up(spec=SPEC):
     return Play(spec).launch().found()(after=60 * SECOND)
 
 
-@pytest.mark.parametrize(("state", "event"), list(product(STATES, EVENTS)))
-def test_step_when_event_meets_state_follows_the_table(state, event):
-    expected, actions = TABLE[state].get(event, ("same", ""))
-    before = STATES[state]
-    after, done = step(SPEC, before, EVENTS[event], NOW)
-    assert names(done) == actions
-    if expected == "same":
-        assert after == before
-    else:
-        assert type(after).__name__ == expected
-        assert after != before
+@pytest.mark.parametrize("state", STATES)
+def test_transitions_match_the_table(state):
+    for name, event in EVENTS.items():
+        expected, actions = TABLE[state].get(name, ("same", ""))
+        before = STATES[state]
+        after, done = step(SPEC, before, event, NOW)
+        assert names(done) == actions, name
+        if expected == "same":
+            assert after == before, name
+        else:
+            assert type(after).__name__ == expected, name
+            assert after != before, name
 
 
 @pytest.mark.parametrize("state", ["AwaitingPidfile", "gone", "lost", "Up", "doubting", "doubted"])
 @pytest.mark.parametrize(("event", "then"), [(Stop(), DOWN), (Reload(), RELOADED)])
-def test_daemon_of_a_legion_is_never_left_running(state, event, then):
+def test_legion_daemon_is_never_left_running(state, event, then):
     after, done = step(SPEC.replace(legion="l"), STATES[state], event, NOW)
     assert isinstance(after, Stopping)
     assert after.then == then
@@ -520,12 +521,11 @@ def test_table_has_every_state_and_event():
     assert all(row.keys() <= EVENTS.keys() for row in TABLE.values())
 
 
-@pytest.mark.parametrize(("state", "event"), list(product(STATES, RUN_EVENTS)))
-@pytest.mark.parametrize("other", [RUN - 1, RUN + 1])
-@pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
-def test_step_when_event_is_of_another_run_changes_nothing(spec, state, event, other):
-    before = STATES[state]
-    assert step(spec, before, EVENTS[event].replace(run=other), NOW) == (before, ())
+def test_event_of_another_run_is_ignored():
+    for spec, state, event, run in product(
+        (SPEC, SMART2, NOTIFIED), STATES.values(), RUN_EVENTS, (RUN - 1, RUN + 1)
+    ):
+        assert step(spec, state, EVENTS[event].replace(run=run), NOW) == (state, ()), event
 
 
 # Lookup.
@@ -537,7 +537,7 @@ def test_start_begins_with_a_lookup():
     assert play.done == (CancelTimer(), FindRunning(RUN))
 
 
-def test_found_is_adopted_and_nothing_is_started():
+def test_running_daemon_is_adopted_instead_of_started():
     play = Play()(Start())(ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY))
     assert play.state == Up(RUN, OTHER_BORN, 0, 77)
     assert notes(play.done) == [DaemonAdopted("db", 77, 33, 34, "cgroup", NOW - OTHER_BORN, WHY)]
@@ -545,14 +545,14 @@ def test_found_is_adopted_and_nothing_is_started():
     assert not play.count(Spawn)
 
 
-def test_found_that_began_later_than_now_has_no_negative_age():
+def test_adopted_daemon_has_no_negative_age():
     play = Play()(Start())(ProcessFound(RUN, 77, 33, 34, "cgroup", NOW + 1, WHY))
     assert play.state.since == NOW
     assert notes(play.done)[0].age == 0
 
 
 @pytest.mark.parametrize("telling", [True, False])
-def test_absent_starts_it_and_logs_relevant_details(telling):
+def test_absent_daemon_is_started_and_relevant_details_are_logged(telling):
     play = Play()(Start()).absent(telling=telling)
     assert play.state == Starting(RUN, NOW, 1, first_attempt=True)
     said = [PidfileProblem("db", FINDING)] if telling else []
@@ -560,7 +560,7 @@ def test_absent_starts_it_and_logs_relevant_details(telling):
     assert play.done[-2:] == (Spawn(RUN), SetTimer(RUN, NOW + SLOW_SPAWN_TIMEOUT))
 
 
-def test_absent_when_an_earlier_master_left_something_waits_for_the_pidfile():
+def test_inherited_launch_waits_for_the_pidfile():
     play = Play()(Start()).absent(left=True)
     assert isinstance(play.state, AwaitingPidfile)
     assert play.done == (
@@ -582,14 +582,14 @@ def test_leftovers_of_an_exited_daemon_are_stopped_before_the_start():
     assert only(play.done, Spawn) == Spawn(RUN + 1)
 
 
-def test_daemon_that_lowsuper_names_has_no_successor():
+def test_daemonized_daemon_has_no_successor():
     """Its remaining processes are stopped immediately, regardless of its exit status."""
     play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)
     assert isinstance(play.state, Stopping)
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
 
 
-def test_left_by_an_earlier_master_and_named_is_found_not_started():
+def test_inherited_launch_is_adopted_when_its_pidfile_appears():
     play = Play()(Start()).absent(left=True)
     play(PidfileChanged(), after=SECOND)
     assert play.done == (FindRunning(RUN),)
@@ -600,7 +600,7 @@ def test_left_by_an_earlier_master_and_named_is_found_not_started():
     assert of_kind(play.done, CancelTimer)
 
 
-def test_left_by_an_earlier_master_and_never_named_is_ended_before_the_next():
+def test_inherited_launch_without_a_pidfile_is_stopped_before_the_next_start():
     play = Play()(Start()).absent(left=True)
     play(TimerExpired(RUN), after=FREQ).absent(left=True)
     assert isinstance(play.state, Stopping)
@@ -630,13 +630,13 @@ def test_backoff_expiry_repeats_the_lookup():
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
-def test_backoff_when_started_manually_drops_its_timer_and_resets_the_count(event):
+def test_manual_start_during_backoff_cancels_the_timer_and_resets_the_count(event):
     play = Play(state=Backoff(RUN, 4, NOW + SECOND))(event)
     assert play.state == CheckingPidfile(RUN + 1, 0)
     assert play.done == (CancelTimer(), FindRunning(RUN + 1))
 
 
-def test_held_waits_until_the_other_lets_go():
+def test_locked_pidfile_is_awaited():
     play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"))
     assert play.state == CheckingPidfile(RUN, 0, locked=True)
     assert play.done == (
@@ -659,7 +659,7 @@ def test_held_waits_until_the_other_lets_go():
 
 
 @pytest.mark.parametrize("event", [Stop(), Reload(), Reload(pidfile_changed=True)])
-def test_stop_while_held_releases_the_daemon(event):
+def test_stop_while_locked_releases_the_daemon(event):
     play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"), event)
     assert play.state == Down(RUN)
     assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(StartOutcome)) == (
@@ -674,7 +674,7 @@ def test_stop_while_held_releases_the_daemon(event):
 
 
 @pytest.mark.parametrize(("spec", "ask"), [(SPEC, FindRunning), (SMART2, WriteDaemonPidfile)])
-def test_launched_waits_for_its_pidfile_or_writes_it(spec, ask):
+def test_launch_awaits_or_writes_the_pidfile(spec, ask):
     play = Play(spec).launch()
     assert play.done == (SetTimer(RUN, NOW + FREQ), ask(RUN))
     assert not play.count(StartOutcome)
@@ -687,7 +687,7 @@ def test_launched_waits_for_its_pidfile_or_writes_it(spec, ask):
 
 
 @pytest.mark.parametrize("status", [0, 256, 9])
-def test_launcher_exits_and_then_its_pidfile_comes(status):
+def test_launcher_exits_before_the_pidfile_appears(status):
     play = Play().launch().exited(status, left=True)
     assert play.done == (FindRunning(RUN),)
     play.absent("the pidfile /p is not there")
@@ -698,7 +698,7 @@ def test_launcher_exits_and_then_its_pidfile_comes(status):
 
 
 @pytest.mark.parametrize("status", [0, 256])
-def test_launcher_exits_after_the_pidfile_came(status):
+def test_launcher_exits_after_the_pidfile_appears(status):
     """The launcher's exit event may have been pending when the pidfile was read."""
     play = Play().launch()(PidfileChanged()).found(78).exited(status, left=True)
     assert play.done == (FindRunning(RUN),)
@@ -776,7 +776,7 @@ def test_control_daemon_exiting_with_0_before_its_pidfile_stops_the_master():
 
 
 @pytest.mark.parametrize(("status", "early"), [(256, False), (256, True)])
-def test_launcher_exits_with_nothing_left_is_not_ready_at_once(status, early):
+def test_failed_launcher_without_remaining_processes_fails_immediately(status, early):
     play = Play()(Start()).absent()
     if not early:
         play(ExecOk(RUN, 77, 0, 0, "cgroup")).absent()
@@ -818,20 +818,20 @@ def test_deadline_stops_remaining_processes_before_restarting(launcher):
     assert play.count(Spawn) == 1
 
 
-def test_deadline_when_the_pidfile_names_it_after_all_is_ready():
+def test_valid_pidfile_at_the_deadline_is_accepted():
     play = Play().launch()(TimerExpired(RUN), after=FREQ).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
     assert of_kind(play.done, CancelTimer)
 
 
-def test_timer_that_crosses_the_naming_changes_nothing():
+def test_timer_that_races_with_the_pidfile_is_ignored():
     play = Play().launch()(after=FREQ).found(78)
     before = play.state
     assert play(TimerExpired(RUN)).state == before
     assert not play.done
 
 
-def test_timer_of_the_start_does_not_end_the_waiting():
+def test_spawn_timer_does_not_end_the_pidfile_wait():
     unlimited = SPEC.replace(start_timeout=None)
     play = Play(unlimited, state=Starting(RUN, NOW - SLOW_SPAWN_TIMEOUT, 1))(
         ExecOk(RUN, 77, 0, 0, "x"), TimerExpired(RUN)
@@ -839,7 +839,7 @@ def test_timer_of_the_start_does_not_end_the_waiting():
     assert (play.kind, play.done) == (AwaitingPidfile, ())
 
 
-def test_attempts_that_are_not_ready_wait_longer_and_longer():
+def test_failed_attempts_increase_the_restart_delay():
     play, pauses = Play().launch(), []
     for _ in range(4):
         play.exited(256).absent()
@@ -863,7 +863,7 @@ def test_daemon_is_stopped_if_its_pidfile_cannot_be_written():
 @pytest.mark.parametrize("event", [Stop(), Reload()])
 @pytest.mark.parametrize("spec", [SPEC, NOTIFIED])
 @pytest.mark.parametrize("gone", [False, True])
-def test_awaiting_when_asked_to_stop_is_left(spec, event, gone):
+def test_stop_during_the_pidfile_wait_leaves_the_launch_running(spec, event, gone):
     play = Play(spec).launch()
     if gone:
         play.exited(0, left=True).absent()
@@ -974,7 +974,7 @@ def test_failed_exit_waits_briefly_for_a_successor_then_stops_leftovers(status):
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_failed_exit_follows_a_successor_named_in_time(last):
+def test_failed_exit_follows_a_timely_successor(last):
     """The old process of an upgrade takes over again when the new one fails."""
     play = up()(PidfileChanged()).found(78, "in the domain")
     play.exited(256, left=True).absent(left=True)
@@ -1001,7 +1001,7 @@ def test_failed_exit_finishes_the_run_as_soon_as_leftovers_exit():
     assert [type(note) for note in notes(play.done)] == [DaemonDied]
 
 
-def test_end_with_a_failure_when_freq_is_less_than_that_moment_waits_no_longer():
+def test_freq_limits_the_wait_for_a_successor():
     spec = SPEC.replace(freq=SUCCESSOR_TIMEOUT // 4)
     play = up(spec).exited(256, left=True).absent(left=True)
     assert notes(play.done) == [WaitingForPidfile("db", 77, 256, FINDING, SUCCESSOR_TIMEOUT // 4)]
@@ -1040,7 +1040,7 @@ def test_late_failure_status_follows_an_existing_successor():
     assert not play.count(SendSignal)
 
 
-def test_reaped_after_the_restart_changes_nothing():
+def test_late_status_after_the_restart_is_ignored():
     play = up().exited(None).absent()
     before = play.state
     assert play(Reaped(RUN, 9)).state == before
@@ -1048,7 +1048,7 @@ def test_reaped_after_the_restart_changes_nothing():
 
 @pytest.mark.parametrize("event", [Stop(), Reload()])
 @pytest.mark.parametrize("spec", [SPEC, NOTIFIED])
-def test_lost_when_asked_to_stop_leaves_remaining_processes(spec, event):
+def test_stop_during_the_successor_wait_leaves_remaining_processes(spec, event):
     play = up(spec).exited(0, left=True).absent(left=True)(event)
     assert play.state == Down(RUN)
     assert notes(play.done)[0].pid == 0
@@ -1084,20 +1084,20 @@ def test_control_daemon_exiting_before_its_pid_is_written_stops_the_master():
     ]
 
 
-def test_control_when_it_was_not_named_in_time_is_tried_again():
+def test_control_daemon_without_a_timely_pidfile_is_retried():
     play = Play(CONTROL).launch().exited(0, left=True).absent(left=True)
     play(TimerExpired(RUN), after=FREQ).absent(left=True)(KillDomainEmpty(RUN))
     assert play.kind == Backoff
     assert not play.count(ControlDaemonExited)
 
 
-def test_control_when_an_earlier_master_launched_it_is_tried_again():
+def test_inherited_launch_of_a_control_daemon_is_retried():
     play = Play(CONTROL)(Start()).absent(left=True)(KillDomainEmpty(RUN)).absent()
     assert play.kind == Backoff
     assert not play.count(ControlDaemonExited)
 
 
-def test_control_when_left_does_not_end_the_master():
+def test_released_control_daemon_does_not_stop_the_master():
     play = up(CONTROL)(Stop())
     assert not play.count(ControlDaemonExited)
 
@@ -1153,7 +1153,7 @@ def test_pidfile_removed_from_a_live_daemon_is_reported_once_and_starts_nothing(
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_pidfile_that_names_it_again_in_time_is_not_mentioned(asked):
+def test_pidfile_restored_in_time_is_not_logged(asked):
     """A pidfile may be read between being truncated and being rewritten."""
     play = up()(PidfileChanged()).absent(left=True)
     if asked:
@@ -1178,7 +1178,7 @@ def test_timely_pidfile_change_is_followed_without_a_mismatch(asked):
 
 
 @pytest.mark.parametrize("left", [False, True])
-def test_pidfile_removed_by_a_daemon_that_ends_is_not_mentioned(left):
+def test_pidfile_removed_by_an_exiting_daemon_is_not_logged(left):
     play = up()(PidfileChanged()).absent(left=True).exited(0, left=left)
     assert play.done == (CancelTimer(), FindRunning(RUN))
     play.absent(left=left)
@@ -1214,7 +1214,7 @@ def test_pidfile_that_cannot_be_checked_under_a_live_daemon_is_reported_once():
     assert play.kind == Up
 
 
-def test_pidfile_of_smart2_is_written_again_each_time_and_reported_once():
+def test_own_pidfile_is_always_rewritten_and_logged_once():
     play = up(SMART2)
     for number in range(3):
         play(PidfileChanged()).absent(left=True)
@@ -1225,7 +1225,7 @@ def test_pidfile_of_smart2_is_written_again_each_time_and_reported_once():
         assert not play.done
 
 
-def test_pidfile_of_smart2_that_cannot_be_written_is_reported_once_and_tried_again():
+def test_failed_pidfile_write_is_logged_once_and_retried():
     play = up(SMART2)(PidfileChanged()).absent(left=True)(
         PidfileWriteFailed(RUN, "the pidfile /p is full")
     )
@@ -1245,7 +1245,7 @@ def test_pidfile_of_smart2_that_cannot_be_written_is_reported_once_and_tried_aga
     [(Stop(), "stop", 2), (Reload(), "reload", 1)],
 )
 @pytest.mark.parametrize("notified", [False, True])
-def test_up_when_asked_to_stop_is_left_and_at_most_notified(event, why, signal, notified):
+def test_stop_leaves_the_daemon_running_and_at_most_notifies_it(event, why, signal, notified):
     play = up(NOTIFIED if notified else SPEC)(event)
     told = signal if notified else None
     tell = () if told is None else (SendSignal(RUN, told),)
@@ -1259,7 +1259,7 @@ def test_up_when_asked_to_stop_is_left_and_at_most_notified(event, why, signal, 
     )
 
 
-def test_reload_when_notified_and_it_has_a_reload_signal_uses_that():
+def test_reload_notifies_with_the_reload_signal():
     play = up(NOTIFIED.replace(reload_signal=12))(Reload())
     assert only(play.done, SendSignal) == SendSignal(RUN, 12)
 
@@ -1333,7 +1333,7 @@ def test_reload_that_changes_supervision_and_then_a_stop_goes_down():
 
 
 @pytest.mark.parametrize("notified", [False, True])
-def test_brutal_reload_signals_and_releases_the_daemon(notified):
+def test_forced_reload_signals_and_releases_the_daemon(notified):
     play = up(NOTIFIED if notified else SPEC)(Kill())
     assert (play.kind, play.done) == (Up, ())
     play(Reload())
@@ -1343,7 +1343,7 @@ def test_brutal_reload_signals_and_releases_the_daemon(notified):
 
 
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
-def test_touch_restarts_it(spec):
+def test_touch_restarts_the_daemon(spec):
     play = up(spec)(Restart("touch /t"))
     assert notes(play.done) == [DaemonStopping("db", 77, 2, TIMEOUT, "touch /t")]
     assert only(play.done, SendSignal) == SendSignal(RUN, 2, send_cont=True)
@@ -1374,7 +1374,7 @@ def test_stop_request_while_stopping_goes_down_after_the_exit(event, then, after
     assert (play.count(ReleaseDaemon), play.count(DaemonDown)) == (1, 1)
 
 
-def test_stopping_when_nothing_kills_it_is_abandoned_and_left():
+def test_unkillable_daemon_is_abandoned_and_released():
     play = up()(Restart("touch /t"), Stop())
     play(TimerExpired(RUN), after=TIMEOUT)(TimerExpired(RUN), after=KILL_TIMEOUT)(
         TimerExpired(RUN), after=KILL_TIMEOUT
@@ -1397,7 +1397,7 @@ def test_stop_request_terminates_a_starting_daemon(event, then):
     assert play.count(ReleaseDaemon) == (then != RESTART)
 
 
-def test_stop_while_broken_goes_down_and_releases_the_daemon():
+def test_stop_of_an_aborted_spawn_releases_the_daemon():
     play = Play()(Start()).absent()(SpawnFailed(RUN, "chdir", 2, "/x", cloned=True), Stop())
     play.exited(127 << 8)
     assert play.state == Down(RUN)
@@ -1425,14 +1425,14 @@ def test_lookup_precedes_restart_after_leftovers_exit():
     assert (play.kind, play.count(Spawn)) == (Up, 1)
 
 
-def test_start_that_failed_after_a_long_time_looks_and_has_no_timer():
+def test_slow_failed_spawn_repeats_the_lookup_without_a_timer():
     failure = SpawnFailed(RUN, "clone", 11, "", cloned=False)
     play = Play(state=Starting(RUN, NOW - FREQ, 1))(failure)
     assert play.state == CheckingPidfile(RUN + 1, 1)
     assert play.done[-2:] == (CancelTimer(), FindRunning(RUN + 1))
 
 
-def test_emptied_event_before_the_exit_is_ignored():
+def test_empty_domain_before_the_exit_is_ignored():
     play = up()(KillDomainEmpty(RUN))
     assert (play.kind, play.done) == (Up, ())
 

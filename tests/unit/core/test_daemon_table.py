@@ -107,13 +107,13 @@ def test_table_has_a_row_for_every_event():
     assert all(STATES_BY_EVENT.values()), "an event that no state heeds"
 
 
-def test_table_has_just_the_pairs_that_do_something():
+def test_table_lists_exactly_the_pairs_with_an_effect():
     assert find_acting() == {
         (state, event) for event, row in STATES_BY_EVENT.items() for state in row
     }
 
 
-def test_table_rules_out_nothing_that_is_written_down(monkeypatch):
+def test_table_excludes_no_handled_pair(monkeypatch):
     acting = find_acting()
     for event in STATES_BY_EVENT:
         monkeypatch.setitem(STATES_BY_EVENT, event, get_args(daemon.State))

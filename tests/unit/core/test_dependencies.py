@@ -25,7 +25,7 @@ def run(action, names):
 
 
 @pytest.mark.parametrize("key", ["wants", "requires", "after"])
-def test_group_that_waits_for_a_group_takes_no_time(key):
+def test_dependencies_between_large_groups_are_fast(key):
     first = [f"a{number}" for number in range(COUNT)]
     second = [f"b{number}" for number in range(COUNT)]
     waiting = [daemon(name, **{key: tuple(first)}) for name in second]

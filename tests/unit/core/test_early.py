@@ -31,7 +31,7 @@ def test_daemon_with_explicit_credentials_can_start_early():
         ("kill-domain = shim", "kill-domain"),
     ],
 )
-def test_master_that_changes_inherited_state_comes_first(options, why):
+def test_master_settings_that_daemons_inherit_prevent_an_early_start(options, why):
     assert why in refusal_reason(load_text(f"[lowsuper]\n{options}\n{DAEMON}"))
 
 

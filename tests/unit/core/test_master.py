@@ -8,6 +8,7 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events, master
+from lowsuper.core.base.serialize import from_plain
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping, Up
@@ -68,6 +69,7 @@ from lowsuper.core.master import (
     MasterState,
     find_waiting,
 )
+from lowsuper.core.master.states import Rollout
 from lowsuper.core.report.log_events import (
     DependencyUnavailable,
     HookFailed,
@@ -85,6 +87,7 @@ from lowsuper.core.report.log_events import (
 from lowsuper.core.spec.hook import Exec, Exit, Hook, MakeDirectory, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from lowsuper.core.supervisor import Supervisor
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
@@ -218,7 +221,7 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     assert (play.state.successions, play.state.waiting) == ((), ())
 
 
-def test_two_that_change_places_start_when_both_have_left():
+def test_daemons_that_swap_resources_start_after_both_have_exited():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     heirs = ((("a",), ("b",)), (("b",), ("a",)))
     assert acts(play.step(ConfigApplied((), (), ("a", "b"), heirs))) == [
@@ -229,7 +232,7 @@ def test_two_that_change_places_start_when_both_have_left():
     assert acts(play.down("b")) == [Dispatch("b", Start()), Dispatch("a", Start())]
 
 
-def test_apply_that_wants_back_a_daemon_that_is_ending_starts_it_when_it_is_gone():
+def test_apply_that_restores_a_stopping_daemon_starts_it_after_its_exit():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.spec = config(daemon("a"))
     play.step(ConfigApplied((), ("b",), ()))
@@ -241,7 +244,7 @@ def test_apply_that_wants_back_a_daemon_that_is_ending_starts_it_when_it_is_gone
     assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 2)
 
 
-def test_apply_of_a_daemon_that_is_new_and_required_by_another_starts_it_once():
+def test_apply_starts_a_new_required_daemon_once():
     play = Play(config(daemon("b"))).boot()
     play.daemons["b"] = Finished(1, "done", 0)
     play.step(DaemonFinished("b", failed=False, status=0))
@@ -255,7 +258,7 @@ def test_apply_of_a_daemon_that_is_new_and_required_by_another_starts_it_once():
     )
 
 
-def test_apply_keeps_down_a_daemon_that_is_stopped_though_a_change_requires_it():
+def test_apply_does_not_start_a_manually_stopped_dependency():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(ControlCommand("stop", ("a",), "uid 0"))
     play.down("a")
@@ -267,7 +270,7 @@ def test_apply_keeps_down_a_daemon_that_is_stopped_though_a_change_requires_it()
     assert (acts(done), play.state.manually_stopped) == ([Dispatch("b", ResetFailures())], ("a",))
 
 
-def test_reload_forgets_a_daemon_that_is_down_and_not_wanted_any_more():
+def test_reload_discards_a_stopped_daemon_that_was_removed():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(ControlCommand("stop", ("b",), "uid 0"))
     play.down("b")
@@ -275,7 +278,7 @@ def test_reload_forgets_a_daemon_that_is_down_and_not_wanted_any_more():
     assert RemoveDaemon("b") in play.load(config(daemon("a")))
 
 
-def test_start_of_one_that_waits_for_its_next_try_is_that_try():
+def test_start_during_backoff_replaces_the_pending_restart():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.daemons["a"] = Backoff(1, 1, 9)
     assert acts(play.step(ControlCommand("start", ("a", "b"), "uid 0"))) == [
@@ -295,7 +298,7 @@ def test_pending_start_waits_from_the_beginning():
     assert find_waiting(play.spec, play.state) == frozenset()
 
 
-def test_boot_when_two_hooks_of_a_phase_runs_them_in_file_order():
+def test_hooks_of_a_phase_run_in_file_order():
     play = Play(config(hooks=(hook("asap", "x"), hook("asap", "y"))))
     assert notes(play.step(Boot())) == [HookStarted("exec-asap", "x")]
     assert notes(play.step(HookFinished(0)))[0] == HookStarted("exec-asap", "y")
@@ -310,13 +313,13 @@ def test_boot_when_two_hooks_of_a_phase_runs_them_in_file_order():
         ({"user": "www", "master_as_root": True}, False),
     ],
 )
-def test_boot_drops_privileges_only_where_asked_to(fields, drops):
+def test_boot_drops_privileges_only_if_configured(fields, drops):
     play = Play(config(**fields))
     assert (DropPrivileges() in play.step(Boot())) == drops
     assert play.state.dropped == drops
 
 
-def test_boot_says_how_many_could_not_be_started():
+def test_boot_logs_the_number_of_failed_starts():
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.now = 5
@@ -324,7 +327,7 @@ def test_boot_says_how_many_could_not_be_started():
     assert notes(play.settle("b")) == [StartupCompleted(2, 1, 5)]
 
 
-def test_settled_when_not_the_first_does_not_count():
+def test_only_the_first_start_outcome_counts():
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.step(StartOutcome("a", ok=True, first=True))
@@ -346,7 +349,7 @@ def test_failed_hook_exits_with_1(phase, status):
     assert Dispatch("a", Start()) not in done
 
 
-def test_exit_hook_when_it_fails_is_only_reported():
+def test_failed_exit_hook_is_only_logged():
     play = Play(config(hooks=(hook("as-user-atexit", "bad"),))).boot()
     play.step(SignalReceived(TERM))
     done = play.step(HookFinished(256))
@@ -377,7 +380,7 @@ def test_stop_before_the_drop_runs_no_exit_hook(phase, cleans):
     assert (ExitMaster(0) in done) == (not cleans)
 
 
-def test_advance_when_a_hook_runs_does_not_start_the_next():
+def test_running_hook_blocks_the_next_hook():
     play = Play(config(daemon("a"), hooks=(hook("as-user-atexit"), hook("as-user-atexit")))).boot()
     play.step(SignalReceived(TERM))
     assert RunHook(play.spec.hooks[0]) in play.down("a")
@@ -387,13 +390,13 @@ def test_advance_when_a_hook_runs_does_not_start_the_next():
 @pytest.mark.parametrize(
     ("fields", "cleans"), [({}, True), ({"user": "www", "master_as_root": True}, True)]
 )
-def test_hook_that_fails_where_no_privileges_are_dropped_is_followed_by_exit_hooks(fields, cleans):
+def test_exit_hooks_follow_a_failed_hook_if_no_privileges_are_dropped(fields, cleans):
     play = Play(config(hooks=(hook("asap"), hook("as-user-atexit", "clean")), **fields))
     play.step(Boot())
     assert (RunHook(play.spec.hooks[1]) in play.step(HookFinished(256))) == cleans
 
 
-def test_hook_when_safe_and_it_fails_is_only_reported():
+def test_failed_safe_hook_is_only_logged():
     safe = Exec(Command("x", ("x",)), safe=True)
     play = Play(config(hooks=(hook("asap", "x", safe), hook("asap", "y"))))
     play.step(Boot())
@@ -402,14 +405,14 @@ def test_hook_when_safe_and_it_fails_is_only_reported():
     assert acts(done) == [RunHook(play.spec.hooks[1])]
 
 
-def test_hook_when_private_keeps_its_text_out_of_the_notes():
+def test_private_hook_text_is_not_logged():
     play = Play(config(hooks=(hook("asap", "secret", MakeDirectory("/secret"), private=True),)))
     assert notes(play.step(Boot())) == [HookStarted("exec-asap", "(private)")]
     failed = notes(play.step(HookFinished(256, "mkdir /x: refused")))[0]
     assert failed == HookFailed("exec-asap", "(private)", 256, True, "mkdir /x: refused")
 
 
-def test_hook_that_prints_is_reported_and_waits_for_nothing():
+def test_print_hook_is_logged_without_waiting():
     play = Play(config(hooks=(hook("asap", "p", Print("hello")), hook("asap", "x"))))
     done = play.step(Boot())
     assert notes(done) == [
@@ -421,7 +424,7 @@ def test_hook_that_prints_is_reported_and_waits_for_nothing():
 
 
 @pytest.mark.parametrize("phase", ["asap", "as-root", "as-user"])
-def test_exit_hook_at_the_start_ends_with_its_code(phase):
+def test_exit_hook_during_startup_sets_the_exit_code(phase):
     play = Play(config(daemon("a"), hooks=(hook(phase, "e", Exit(5)), hook("as-user", "x"))))
     done = play.step(Boot())
     assert done[-1] == ExitMaster(5)
@@ -436,7 +439,7 @@ def test_exit_hook_during_shutdown_skips_later_hooks():
     assert acts(play.down("a")) == [ExitMaster(42)]
 
 
-def test_hook_of_post_jail_is_not_the_masters_business():
+def test_master_does_not_run_post_jail_hooks():
     play = Play(config(hooks=(hook("post-jail"),)))
     assert not [action for action in play.step(Boot()) if isinstance(action, RunHook)]
 
@@ -452,14 +455,14 @@ def test_touch_hook_runs_when_its_file_changes():
     assert play.state.phase == RUNNING
 
 
-def test_touch_hook_when_it_fails_is_only_reported():
+def test_failed_touch_hook_is_only_logged():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
     play.step(HookFileTouched(play.spec.hooks[0]))
     assert notes(play.step(HookFinished(256))) == [HookFailed("exec-touch", "t", 256, fatal=False)]
     assert play.state.phase == RUNNING
 
 
-def test_touch_hook_when_touched_while_it_runs_runs_once_more():
+def test_touch_hook_runs_again_if_touched_while_running():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"), hook("touch", "u")))).boot()
     first, second = play.spec.hooks
     play.step(HookFileTouched(first))
@@ -470,7 +473,7 @@ def test_touch_hook_when_touched_while_it_runs_runs_once_more():
     assert play.step(HookFinished(0)) == []
 
 
-def test_touch_hook_before_everything_runs_is_left_out():
+def test_touch_hook_is_ignored_during_startup():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),)))
     play.step(Boot())
     assert play.step(HookFileTouched(play.spec.hooks[0])) == []
@@ -478,7 +481,7 @@ def test_touch_hook_before_everything_runs_is_left_out():
     assert play.state.hook is None
 
 
-def test_touch_hook_that_runs_does_not_hold_up_a_reload_but_its_start():
+def test_running_touch_hook_delays_only_the_starts_of_a_reload():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
     play.step(HookFileTouched(play.spec.hooks[0]))
     play.step(SignalReceived(HUP))
@@ -514,7 +517,7 @@ def test_reload_reads_the_files_before_anything_else(event, why):
     assert play.state.phase == RUNNING
 
 
-def test_reload_when_refused_changes_nothing():
+def test_rejected_reload_changes_nothing():
     play = Play(config(daemon("a"))).boot()
     before = play.state
     play.step(SignalReceived(HUP))
@@ -522,7 +525,7 @@ def test_reload_when_refused_changes_nothing():
     assert play.state.replace(buckets=()) == before
 
 
-def test_reload_starts_each_daemon_when_its_old_one_is_gone():
+def test_reload_starts_each_daemon_after_its_previous_run_exits():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(SignalReceived(HUP))
     assert acts(play.load(play.spec)) == [Broadcast(Reload())]
@@ -536,7 +539,7 @@ def test_reload_starts_each_daemon_when_its_old_one_is_gone():
     assert play.state.active_count == 2
 
 
-def test_reload_when_daemons_are_added_and_removed_starts_and_forgets_them():
+def test_reload_starts_added_and_discards_removed_daemons():
     play = Play(config(daemon("a"), daemon("old"))).boot()
     play.step(SignalReceived(HUP))
     assert acts(play.load(config(daemon("new"), daemon("a")))) == [
@@ -560,7 +563,7 @@ def test_reload_does_not_wait_for_removed_daemons():
     assert play.down("old") == [RemoveDaemon("old")]
 
 
-def test_reload_when_nothing_is_left_to_run_is_done_at_once():
+def test_reload_without_daemons_completes_immediately():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     assert notes(play.load(config())) == [ReloadCompleted(0)]
@@ -568,7 +571,7 @@ def test_reload_when_nothing_is_left_to_run_is_done_at_once():
     assert play.step(SignalReceived(TERM))[-1] == ExitMaster(0)
 
 
-def test_reload_when_brutal_kills_but_is_followed_by_the_next():
+def test_forced_reload_kills_and_restarts():
     play = Play(config(daemon("a"))).boot()
     assert ReloadStarted("master-fifo R", brutal=True) in notes(play.step(FifoCommand("R")))
     assert acts(play.load(play.spec)) == [Broadcast(Kill()), Broadcast(Reload())]
@@ -579,7 +582,7 @@ def test_reload_when_brutal_kills_but_is_followed_by_the_next():
 
 
 @pytest.mark.parametrize(("user", "hooks"), [(None, [1, 2]), ("www", [2])])
-def test_reload_with_hooks_runs_them_between_the_last_end_and_the_first_start(user, hooks):
+def test_reload_hooks_run_between_the_last_exit_and_the_first_start(user, hooks):
     phases = ("asap", "as-root", "as-user", "as-user-atexit")
     play = Play(config(daemon("a"), daemon("b"), user=user)).boot()
     play.step(SignalReceived(HUP))
@@ -594,14 +597,14 @@ def test_reload_with_hooks_runs_them_between_the_last_end_and_the_first_start(us
     assert notes(play.settle("a", "b")) == [ReloadCompleted(0)]
 
 
-def test_reload_when_a_hook_fails_stops_with_1():
+def test_failed_hook_during_a_reload_exits_with_1():
     play = Play(config()).boot()
     play.step(SignalReceived(HUP))
     play.load(config(hooks=(hook("as-user"),)))
     assert play.step(HookFinished(256))[-1] == ExitMaster(1)
 
 
-def test_reload_when_booting_is_remembered():
+def test_reload_during_startup_is_deferred():
     play = Play(config(daemon("a")))
     play.step(Boot())
     assert play.step(SignalReceived(HUP)) == []
@@ -612,7 +615,7 @@ def test_reload_when_booting_is_remembered():
     assert not play.state.reload_pending
 
 
-def test_reload_when_a_daemon_runs_and_is_never_ready_does_not_wait_for_it():
+def test_reload_does_not_wait_for_a_daemon_that_is_never_ready():
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
@@ -627,7 +630,7 @@ def test_reload_when_a_daemon_runs_and_is_never_ready_does_not_wait_for_it():
 
 
 @pytest.mark.parametrize("mends", [True, False])
-def test_apply_when_a_daemon_is_never_ready_applies_the_fix(mends):
+def test_apply_does_not_wait_for_a_daemon_that_is_never_ready(mends):
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
@@ -664,7 +667,7 @@ def test_files_that_change_together_cause_one_restart():
     assert play.step(TimerExpired(0)) == []
 
 
-def test_file_that_changes_all_the_time_is_heeded_all_the_same():
+def test_constantly_changing_file_still_causes_a_restart():
     play = Play(config(daemon("a", touch=("/x",)))).boot()
     for play.now in range(0, 10 * SECOND, SECOND // 2):
         (timer,) = play.step(DaemonFileTouched("/x"))
@@ -673,7 +676,7 @@ def test_file_that_changes_all_the_time_is_heeded_all_the_same():
     assert play.step(TimerExpired(0)) == [Dispatch("a", Restart("touch /x"))]
 
 
-def test_files_of_daemons_that_change_with_one_of_the_master_are_in_its_reload():
+def test_touch_reload_absorbs_simultaneous_daemon_touches():
     smart = daemon("s", touch=("/x",), pidfile="/s")
     play = Play(config(daemon("a", touch=("/x",)), smart)).boot()
     play.step(DaemonFileTouched("/x"))
@@ -699,7 +702,7 @@ def test_touch_follows_the_rules_of_restart():
     assert play.step(TimerExpired(0)) == [], "what was stopped stays so"
 
 
-def test_daemon_that_has_ended_waits_for_its_dependencies():
+def test_exited_daemon_waits_for_its_dependencies():
     needs = daemon("c", requires=("a",), wants=("b",))
     play = Play(config(daemon("a"), daemon("b"), needs)).boot()
     waits = Backoff(1, 0, 0, awaits_dependencies=True)
@@ -712,7 +715,7 @@ def test_daemon_that_has_ended_waits_for_its_dependencies():
     assert play.step(DaemonStateChanged()) == []
 
 
-def test_reload_brutal_when_booting_is_remembered_as_brutal():
+def test_deferred_forced_reload_stays_forced():
     play = Play(config(daemon("a")))
     play.step(Boot())
     assert play.step(FifoCommand("R")) == play.step(SignalReceived(HUP)) == []
@@ -721,7 +724,7 @@ def test_reload_brutal_when_booting_is_remembered_as_brutal():
     assert play.load(play.spec)[:1] == [Broadcast(Kill())]
 
 
-def test_reload_when_reloading_is_remembered_once():
+def test_reloads_during_a_reload_are_deferred_as_one():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     play.load(play.spec)
@@ -733,7 +736,7 @@ def test_reload_when_reloading_is_remembered_once():
     assert LoadConfig() not in play.settle("a")
 
 
-def test_reload_when_the_files_are_being_read_has_them_read_again():
+def test_reload_during_loading_reads_the_files_again():
     """The operator may have corrected the files just before the second request."""
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
@@ -743,7 +746,7 @@ def test_reload_when_the_files_are_being_read_has_them_read_again():
     assert play.step(ConfigRejected()) == []
 
 
-def test_apply_when_the_files_are_being_read_has_them_read_again():
+def test_apply_during_loading_reads_the_files_again():
     play = Play(config(daemon("a"))).boot()
     play.step(ControlCommand("apply"))
     assert play.step(ControlCommand("apply")) == []
@@ -754,7 +757,7 @@ def test_apply_when_the_files_are_being_read_has_them_read_again():
 @pytest.mark.parametrize(
     "event", [SignalReceived(TERM), FifoCommand("Q"), ControlCommand("shutdown")]
 )
-def test_stop_when_the_files_are_being_read_does_not_wait(event):
+def test_shutdown_does_not_wait_for_loading(event):
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     assert CancelLoad() in play.step(event)
@@ -764,12 +767,12 @@ def test_stop_when_the_files_are_being_read_does_not_wait(event):
 @pytest.mark.parametrize(
     "event", [SignalReceived(HUP), FifoCommand("r"), FifoCommand("R"), ControlCommand("reload")]
 )
-def test_reload_when_exit_on_reload_stops(event):
+def test_reload_with_exit_on_reload_shuts_down(event):
     play = Play(config(exit_on_reload=True)).boot()
     assert play.step(event)[-1] == ExitMaster(0)
 
 
-def test_reload_when_stopping_is_ignored_aloud():
+def test_reload_during_shutdown_is_ignored_and_logged():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     assert play.step(SignalReceived(HUP)) == [
@@ -777,7 +780,7 @@ def test_reload_when_stopping_is_ignored_aloud():
     ]
 
 
-def test_loaded_when_stopping_starts_nothing():
+def test_configuration_loaded_during_shutdown_starts_nothing():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     play.step(SignalReceived(TERM))
@@ -788,7 +791,7 @@ def test_loaded_when_stopping_starts_nothing():
 
 
 @pytest.mark.parametrize("key", ["after", "requires"])
-def test_dependent_when_the_other_is_ready_is_started(key):
+def test_dependent_starts_when_its_dependency_is_ready(key):
     play = Play(config(daemon("b", **{key: ("a",)}), daemon("a"), daemon("c", after=("b",))))
     assert [action.name for action in play.step(Boot()) if isinstance(action, Dispatch)] == ["a"]
     assert play.settle("a") == [Dispatch("b", Start())]
@@ -797,7 +800,7 @@ def test_dependent_when_the_other_is_ready_is_started(key):
     assert play.state.active_count == 3
 
 
-def test_dependent_when_the_other_fails_waits_until_it_is_up_later():
+def test_dependent_waits_until_a_failed_dependency_recovers():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)), daemon("c", after=("b",))))
     play.step(Boot())
     assert notes(play.settle("a", ok=False)) == []  # c has to wait for the outcome of b
@@ -815,21 +818,21 @@ def test_ready_does_not_wait_for_dependents_of_a_daemon_that_failed():
 
 
 @pytest.mark.parametrize("key", ["after", "wants"])
-def test_dependent_when_the_other_fails_and_is_not_required_is_started(key):
+def test_dependent_starts_if_an_optional_dependency_fails(key):
     play = Play(config(daemon("a"), daemon("b", **{key: ("a",)})))
     play.step(Boot())
     assert play.settle("a", ok=False) == [Dispatch("b", Start())]
 
 
 @pytest.mark.parametrize("state", [UP.replace(ready=False), Starting(1, 0, 1), Down(1)])
-def test_dependent_when_one_of_two_is_not_ready_waits(state):
+def test_dependent_waits_for_all_dependencies(state):
     play = Play(config(daemon("a"), daemon("x"), daemon("b", requires=("a", "x"))))
     play.step(Boot())
     play.daemons["x"] = state
     assert play.settle("a") == []
 
 
-def test_reload_of_daemons_with_an_order_ends_them_in_reverse_and_starts_them_again():
+def test_ordered_reload_stops_in_reverse_and_starts_again():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     play.step(SignalReceived(HUP))
     assert play.load(play.spec) == [Dispatch("b", Reload())]
@@ -839,7 +842,7 @@ def test_reload_of_daemons_with_an_order_ends_them_in_reverse_and_starts_them_ag
     assert play.state.active_count == 2
 
 
-def test_stop_of_daemons_with_an_order_ends_them_in_reverse():
+def test_ordered_shutdown_stops_in_reverse():
     chain = (daemon("a"), daemon("b", requires=("a",)), daemon("x"), daemon("c", wants=("b",)))
     play = Play(config(*chain)).boot()
     assert acts(play.step(SignalReceived(TERM))) == [Dispatch("c", Stop()), Dispatch("x", Stop())]
@@ -849,7 +852,7 @@ def test_stop_of_daemons_with_an_order_ends_them_in_reverse():
     assert play.down("a")[-1] == ExitMaster(0)
 
 
-def test_second_stop_of_daemons_with_an_order_kills_them_all_at_once():
+def test_second_request_kills_ordered_daemons_simultaneously():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     play.step(SignalReceived(TERM))
     assert acts(play.step(SignalReceived(TERM))) == [Broadcast(Stop()), Broadcast(Kill())]
@@ -901,7 +904,7 @@ def test_on_give_up_exit_stops_the_master_with_the_daemons_code(status, code):
     assert play.down("b")[-1] == ExitMaster(code)
 
 
-def test_oneshot_that_is_done_lets_those_that_require_it_start():
+def test_completed_oneshot_starts_its_dependents():
     play = Play(config(daemon("a", kind="oneshot"), daemon("b", requires=("a",))))
     play.step(Boot())
     play.daemons["a"] = Finished(1, "done", 0)
@@ -989,7 +992,7 @@ def test_restart_request_revives_a_daemon_stopping_before_it_was_up():
     assert play.down("a") == [Dispatch("a", Start())]
 
 
-def test_asked_to_restart_does_not_wait_for_a_manually_stopped_daemon():
+def test_restart_request_does_not_wait_for_a_manually_stopped_daemon():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "b")
     play.daemons["b"] = going()
@@ -1090,7 +1093,7 @@ def test_request_during_shutdown_is_ignored_and_logged(verb):
     assert acts(done) == []
 
 
-def test_asked_for_the_master_is_as_its_signals():
+def test_control_commands_for_the_master_match_its_signals():
     play = Play(config(daemon("a"))).boot()
     assert play.step(ControlCommand("reload")) == [
         Log(ReloadStarted("reload (control)", False)),
@@ -1132,7 +1135,7 @@ def test_master_with_only_smart_daemons_exits_after_releasing_them():
 
 
 @pytest.mark.parametrize(("state", "alive"), [(Backoff(1, 1, 9), 1), (Down(1), 0)])
-def test_stop_when_a_smart_daemon_does_not_run_does_not_call_it_left_running(state, alive):
+def test_inactive_smart_daemon_is_not_counted_as_left_running(state, alive):
     play = Play(config(daemon("a"), SMART, daemon("t", pidfile="/t"))).boot()
     play.daemons |= {"a": UP, "s": UP, "t": state}
     play.state = play.state.replace(active_count=2 + alive)
@@ -1165,7 +1168,7 @@ def test_ready_waits_for_the_pidfile_of_a_smart_daemon():
     assert AnnounceReady() in play.settle("b")
 
 
-def test_ready_when_another_master_holds_a_smart_daemon_does_not_wait_for_it():
+def test_ready_does_not_wait_for_a_locked_pidfile():
     play = Play(config(SMART))
     play.step(Boot())
     play.daemons["s"] = CheckingPidfile(1, 0, locked=True)
@@ -1177,7 +1180,7 @@ def test_ready_when_another_master_holds_a_smart_daemon_does_not_wait_for_it():
 
 
 @pytest.mark.parametrize("number", [TERM, INT, QUIT])
-def test_stop_waits_for_all_and_ends_with_0(number):
+def test_shutdown_waits_for_all_daemons_and_exits_with_0(number):
     play = Play(config(daemon("a"), daemon("b"), hooks=(hook("as-user-atexit"),))).boot()
     done = play.step(SignalReceived(number))
     assert done == [Log(ShutdownStarted(signal.Signals(number).name, 2)), Broadcast(Stop())]
@@ -1205,7 +1208,7 @@ def test_further_stops_kill_each_hook_that_hangs():
     assert play.step(HookFinished(9))[-1] == ExitMaster(0)
 
 
-def test_term_when_die_on_term_is_false_reloads_brutally_and_does_not_kill_a_stop():
+def test_sigterm_without_die_on_term_forces_a_reload_except_during_shutdown():
     play = Play(config(daemon("a"), die_on_term=False)).boot()
     assert LoadConfig() in play.step(SignalReceived(TERM))
     assert play.state.forced_reload
@@ -1242,14 +1245,14 @@ def test_two_control_exits_use_the_first_code_and_kill_nothing():
     assert play.down("a")[-1] == ExitMaster(1)
 
 
-def test_control_when_a_stop_was_asked_for_does_not_change_the_code():
+def test_control_exit_during_a_requested_shutdown_keeps_the_exit_code():
     play = Play(config(daemon("c"))).boot()
     play.step(SignalReceived(TERM))
     assert play.step(ControlDaemonExited("c", 256)) == []
     assert play.down("c")[-1] == ExitMaster(0)
 
 
-def test_first_request_when_a_control_daemon_has_ended_gives_stop_timeout():
+def test_first_request_after_a_control_exit_keeps_the_stop_timeout():
     play = Play(config(daemon("c"), daemon("a"))).boot()
     play.step(ControlDaemonExited("c", 0))
     assert notes(play.step(SignalReceived(TERM))) == [
@@ -1266,7 +1269,7 @@ def test_second_stop_signal_counts_after_the_last_daemon_has_stopped():
     assert play.state.forced_stop
 
 
-def test_abandoned_daemon_makes_it_125():
+def test_abandoned_daemon_sets_exit_code_125():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     assert play.down("a", abandoned=True)[-1] == ExitMaster(125)
@@ -1328,14 +1331,14 @@ def test_fifo_quit_stops_and_force_quit_kills():
     assert acts(play.step(FifoCommand("Q")))[-1] == ExitMaster(0)
 
 
-def test_fifo_force_quit_when_a_control_daemon_has_ended_kills():
+def test_fifo_force_quit_after_a_control_exit_kills():
     play = Play(config(daemon("c"), daemon("a"))).boot()
     play.step(ControlDaemonExited("c", 0))
     assert Broadcast(Kill()) in play.step(FifoCommand("Q"))
 
 
 @pytest.mark.parametrize(("number", "actions"), [(USR1, [LogStats()]), (12, []), (64, [])])
-def test_signal_when_it_changes_nothing(number, actions):
+def test_other_signals_leave_the_state_unchanged(number, actions):
     play = Play(config(daemon("a"))).boot()
     before = play.state
     assert play.step(SignalReceived(number)) == actions
@@ -1355,7 +1358,7 @@ def begin(*daemons):
     return play
 
 
-def test_timed_daemon_is_started_at_its_time_only():
+def test_scheduled_daemon_starts_only_when_due():
     play = Play(config(daemon("web"), BACKUP))
     actions = play.step(Boot())
     assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
@@ -1366,14 +1369,14 @@ def test_timed_daemon_is_started_at_its_time_only():
     assert play.state.phase == RUNNING
 
 
-def test_timed_daemon_waits_for_no_daemon_that_is_never_ready():
+def test_scheduled_daemon_does_not_wait_for_an_unready_daemon():
     play = Play(config(daemon("web"), BACKUP))
     play.step(Boot())
     play.daemons["web"] = UP.replace(ready=False)
     assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
-def test_timed_daemon_whose_last_run_goes_on_is_left_out():
+def test_scheduled_run_is_skipped_while_the_previous_run_is_active():
     play = begin(BACKUP)
     play.step(StartTriggered(("backup",)))
     play.daemons["backup"] = UP.replace(ready=False)
@@ -1400,7 +1403,7 @@ def test_scheduled_daemon_with_overlap_runs_concurrently():
     assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
 
 
-def test_timed_daemon_stopped_manually_is_not_run_until_it_is_allowed():
+def test_manually_stopped_scheduled_daemon_runs_only_after_allow():
     play = begin(BACKUP)
     play.step(ControlCommand("stop", ("backup",)))
     assert play.step(StartTriggered(("backup",))) == []
@@ -1408,7 +1411,7 @@ def test_timed_daemon_stopped_manually_is_not_run_until_it_is_allowed():
     assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
-def test_timed_daemon_of_a_legion_runs_on_the_lord_only():
+def test_scheduled_legion_daemon_runs_only_on_the_lord():
     play = begin(BACKUP.replace(legion="l"))
     assert play.step(StartTriggered(("backup",))) == []
     assert play.step(LordChanged("l", True)) == []
@@ -1424,7 +1427,7 @@ def test_reload_restarts_interrupted_daemons_once_all_others_are_up():
     assert Dispatch("backup", Start()) in play.step(StartOutcome("web", True, True))
 
 
-def test_reload_does_not_start_a_daemon_that_waits_for_its_time():
+def test_reload_does_not_start_a_scheduled_daemon():
     play = begin(BACKUP)
     actions = play.step(ConfigReloaded())
     assert play.state.phase == RUNNING
@@ -1440,7 +1443,7 @@ def test_service_changed_to_scheduled_stops_and_awaits_its_schedule():
     assert play.step(DaemonDown("backup")) == []
 
 
-def test_master_with_a_timed_daemon_is_never_done():
+def test_master_with_a_scheduled_daemon_is_never_done():
     finished = daemon("once", kind="oneshot")
     for daemons, phase in (((finished,), STOPPING), ((finished, BACKUP), RUNNING)):
         play = Play(config(*daemons, exit_when_done=True))
@@ -1499,7 +1502,7 @@ def test_events_has_every_class():
 
 @pytest.mark.parametrize("phase", [BOOTING, RUNNING, RELOADING, STOPPING, ENDED])
 @pytest.mark.parametrize("event", EVENTS, ids=repr)
-def test_step_when_any_event_meets_any_phase_answers(phase, event):
+def test_every_event_is_accepted_in_every_phase(phase, event):
     play = Play(config(daemon("a"), hooks=(hook("as-user"),)), a=UP)
     running = hook("as-user") if isinstance(event, HookFinished) else None
     play.state = MasterState(phase=phase, active_count=1, pending_starts=1, hook=running)
@@ -1507,7 +1510,7 @@ def test_step_when_any_event_meets_any_phase_answers(phase, event):
         assert isinstance(action, get_args(events.MasterAction))
 
 
-def test_reload_does_the_hooks_of_the_old_end_before_the_next_start():
+def test_reload_runs_the_old_exit_hooks_before_the_next_start():
     old, new = hook("as-user-atexit", "old"), hook("as-user-atexit", "new")
     smart = daemon("s", pidfile="/s")
     play = Play(config(smart, daemon("a"), hooks=(old,))).boot()
@@ -1536,7 +1539,7 @@ def test_triggered_daemon_is_started_once_without_a_log_line():
     assert play.step(StartTriggered(("tool",))) == []
 
 
-def test_daemon_that_waits_to_be_called_is_not_waited_for():
+def test_startup_does_not_wait_for_an_on_demand_daemon():
     play = Play(config(daemon("web"), TOOL, CHORE))
     actions = play.step(Boot())
     assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
@@ -1546,7 +1549,7 @@ def test_daemon_that_waits_to_be_called_is_not_waited_for():
 
 
 @pytest.mark.parametrize("called", [TOOL, CHORE])
-def test_daemon_that_was_called_and_is_changed_comes_back(called):
+def test_active_on_demand_daemon_restarts_after_a_change(called):
     play = Play(config(called), **{called.name: UP})
     play.state = MasterState(phase=RUNNING, active_count=1)
     assert Dispatch(called.name, Terminate()) in play.step(ConfigApplied((), (), (called.name,)))
@@ -1555,7 +1558,7 @@ def test_daemon_that_was_called_and_is_changed_comes_back(called):
 
 
 @pytest.mark.parametrize("called", [TOOL, CHORE])
-def test_daemon_that_was_called_comes_back_after_a_reload(called):
+def test_active_on_demand_daemon_restarts_after_a_reload(called):
     play = Play(config(called), **{called.name: UP})
     play.state = MasterState(phase=RUNNING, active_count=1)
     play.step(ConfigReloaded())
@@ -1569,7 +1572,7 @@ def test_master_is_done_when_only_unrequested_daemons_remain():
     assert play.step(DaemonFinished("job", False, 0))[-1] == ExitMaster(0)
 
 
-def test_master_with_a_daemon_that_can_be_called_is_never_done():
+def test_master_with_an_on_demand_daemon_is_never_done():
     play = Play(config(daemon("job"), TOOL, exit_when_done=True), job=UP).boot()
     play.daemons["job"] = Finished(1, "done", 0)
     play.step(DaemonFinished("job", False, 0))
@@ -1618,7 +1621,7 @@ def test_old_instance_stops_once_the_new_instance_is_ready(event):
     assert (play.state.old_instances, play.state.active_count) == ((), 1)
 
 
-def test_stop_ends_the_old_instance_too():
+def test_stop_also_stops_the_old_instance():
     play = serve()
     play.step(RESTART)
     set_aside(play)
@@ -1636,7 +1639,7 @@ def test_ordered_reload_stops_all_before_starting_any():
     assert not any(isinstance(each, RenameOldInstance) for each in play.step(ConfigReloaded()))
 
 
-def test_daemon_that_does_not_serve_is_restarted_as_any_other():
+def test_unready_overlap_daemon_restarts_normally():
     play = serve()
     play.daemons["web"] = UP.replace(ready=False)
     assert play.step(RESTART) == [Dispatch("web", Restart("restart"))]
@@ -1650,3 +1653,10 @@ def test_apply_that_removes_a_daemon_also_stops_its_old_instance():
     play.spec = config()
     actions = play.step(ConfigApplied((), ("web",), ()))
     assert {each.name for each in actions if isinstance(each, Dispatch)} == {"web", "web~2"}
+
+
+def test_rollout_saved_as_a_plain_tuple_is_restored():
+    saved = {"class": "Master", "rollouts": [[["web-1", "web-2"], 3, 7]]}
+    supervisor = Supervisor(config(daemon("web-1"), daemon("web-2")), None)
+    supervisor.resume(from_plain(saved, {"Master": MasterState}), ())
+    assert supervisor.master.rollouts == (Rollout(("web-1", "web-2"), 3, 7),)

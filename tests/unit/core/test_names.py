@@ -83,7 +83,7 @@ def test_relative_pidfile_is_the_same_in_another_directory():
     assert names(before, read("/old/b.pid:p", chdir="/new")) == ["p-2"]
 
 
-def test_those_that_come_after_it_follow():
+def test_dependency_references_follow_a_kept_name():
     before = read("p 1", "p 2")
     after = read("p 2", named("web", "w", requires=("p",), wants=("p",), after=("p", "web")))
     kept = keep_names(before, {each.name: each for each in before.daemons}, after)
@@ -110,7 +110,7 @@ def test_comparing_already_named_daemons_changes_nothing():
     assert keep_names(before, started, once) is once
 
 
-def test_many_daemons_take_no_longer_than_they_are_many():
+def test_naming_takes_linear_time():
     def measure(count):
         before = read(*(named(f"n{each}", "x") for each in range(count)))
         specs = [f"/{each}:p {each}" for each in range(3)]

@@ -55,7 +55,7 @@ def test_dependencies_are_awaited():
     assert find_dependencies(load_text(f"{text}requires = a\nwants = b\n")) == {"a", "b"}
 
 
-def test_it_stays_for_as_long_as_the_daemon_is_to_run():
+def test_spare_is_kept_while_the_daemon_should_run():
     stopping = Stopping(1, 0, 0, 0, 1, 7, then=UNREADY)
     assert all(map(stays_active, (Up(1, 0, 1, 7), Starting(2, 0, 1), stopping)))
     assert not any(map(stays_active, (Down(), stopping.replace(then=DOWN))))

@@ -52,7 +52,7 @@ def test_daemon_sharing_a_resource_with_a_retained_daemon_does_not_wait():
     assert find(before, [each.replace(nice=1) for each in before]) == ()
 
 
-def test_two_that_change_places_wait_for_each_other():
+def test_daemons_that_swap_resources_wait_for_each_other():
     a, b = daemon("a", pidfile="/a"), daemon("b", pidfile="/b")
     found = find([a, b], [a.replace(pidfile="/b"), b.replace(pidfile="/a")])
     assert sorted(found) == [(("a",), ("b",)), (("b",), ("a",))]

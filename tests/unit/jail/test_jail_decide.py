@@ -98,7 +98,7 @@ def test_watches_are_kept_if_the_jail_will_be_recreated():
     assert play.do(JailExited(0, 0))[-1] == CreateJail()
 
 
-def test_hooks_run_outside_before_and_after_the_jail_is_made():
+def test_hooks_run_outside_before_and_after_jail_creation():
     hooks = tuple(map(hook, ("post-jail", "pre-jail", "asap", "in-jail", "as-root")))
     play = Play(SPEC.replace(hooks=hooks))
     assert play.do(Boot())[1:] == [RunHook(hooks[2])]
@@ -116,7 +116,7 @@ def test_failed_hook_outside_is_fatal():
     assert play.said[-1] == "exec-asap: true: exited with 3; stopping"
 
 
-def test_failed_hook_after_the_jail_was_made_kills_it():
+def test_failed_post_jail_hook_kills_the_jail():
     play = Play(SPEC.replace(hooks=(hook("post-jail"),)))
     play.do(Boot(), JailEntered())
     assert play.do(HookFinished(256)) == [KillJail()]
@@ -137,11 +137,11 @@ def test_hooks_that_print_and_exit():
 
 
 @pytest.mark.parametrize("code", [0, 1, 7])
-def test_jail_whose_master_finished_ends_everything(code):
+def test_exit_of_the_jailed_master_stops_the_supervisor(code):
     assert Play().start().do(JailExited(code << 8, code))[-1] == ExitMaster(code)
 
 
-def test_jail_that_could_not_be_made_at_the_start_is_fatal():
+def test_failure_of_the_first_creation_is_fatal():
     play = Play()
     play.do(Boot())
     assert play.do(JailExited(125 << 8, 125, "no"))[-1] == ExitMaster(125)
@@ -161,14 +161,14 @@ def test_dead_jail_is_recreated_with_increasing_delays():
     assert play.do(KILLED, after=40) == [SetJailTimer(None), CreateJail()]
 
 
-def test_jail_that_cannot_be_made_again_is_tried_again():
+def test_failed_recreation_is_retried():
     play = Play().start()
     play.do(KILLED, JailTimerExpired())
     assert isinstance(play.do(JailExited(125 << 8, 125, "no"))[-1], SetJailTimer)
     assert play.do(JailTimerExpired()) == [CreateJail()]
 
 
-def test_stop_is_passed_on_and_a_second_one_by_another_signal_with_a_deadline():
+def test_second_stop_is_forwarded_as_another_signal_with_a_deadline():
     play = Play().start()
     assert play.do(SignalReceived(SIGTERM)) == [SignalJail(SIGTERM)]
     assert play.do(SignalReceived(SIGTERM)) == [SignalJail(SIGINT), SetJailTimer(10 * SECOND)]
@@ -184,7 +184,7 @@ def test_stop_while_the_jail_is_entered_kills_it():
     assert play.do(KILLED)[-1] == ExitMaster(0)
 
 
-def test_stop_while_a_reload_makes_the_next_jail_is_an_orderly_end():
+def test_stop_during_recreation_exits_cleanly():
     play = Play().start()
     play.do(SignalReceived(SIGHUP), ConfigReloaded(), JailExited(0, 0))
     assert play.do(SignalReceived(SIGTERM)) == [KillJail()]
@@ -206,7 +206,7 @@ def test_stop_during_backoff_exits_immediately():
     assert play.do(JailTimerExpired(), SignalReceived(SIGINT)) == []
 
 
-def test_stop_during_a_hook_waits_for_its_end():
+def test_stop_during_a_hook_waits_for_its_exit():
     play = Play(SPEC.replace(hooks=(hook("asap"),)))
     play.do(Boot())
     assert play.do(SignalReceived(SIGTERM)) == [KillHook()]
@@ -231,7 +231,7 @@ def test_refused_reload_changes_nothing():
     assert play.do(SignalReceived(SIGHUP)) == [LoadConfig()]
 
 
-def test_stop_during_a_reload_does_not_ask_a_second_time():
+def test_stop_during_a_reload_does_not_signal_again():
     play = Play().start()
     play.do(SignalReceived(SIGHUP), ConfigReloaded())
     assert play.do(SignalReceived(SIGTERM)) == []
@@ -249,7 +249,7 @@ def test_reload_is_deferred_during_startup():
     ]
 
 
-def test_reload_during_a_pause_makes_the_jail_at_once():
+def test_reload_during_backoff_creates_the_jail_immediately():
     play = Play().start()
     play.do(KILLED)
     assert play.do(SignalReceived(SIGHUP), ConfigReloaded()) == [
@@ -259,11 +259,11 @@ def test_reload_during_a_pause_makes_the_jail_at_once():
     ]
 
 
-def test_reload_asked_for_in_the_jail():
+def test_reload_requested_inside_the_jail():
     assert Play().start().do(JailReloadRequested()) == [LoadConfig()]
 
 
-def test_brutal_reload_kills_the_jail():
+def test_forced_reload_kills_the_jail():
     play = Play(SPEC.replace(die_on_term=False)).start()
     assert play.do(SignalReceived(SIGTERM), ConfigReloaded()) == [LoadConfig(), KillJail()]
     assert play.do(KILLED) == [SetJailTimer(None), CreateJail()]
@@ -325,13 +325,13 @@ def test_jail_is_recreated_when_the_joined_pid_namespace_exits():
     assert play.do(JailExited(0, 0, shared=True), after=10)[-1] == ExitMaster(0)
 
 
-def test_stop_of_a_jail_that_shares_a_pid_namespace_ends_everything():
+def test_stop_of_a_jail_with_a_shared_pid_namespace_exits():
     play = Play().start()
     play.do(SignalReceived(SIGTERM))
     assert play.do(JailExited(0, 0, shared=True), after=10)[-1] == ExitMaster(0)
 
 
-def test_post_jail_hooks_are_run_outside_only_where_they_belong_there():
+def test_post_jail_hooks_run_outside_only_if_configured():
     hooks = (hook("post-jail"),)
     for where, wanted in (
         ("outside", RunHook(hooks[0])),

@@ -141,14 +141,23 @@ def reach(name, *kinds):
     return own({text for kind in kinds for text in read_imports(name)[kind]}) - EXTENSIONS
 
 
-@pytest.mark.parametrize("name", sorted(MODULES.keys() - {"__init__"}))
-def test_module_imports_only_lower_layers(name):
-    place = LAYERS.index(layer(name))
-    allowed = {"__init__", *LAYERS[: place + 1]}  # the package provides the version
-    if name == READS_FILES:
-        allowed |= {"linux", "process", "check"}
-    after = reach(name, "now", "called", "types") - {name}
-    assert {target for target in after if layer(target) not in allowed} == set()
+def test_modules_import_only_lower_layers():
+    violations = []
+    for name in sorted(MODULES.keys() - {"__init__"}):
+        place = LAYERS.index(layer(name))
+        allowed = {"__init__", *LAYERS[: place + 1]}  # the package provides the version
+        if name == READS_FILES:
+            allowed |= {"linux", "process", "check"}
+        targets = reach(name, "now", "called", "types")
+        violations += [(name, target) for target in targets if layer(target) not in allowed]
+    assert violations == []
+
+
+def test_state_machines_import_nothing_during_a_transition():
+    machines = ("core.daemon", "core.master", "core.reload", "core.supervisor", "jail.lifecycle")
+    assert [
+        name for name in MODULES if name.startswith(machines) and read_imports(name)["called"]
+    ] == []
 
 
 def test_every_package_has_a_layer():
