@@ -11,8 +11,13 @@ import os
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.signals import SIGCHLD
 from lowsuper.core.events import HookFinished
-from lowsuper.core.report.messages import format_log_event, format_status
-from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
+from lowsuper.core.master.hooks import EXIT_HOOK, advance, check
+from lowsuper.core.report.messages import (
+    format_jail_hook,
+    format_jail_hook_failure,
+    format_log_event,
+)
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import EventLoop
@@ -22,12 +27,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.core.spec.hook import Hook, HookAction
+    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.values import EnvChange
     from lowsuper.log.master import MasterLog
     from lowsuper.process.spawn import Spawner
-
-EXIT_HOOK = 1
 
 
 class PhaseAbortedError(LowsuperError):
@@ -55,8 +58,7 @@ def run_phase(
     """
     phase = _PhaseRunner(log, spawner, null_fd, env)
     try:
-        for hook in hooks:
-            phase.run(hook)
+        phase.run(tuple(hooks))
     finally:
         phase.close()
 
@@ -80,38 +82,36 @@ class _PhaseRunner:
         self._exec_context.restore(env)
         self._hooks = HookRunner(self._context, self._on_result)
 
-    def run(self, hook: Hook) -> None:
+    def run(self, pending: tuple[Hook, ...]) -> None:
+        """Run the hooks until none is left, or one of them aborts the phase."""
+        while pending:
+            step = advance(pending)
+            for line in step.output:
+                self._log.put(line)
+            if step.hook is None:
+                return
+            if step.exit_code is not None:
+                raise PhaseAbortedError(f"{format_jail_hook(step.hook)}: exit", step.exit_code)
+            failure = check(step.hook, self._run_hook(step.hook))
+            if failure is not None:
+                line = format_jail_hook_failure(step.hook, failure)
+                if failure.fatal:
+                    raise PhaseAbortedError(line, EXIT_HOOK)
+                self._log.put(line)
+            pending = step.rest
+
+    def _run_hook(self, hook: Hook) -> HookFinished:
         """Run one hook to completion."""
-        title = hook.origin.key if hook.private else f"{hook.origin.key}: {hook.origin.value}"
-        if self._run_in_process(hook.action, title):
-            return
-        self._log.put(f"running {title}")
+        if isinstance(hook.action, SetVariable | ChangeDirectory):
+            return self._exec_context.apply_hook(hook.action)
+        self._log.put(f"running {format_jail_hook(hook)}")
         self._log.flush()  # keep this line ahead of the hook's output
         self._result = None
         self._hooks.run(hook, self._exec_context.environment)
         while (result := self._result) is None:
             self._loop.run_once(lambda: None)
         self._context.release_finished()
-        if result.status:
-            reason = result.problem or format_status(result.status)
-            if not (isinstance(hook.action, Exec) and hook.action.safe):
-                raise PhaseAbortedError(f"{title}: {reason}; stopping", EXIT_HOOK)
-            self._log.put(f"{title}: {reason}; continuing")
-
-    def _run_in_process(self, action: HookAction, title: str) -> bool:
-        """Perform an action that affects this process; return False for any other action."""
-        match action:
-            case Print(text=text):
-                self._log.put(text)
-            case Exit(code=code):
-                raise PhaseAbortedError(f"{title}: exit", code)
-            case SetVariable() | ChangeDirectory():
-                result = self._exec_context.apply_hook(action)
-                if result.status:
-                    raise PhaseAbortedError(f"{title}: {result.problem}; stopping", EXIT_HOOK)
-            case _:
-                return False
-        return True
+        return result
 
     def close(self) -> None:
         """Export the environment changes, flush the log and close the event loop."""
