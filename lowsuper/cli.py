@@ -199,6 +199,7 @@ def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
 
 
 def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
+    gc.set_threshold(50_000)  # more objects than startup allocates; few of those are garbage
     from lowsuper.master.start import start_master
 
     return start_master(list(args), listener)

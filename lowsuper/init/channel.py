@@ -226,11 +226,8 @@ class InitChannel:
     def attach(self, master: MasterProcess, supervisor: Supervisor, _jail_fd: int = -1) -> None:
         """Register with the master's event loop and send the system settings to lowsuper-init."""
         self._master, self._supervisor = master, supervisor
-        master.observer, master.runs.smart.exit_source, master.init_channel = (
-            self._check_progress,
-            self,
-            self,
-        )
+        master.observer = self._check_progress
+        master.context.exit_source = master.context.init_channel = self
         master.loop.watch(self.fd, READ, self.receive, run_last=True)
         if self.failures and (supervisor.spec.logto or supervisor.spec.logto2):
             # Repeat the errors: the log file was not open earlier, and there may be no console.

@@ -86,7 +86,7 @@ class HotplugManager:
 
     @property
     def _may_set_up(self) -> bool:
-        return not (self._is_stopping() or self._master.config.dropped)
+        return not (self._is_stopping() or self._master.context.dropped)
 
     def _subscribe(self) -> None:
         fd = devices.subscribe(devices.UEVENT)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-import lowsuper.core.daemon.lifecycle  # noqa: F401  # an import during a step could fail
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
@@ -279,8 +279,6 @@ class LifecycleCommands:
 
     def save_state(self) -> SavedCommands:
         """Return the state for `resume`."""
-        from lowsuper.core.base.serialize import to_plain
-
         return {
             "jobs": [
                 (
@@ -295,8 +293,6 @@ class LifecycleCommands:
 
     def resume(self, saved: SavedCommands) -> None:
         """Take over the running commands, their deadlines and the rate limits of alerts."""
-        from lowsuper.core.base.serialize import find_classes, from_plain
-
         classes = find_classes((commands, model, values))
         for batch, error, saved_run in saved["jobs"]:
             job = self._add(from_plain(batch, classes))

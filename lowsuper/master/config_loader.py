@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
+from lowsuper.core.spec.model import apply_defaults, uses_images, without_machine_section
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
+from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -105,9 +108,7 @@ class ConfigLoader:
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
         """
-        from lowsuper.config.read.files import load_config
-        from lowsuper.core.spec.model import apply_defaults, uses_images
-        from lowsuper.process.user import resolve, resolve_master
+        from lowsuper.config.read.files import load_config  # a re-exec does not need the parser
 
         try:
             cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -123,8 +124,6 @@ class ConfigLoader:
                 spec = resolve_images(spec, fetch=fetch)
             spec = apply_defaults(spec)
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
-                from lowsuper.core.spec.model import without_machine_section
-
                 spec = without_machine_section(spec)
             if spec.jail is not None and spec.jail.has_separate_root:
                 from lowsuper.check.jail import validate_jail_root
@@ -168,8 +167,6 @@ def _resolve_chdir(spec: MasterSpec, start_directory: str) -> str | None:
     try:
         os.chdir(path)
     except OSError as error:
-        from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-
         fallback = ConfigOrigin(
             spec.files[0] if spec.files else "command line", 0, "chdir", spec.chdir
         )

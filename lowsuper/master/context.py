@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.logs import LogManager
 from lowsuper.master.report import EventReporter
 from lowsuper.master.runtime import ProcessRuntime
@@ -11,16 +12,33 @@ from lowsuper.process.killdomain import KillDomainManager
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Protocol
 
     from lowsuper.control.instance_lock import InstanceLock
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedInit
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.jail.channel import InnerChannel
     from lowsuper.legion.master import LegionManager
     from lowsuper.log.master import MasterLog
+    from lowsuper.pidfile.smart_run import ExitStatusSource
     from lowsuper.probes.readiness import ReadinessMonitor
     from lowsuper.process.activation import SocketActivation
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
+
+    class ResumableChannel(Protocol):
+        """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
+
+        def pending_operation(self) -> str:
+            """Describe the operation that must finish before a re-exec, or return ""."""
+
+        def pause_refusal_reason(self, duration: Ns) -> str:
+            """Return why the master must not pause for this long, or an empty string."""
+
+        def save_state(self) -> SavedInit:
+            """Return the channel's state for a re-exec."""
 
 
 class MasterContext(ProcessRuntime):
@@ -31,26 +49,32 @@ class MasterContext(ProcessRuntime):
     legions: LegionManager | None = None
     activation: SocketActivation | None = None
 
+    # Set under lowsuper-init.
+    init_channel: ResumableChannel | None = None
+    exit_source: ExitStatusSource | None = None  # for processes that are not children
+
+    dropped = False  # whether the master has switched to its user: see `master.privileges`
+
     def __init__(
         self,
         supervisor: Supervisor,
         log: MasterLog,
-        instance_lock: InstanceLock | None,
-        on_status: Callable[[str], None],
+        config_source: ConfigLoader | InnerChannel,
         *,
+        on_started: Callable[[], None],
+        on_status: Callable[[str], None],
+        instance_lock: InstanceLock | None,
         spawner: Spawner | None,
         null_fd: int,
         limits: tuple[SpawnLimit, ...],
-        cgroup_fd: int | None,
     ) -> None:
-        """Create the shared components. See `ProcessRuntime` for the other arguments.
+        """Create the shared components. See `MasterProcess` for the arguments.
 
-        Args:
-            on_status: Receives the name of a daemon that has sent a new status text.
-            cgroup_fd: `InnerChannel.cgroup_fd` in a jail, otherwise None.
+        `on_status` receives the name of a daemon that has sent a new status text.
         """
         self.supervisor, self.post_daemon = supervisor, supervisor.post_daemon
-        self._on_status = on_status
+        self.config_source, self.on_started, self._on_status = config_source, on_started, on_status
+        self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
         self.report = EventReporter(log)
         super().__init__(
             log,
@@ -63,10 +87,11 @@ class MasterContext(ProcessRuntime):
         )
         self.users = DaemonUsers(supervisor)
         self.logs = LogManager(self, self.users)
-        self.domains = self._create_domains(cgroup_fd)
+        self.domains = self._create_domains()
         self.wake_guard = self.domains.wake_guard
 
-    def _create_domains(self, cgroup_fd: int | None) -> KillDomainManager:
+    def _create_domains(self) -> KillDomainManager:
+        cgroup_fd = None if self.jail_channel is None else self.jail_channel.cgroup_fd
         if cgroup_fd is None:
             return KillDomainManager(self.loop, self.spawner, self.children, self.log_line)
         from lowsuper.jail.cgroups import InnerCgroups

@@ -8,18 +8,16 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
+from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.events import (
     LookupFailed,
     SpawnFailed,
     TimerExpired,
 )
 from lowsuper.core.spec.model import has_lifecycle_commands, has_smart_daemons, needs_monitoring
-from lowsuper.linux.pidfd import peek_child_status
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.run_table import RunTable
 from lowsuper.master.signaller import RunSignaller
-from lowsuper.master.smart import SmartDaemons
 from lowsuper.master.starter import DaemonStarter
 from lowsuper.process.daemon_run import DaemonRun
 
@@ -41,6 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.commands import LifecycleCommands
     from lowsuper.master.context import MasterContext
+    from lowsuper.master.smart import SmartDaemons
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.plan import SpawnPlan, UserIdentity
 
@@ -50,20 +49,23 @@ DAEMON_TIMER = "daemon"
 class DaemonRunner:
     """Routes daemon actions to the components that start, signal and check daemons."""
 
-    commands: LifecycleCommands | None = None  # created on first use
+    # Created on first use.
+    commands: LifecycleCommands | None = None
+    _smart: SmartDaemons | None = None
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._loop = context, context.loop
         self._next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
         self.table: RunTable = RunTable(
             context,
-            count_smart=lambda: 0 if self.smart.manager is None else self.smart.manager.count,
+            count_smart=lambda: 0 if self._smart is None else self._smart.manager.count,
             on_release=self._on_release,
         )
         self.preparer = StartPreparer(context)
         self.signaller = RunSignaller(context, self.table)
-        self.smart: SmartDaemons = SmartDaemons(context, self.table)
-        self.starter = DaemonStarter(context, self.table, self.preparer, self.smart, self.signaller)
+        self.starter = DaemonStarter(
+            context, self.table, self.preparer, self.signaller, self.get_smart
+        )
 
     def get_commands(self) -> LifecycleCommands:
         """Return the runner of lifecycle commands, importing and creating it on first use."""
@@ -72,6 +74,14 @@ class DaemonRunner:
 
             self.commands = LifecycleCommands(self._context, self.table, self.preparer)
         return self.commands
+
+    def get_smart(self) -> SmartDaemons:
+        """Return the component for smart daemons, importing and creating it on first use."""
+        if self._smart is None:
+            from lowsuper.master.smart import SmartDaemons
+
+            self._smart = SmartDaemons(self._context, self.table)
+        return self._smart
 
     # Actions of the daemon state machine.
 
@@ -123,19 +133,19 @@ class DaemonRunner:
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
-        return self.smart.find_running(spec, run)
+        return self.get_smart().find_running(spec, run)
 
     def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
         """Write a pidfile on behalf of a running daemon."""
-        return self.smart.get_manager().write_daemon_pidfile(spec, run)
+        return self.get_smart().manager.write_daemon_pidfile(spec, run)
 
     def remove_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that the master wrote, unless it has been replaced."""
-        self.smart.get_manager().remove_daemon_pidfile(spec, run)
+        self.get_smart().manager.remove_daemon_pidfile(spec, run)
 
     def release_daemon(self, spec: DaemonSpec, run: RunId) -> None:
         """Stop supervising a smart daemon, leaving its processes running."""
-        self.smart.get_manager().release(spec)
+        self.get_smart().manager.release(spec)
         self.table.detach(spec.name, run)
 
     def set_timer(self, name: str, run: RunId, at: Ns) -> None:
@@ -173,11 +183,11 @@ class DaemonRunner:
 
     def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
-        return self.smart.get_manager().request_adoption(spec, pid, uid)
+        return self.get_smart().manager.request_adoption(spec, pid, uid)
 
     def cancel_adoption(self, name: str) -> None:
         """Discard the manual adoption request for a smart daemon."""
-        self.smart.get_manager().cancel_adoption(name)
+        self.get_smart().manager.cancel_adoption(name)
 
     # Changes that affect several components.
 
@@ -187,12 +197,21 @@ class DaemonRunner:
         self.table.reserve.hold(running, len(self.table.current), self.table.count_stop_fds())
         self.preparer.configure(spec)
         if has_smart_daemons(spec):
-            self.smart.get_manager().configure(
+            self.get_smart().manager.configure(
                 spec, self._context.users.identities, self._context.exec_context.environment.path
             )
         self.starter.configure(spec)
         if has_lifecycle_commands(spec):
             self.get_commands().configure(spec)
+
+    def open_records(self, spec: MasterSpec) -> None:
+        """Open the directory of pidfile records if the configuration has a smart daemon.
+
+        Raises:
+            KernelError: The directory cannot be opened or is not trustworthy.
+        """
+        if has_smart_daemons(spec):
+            self.get_smart().manager.open(spec)
 
     def invalidate_plans(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
@@ -203,7 +222,7 @@ class DaemonRunner:
     def prepare_privilege_drop(self, spec: MasterSpec, identity: UserIdentity) -> None:
         """Set up the pidfile and readiness resources that require the master's privileges."""
         if has_smart_daemons(spec):
-            self.smart.get_manager().prepare_for(spec, identity)
+            self.get_smart().manager.prepare_for(spec, identity)
         if any(map(needs_monitoring, spec.daemons)):
             self._context.get_monitor().notifications.prepare()
 
@@ -265,7 +284,8 @@ class DaemonRunner:
             self.starter.spares.close()
         self.table.close()
         self.preparer.close()
-        for component in (self.smart.manager, self._context.monitor, self._context.logs.relays):
+        smart = None if self._smart is None else self._smart.manager
+        for component in (smart, self._context.monitor, self._context.logs.relays):
             if component is not None:
                 component.close()
 
@@ -276,7 +296,7 @@ class DaemonRunner:
         self.table.release_all_finished()
         return {
             "told": None if self._context.monitor is None else self._context.monitor.save_state(),
-            "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
+            "smart": None if self._smart is None else self._smart.manager.save_state(),
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
@@ -291,8 +311,8 @@ class DaemonRunner:
 
     def prepare_exec(self) -> None:
         """Detach from the keepers of smart daemons, and terminate the spare processes."""
-        if self.smart.manager is not None:
-            self.smart.manager.prepare_exec()
+        if self._smart is not None:
+            self._smart.manager.prepare_exec()
         if self.starter.spares is not None:
             self.starter.spares.close()
 
@@ -307,7 +327,7 @@ class DaemonRunner:
             self._context.get_monitor().resume(saved["told"])
 
     def resume(self, spec: DaemonSpec, state: State, saved: SavedRuns) -> None:
-        """Take over the descriptors and timers of a daemon; `reactivate` follows."""
+        """Take over the descriptors and timers of a daemon after a re-exec."""
         run = state.run
         self.starter.resume(spec, run, saved)
         if spec.listen:
@@ -317,21 +337,3 @@ class DaemonRunner:
                 spec, run, saved["checks"].get(spec.name) or self._loop.now()
             )
         self.on_state_change(spec.name, state)
-
-    def reactivate(self, spec: DaemonSpec, state: State) -> None:
-        """Find a smart daemon's processes again, and restart a readiness probe."""
-        from lowsuper.core import reexec
-
-        if spec.pidfile is not None and isinstance(state, Up | AwaitingPidfile | CheckingPidfile):
-            result = self.find_running(spec, state.run)
-            status = None if isinstance(state, CheckingPidfile) else peek_child_status(state.pid)
-            event = reexec.catch_up(
-                state, result, status, has_processes=spec.name in self.table.current
-            )
-            self._context.post_daemon(spec.name, event)
-            self.on_state_change(spec.name, state)
-        daemon_run = self.table.current.get(spec.name)
-        if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):
-            daemon_run.use_plan(self.preparer.prepare(spec).plan)
-        if reexec.needs_probe(spec, state):
-            self.await_ready(spec, state.run)

@@ -9,6 +9,7 @@ from lowsuper.core.events import (
     KillProcesses,
     LoadConfig,
 )
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.linux.loop import format_traceback
 from lowsuper.master.runtime import finish_startup
 
@@ -80,8 +81,6 @@ class MasterEffects:
 
     def run_hook(self, hook: Hook) -> None:
         """Start a hook. Its result is posted as an event."""
-        from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
-
         runtime, action = self._master.context, hook.action
         if isinstance(action, ChangeDirectory | SetVariable):
             runtime.post_master(runtime.exec_context.apply_hook(action))
@@ -120,8 +119,10 @@ class MasterEffects:
 
     def drop_privileges(self, spec: MasterSpec) -> None:
         """Switch permanently to the configured user and capabilities."""
+        from lowsuper.master.privileges import switch_user
+
         self._prepare_for_clients()
-        self._master.config.drop_privileges(spec)
+        switch_user(self._master.context, self.runs, spec)
 
     def reopen_logs(self, rotate: bool) -> None:
         """Reopen or rotate the master's log file and the logger's files."""
@@ -142,7 +143,7 @@ class MasterEffects:
         # The notified process may immediately send a request or read the log.
         self._prepare_for_clients()
         self._master.log.flush()
-        self._master.on_started()
+        self._master.context.on_started()
 
     def finish(self, code: int) -> None:
         """Exit with this code once all queued events have been processed."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from errno import ECONNRESET, EPIPE
 
+from lowsuper.check.jail import validate_replacement
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns
@@ -31,9 +32,12 @@ from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import lifecycle
+from lowsuper.jail.cgroups import OuterCgroups
 from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
+from lowsuper.jail.ids import describe_ids, prepare
 from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
+from lowsuper.jail.resolver import ResolverFile
 from lowsuper.jail.root import CreatedMountPoint
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ, format_traceback
@@ -42,6 +46,7 @@ from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
 from lowsuper.process.killdomain import (
     enter_master_cgroup,
+    instance_id,
     leave_master_cgroup,
     update_master_cgroup,
 )
@@ -57,7 +62,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.image.overlays import OverlayManager
-    from lowsuper.jail.cgroups import OuterCgroups
     from lowsuper.jail.chroot import NamespaceFd
     from lowsuper.jail.control import OuterRequestHandler
     from lowsuper.jail.inside import MasterRunner
@@ -245,8 +249,6 @@ class JailSupervisor:
             case ["hold"]:
                 pass  # the caller has stored the attached descriptor
             case ["resolver"] if not jail_process.is_entered:
-                from lowsuper.jail.resolver import ResolverFile
-
                 jail_process.resolver = ResolverFile(
                     self._loop,
                     jail_process.jail,
@@ -425,8 +427,6 @@ class JailSupervisor:
                 scratch = self._overlays.create_scratch("", jail_spec.root)
                 jail_spec = jail_spec.replace(scratch=scratch)
             if jail_spec.users is not None:
-                from lowsuper.jail.ids import describe_ids, prepare
-
                 jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
                 self._log.put(describe_ids(jail_spec))
                 joined = [*joined, users]
@@ -453,8 +453,6 @@ class JailSupervisor:
         if jail_spec.has_cgroups or not any(each.cgroup for each in self._spec.daemons):
             return None
         if self._cgroups is None:
-            from lowsuper.jail.cgroups import OuterCgroups
-
             runtime = self._runtime
             self._cgroups = OuterCgroups(
                 self._loop, runtime.spawner, runtime.children, self._log.put
@@ -494,8 +492,6 @@ class JailSupervisor:
 
     def _prepare_reload(self, spec: MasterSpec) -> None:
         """Check a new configuration against the host, then update the jail's cgroup."""
-        from lowsuper.check.jail import validate_replacement
-
         created = self._jail_process.mount_points if self._jail_process is not None else ()
         validate_replacement(self._spec, spec, {(each.device, each.inode) for each in created})
         update_master_cgroup(self._cgroup, spec)
@@ -545,7 +541,6 @@ class JailSupervisor:
         """The jail's links and published ports, created on first use."""
         if self._jail_network is None:
             from lowsuper.master.jail_network import JailNetwork
-            from lowsuper.process.killdomain import instance_id
 
             self._jail_network = JailNetwork(self._runtime, instance_id(self._spec))
         return self._jail_network

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.linux.inotify import FileWatcher
+from lowsuper.log.drain import DrainTimeout
+from lowsuper.log.reopen import select_streams
+from lowsuper.log.streams import needs_logger
 from lowsuper.log.tee import TeeClient, captured_daemons
 
 TYPE_CHECKING = False
@@ -14,7 +18,6 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedTee
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
-    from lowsuper.log.drain import DrainTimeout
     from lowsuper.log.logger import LoggerClient
     from lowsuper.log.tail import LogFollower, RingBufferSource
     from lowsuper.master.relays import LogRelays
@@ -50,9 +53,7 @@ class LogManager:
             if options == (None,) * 4 and all(
                 daemon.log is None and daemon.log_stderr is None for daemon in spec.daemons
             ):
-                return  # the common case; avoids the import
-            from lowsuper.log.streams import needs_logger
-
+                return  # fast path: there may be thousands of daemons
             if not needs_logger(spec):
                 return
             from lowsuper.log.logger import LoggerClient
@@ -62,8 +63,6 @@ class LogManager:
         self.logger.configure(spec, self._users.identities)
 
     def _configure_tee(self, spec: MasterSpec) -> None:
-        from resource import RLIMIT_NOFILE, getrlimit
-
         buffered = captured_daemons(spec, getrlimit(RLIMIT_NOFILE)[0])
         if self.tee is None and buffered:
             self._create_tee()
@@ -101,9 +100,7 @@ class LogManager:
         if spec.tty is not None or not (is_unprivileged or (spec.log and spec.log.piped)):
             return []
         if not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
-            return []  # the pipes of the tee; avoids the import
-        from lowsuper.log.reopen import select_streams
-
+            return []  # the pipes of the tee
         return select_streams(spec, plan)
 
     def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
@@ -167,8 +164,6 @@ class LogManager:
             stop_requests: The number received so far. A second request ends the wait for a slow
                 reader.
         """
-        from lowsuper.log.drain import DrainTimeout
-
         self._drain = DrainTimeout(stop_requests)
         if self.tee is not None:
             self._log.on_redirect = None

@@ -78,7 +78,7 @@ class MainLoop:
             attempt(self._master.runs.release_finished)
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
-            if self._master.jail_channel is not None and supervisor.master.phase == BOOTING:
+            if self._context.jail_channel is not None and supervisor.master.phase == BOOTING:
                 attempt(self._report_reloadable)
         phase = self._supervisor.master.phase
         self._context.domains.is_shutting_down = phase == STOPPING
@@ -92,7 +92,7 @@ class MainLoop:
 
         A oneshot daemon, such as a database migration, is allowed to finish first.
         """
-        channel, supervisor = self._master.jail_channel, self._supervisor
+        channel, supervisor = self._context.jail_channel, self._supervisor
         is_reloadable = only_awaits_readiness(supervisor.master, supervisor.states) and not any(
             isinstance(state, Up) and not state.ready and supervisor.specs[name].kind == "oneshot"
             for name, state in supervisor.states.items()
@@ -126,8 +126,8 @@ class MainLoop:
         # Stop the tee first, because it runs in a cgroup that is removed next.
         attempt(lambda: self._master.logs.stop_tee(state.stop_requested + state.forced_stop))
         attempt(self._context.domains.close)
-        if self._master.jail_channel is not None:
-            self._master.jail_channel.server = None
+        if self._context.jail_channel is not None:
+            self._context.jail_channel.server = None
         self._master.interfaces.close(code)
         attempt(self._master.logs.close)
         self._context.close()

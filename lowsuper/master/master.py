@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.legion.messages import LegionStatus
     from lowsuper.log.master import MasterLog
     from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.reexec import ReexecCoordinator, ResumableChannel
+    from lowsuper.master.reexec import ReexecCoordinator
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
 
@@ -43,7 +43,6 @@ class MasterProcess:
     # Created on first use.
     request_handler: RequestHandler | None = None
     reexec: ReexecCoordinator | None = None
-    init_channel: ResumableChannel | None = None  # to lowsuper-init; survives a re-exec
 
     def __init__(
         self,
@@ -72,25 +71,23 @@ class MasterProcess:
         Raises:
             LowsuperError: A required kernel feature or resource is unavailable.
         """
-        self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
-        self.supervisor, self.on_started = supervisor, on_started
-        self.log, self.log_line = log, log.put
+        self.supervisor, self.log, self.log_line = supervisor, log, log.put
         # called after an iteration that handled all events
         self.observer: Callable[[], None] | None = None
         self.exit_code: int | None = None
-        self.config_source = config_source
         self.recoveries: list[Ns] = []  # times of re-execs caused by internal errors
         native.set_child_subreaper()
         raise_priority()
         self.context = context = MasterContext(
             supervisor,
             log,
-            instance_lock,
-            self._on_status_text,
+            config_source,
+            on_started=on_started,
+            on_status=self._on_status_text,
+            instance_lock=instance_lock,
             spawner=spawner,
             null_fd=null_fd,
             limits=raise_file_limit() if limits is None else limits,
-            cgroup_fd=None if self.jail_channel is None else self.jail_channel.cgroup_fd,
         )
         self.loop, self.logs, self.log_event = context.loop, context.logs, context.log_event
         self.interfaces = MasterInterfaces(context, self)
@@ -113,7 +110,7 @@ class MasterProcess:
         Raises:
             LowsuperError: A resource is unavailable, or another master runs this configuration.
         """
-        context, log, jail_channel = self.context, self.log, self.jail_channel
+        context, log, jail_channel = self.context, self.log, self.context.jail_channel
         if early is not None:
             early.attach(context)
             self.runs.starter.early = early
@@ -121,7 +118,7 @@ class MasterProcess:
         context.domains.start(spec, None if early is None else early.tree)
         try:
             if self.config.has_final_user(spec):
-                self.runs.smart.open_records(spec)
+                self.runs.open_records(spec)
                 self.config.configure_logs(spec)
             self.interfaces.open(spec)
             self.subsystems.serve_stats(spec)
@@ -156,9 +153,9 @@ class MasterProcess:
         """Create the handler for control requests."""
         from lowsuper.control.handlers import RequestHandler
 
-        owner = self.jail_channel or self.context.instance_lock
+        owner = self.context.jail_channel or self.context.instance_lock
         assert owner is not None, "a client requires a control socket or a jail channel"
-        outer_pid = 0 if self.jail_channel is None else self.jail_channel.pid
+        outer_pid = 0 if self.context.jail_channel is None else self.context.jail_channel.pid
         self.request_handler = RequestHandler(
             self.loop, self.supervisor, self, name=owner.name, front_pid=outer_pid
         )
@@ -179,11 +176,13 @@ class MasterProcess:
 
     def _get_reexec(self) -> ReexecCoordinator:
         if self.reexec is None:
-            if self.jail_channel is not None:  # `master.reexec` cannot be imported in a jail
+            if self.context.jail_channel is not None:
                 raise LowsuperError("cannot re-execute a master in a jail")
             from lowsuper.master.reexec import ReexecCoordinator
 
-            self.reexec = ReexecCoordinator(self)
+            self.reexec = ReexecCoordinator(
+                self.context, self.runs, self.subsystems, self.interfaces
+            )
         return self.reexec
 
     def recover(self) -> None:
@@ -193,10 +192,6 @@ class MasterProcess:
             self._get_reexec().recover(self.recoveries)
         except (LowsuperError, OSError) as error:
             self.log_line(f"cannot recover by re-executing: {error}")
-
-    def hold_lines(self, *, is_held: bool) -> None:
-        """Start holding back log lines, or write the lines held so far."""
-        self.log.hold(is_held=is_held)
 
     # Daemons.
 
@@ -236,4 +231,6 @@ class MasterProcess:
     @property
     def has_pending_daemons(self) -> bool:
         """Whether the process outside the jail has sent a configuration to apply."""
-        return self.jail_channel is not None and self.jail_channel.has_pending_daemons
+        return (
+            self.context.jail_channel is not None and self.context.jail_channel.has_pending_daemons
+        )

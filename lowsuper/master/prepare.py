@@ -10,6 +10,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts, needs_monitoring
+from lowsuper.log.output import plan_output, plan_stderr
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     DEFAULT_PATH,
@@ -25,6 +26,7 @@ from lowsuper.process.plan import (
     isolate,
     shared_fd_source,
 )
+from lowsuper.process.rlimits import merge_limits
 from lowsuper.process.spawn import SETTINGS, pack_parts
 
 TYPE_CHECKING = False
@@ -167,10 +169,6 @@ class StartPreparer:
         domain_type, role = self._context.domains.choose_type(spec, master)
         stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._context.null_fd
         output, log_path = self._find_output(spec)
-        if spec.log_stderr is not None:
-            from lowsuper.log.output import plan_stderr
-
-            output = output[0], plan_stderr(spec, self._context.null_fd, self._logs.logger)
         plan = build_plan(
             spec.name,
             spec.command,
@@ -248,20 +246,19 @@ class StartPreparer:
 
     def _find_output(self, spec: DaemonSpec) -> tuple[tuple[FdSource, FdSource], str | None]:
         """Return standard output and error, and the path of a log that the helper opens."""
-        if spec.log is None:
-            tee = self._logs.tee
-            return _INHERITED_OUTPUT if tee is None else tee.plan(
-                spec.name, self._users.uid_of(spec)
-            ), None
-        from lowsuper.log.output import plan_output
-
-        return plan_output(spec, spec.log, self._context.null_fd, self._logs.logger)
+        output, log_path, tee = _INHERITED_OUTPUT, None, self._logs.tee
+        null_fd, logger = self._context.null_fd, self._logs.logger
+        if spec.log is not None:
+            output, log_path = plan_output(spec, spec.log, null_fd, logger)
+        elif tee is not None:
+            output = tee.plan(spec.name, self._users.uid_of(spec))
+        if spec.log_stderr is not None:
+            output = output[0], plan_stderr(spec, null_fd, logger)
+        return output, log_path
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
         if not spec.limits:
             return self._context.limits
-        from lowsuper.process.rlimits import merge_limits
-
         return merge_limits(self._context.limits, spec.limits)
 
     @property
@@ -281,14 +278,14 @@ def _confine(plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None) -> SpawnP
     if caps is None and spec.bounding_caps is not None:
         caps = spec.bounding_caps
         plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
-    if has_private_mounts(spec):
-        from lowsuper.process.private_mounts import add_private_mounts
+    protects_proc = jail is not None and jail.standard_mounts and jail.users is None
+    if has_private_mounts(spec) or (plan.own_proc and protects_proc):
+        from lowsuper.process.private_mounts import add_private_mounts, protect_own_proc
 
-        plan = add_private_mounts(plan, spec)
-    if plan.own_proc and jail is not None and jail.standard_mounts and jail.users is None:
-        from lowsuper.process.private_mounts import protect_own_proc
-
-        plan = protect_own_proc(plan)
+        if has_private_mounts(spec):
+            plan = add_private_mounts(plan, spec)
+        if plan.own_proc and protects_proc:
+            plan = protect_own_proc(plan)
     if spec.seccomp is not None:
         from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 

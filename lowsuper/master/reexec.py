@@ -28,45 +28,19 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.master import state_file
 from lowsuper.master.background import StartupNotifier
 from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.master.saved_history import save_histories
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Protocol
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.saved_state import SavedInit, SavedState
-    from lowsuper.jail.channel import InnerChannel
-    from lowsuper.master.configure import ConfigApplier
+    from lowsuper.core.saved_state import SavedState
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
     from lowsuper.master.interfaces import MasterInterfaces
     from lowsuper.master.subsystems import OptionalSubsystems
-
-    class MasterComponents(Protocol):
-        """The parts of `master.master.MasterProcess` that have state."""
-
-        context: MasterContext
-        config_source: ConfigLoader | InnerChannel
-        on_started: Callable[[], None]
-        init_channel: ResumableChannel | None
-        interfaces: MasterInterfaces
-        config: ConfigApplier
-        runs: DaemonRunner
-        subsystems: OptionalSubsystems
-
-    class ResumableChannel(Protocol):
-        """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
-
-        def pending_operation(self) -> str:
-            """Describe the operation that must finish before a re-exec, or return ""."""
-
-        def pause_refusal_reason(self, duration: Ns) -> str:
-            """Return why the master must not pause for this long, or an empty string."""
-
-        def save_state(self) -> SavedInit:
-            """Return the channel's state for a re-exec."""
 
 
 REEXEC_VARIABLE = "LOWSUPER_REEXEC"
@@ -90,18 +64,25 @@ DRY_RUN_FD = 3
 class ReexecCoordinator:
     """Waits for a safe moment, tests the installed program with a dry run, and executes it."""
 
-    def __init__(self, master: MasterComponents) -> None:
+    def __init__(
+        self,
+        context: MasterContext,
+        runs: DaemonRunner,
+        subsystems: OptionalSubsystems,
+        interfaces: MasterInterfaces,
+    ) -> None:
         """Check that the master supports re-exec.
 
         Raises:
             LowsuperError: The master is controlled by `lowsuper run`.
         """
-        loader = master.config_source
+        loader = context.config_source
         assert isinstance(loader, ConfigLoader), "a jailed master cannot re-execute"
-        if loader.has_controller and master.init_channel is None:
+        if loader.has_controller and context.init_channel is None:
             raise LowsuperError("cannot re-execute a master that is controlled by another process")
-        self._master, self._supervisor, self._loader = master, master.context.supervisor, loader
-        self._loop, self._children = master.context.loop, master.context.children
+        self._context, self._supervisor, self._loader = context, context.supervisor, loader
+        self._runs, self._subsystems, self._interfaces = runs, subsystems, interfaces
+        self._loop, self._children = context.loop, context.children
         self._failure_callbacks: list[Callable[[str], None]] = []  # one per pending request
         self._dry_run: DryRunProcess | None = None
         self._dry_run_passed = False
@@ -162,9 +143,9 @@ class ReexecCoordinator:
         supervisor = self._supervisor
         reason = reexec.busy_reason(supervisor.master, supervisor.specs, supervisor.states)
         for part in (
-            self._master.context.legions,
-            self._master.init_channel,
-            self._master.runs.commands,
+            self._context.legions,
+            self._context.init_channel,
+            self._runs.commands,
         ):
             if not reason and part is not None:
                 reason = part.pending_operation()
@@ -172,7 +153,7 @@ class ReexecCoordinator:
 
     def _pause_refusal_reason(self, duration: Ns) -> str:
         """Return why the master must not pause for this long, or an empty string."""
-        init_channel = self._master.init_channel
+        init_channel = self._context.init_channel
         return "" if init_channel is None else init_channel.pause_refusal_reason(duration)
 
     def _poll(self) -> None:
@@ -222,19 +203,17 @@ class ReexecCoordinator:
         Raises:
             LowsuperError: The configuration does not permit a re-exec.
         """
-        master, supervisor = self._master, self._supervisor
+        context, supervisor = self._context, self._supervisor
         if reason := reexec.refusal_reason(
-            supervisor.spec, has_cgroups=bool(master.context.domains.instance)
+            supervisor.spec, has_cgroups=bool(context.domains.instance)
         ):
             raise LowsuperError(reason)
-        access = master.interfaces.save_state(force=force)
+        access = self._interfaces.save_state(force=force)
         if access is None:
             return None
-        assert master.context.instance_lock is not None, (
-            "only a master in a jail has no instance lock"
-        )
-        runtime, tee, on_started = master.context, master.context.logs.tee, master.on_started
-        runs = master.runs.save_state()  # first, as it closes the descriptors of finished runs
+        assert context.instance_lock is not None, "only a master in a jail has no instance lock"
+        tee, on_started = context.logs.tee, context.on_started
+        runs = self._runs.save_state()  # first, as it closes the descriptors of finished runs
         state: SavedState = {
             "version": state_file.VERSION,
             "release": lowsuper.__version__,
@@ -251,26 +230,25 @@ class ReexecCoordinator:
                 for name, daemon_state in supervisor.states.items()
             ],
             "timers": {
-                name: master.runs.timer_deadline(name)
-                for name in (MASTER_TIMER, *supervisor.states)
+                name: self._runs.timer_deadline(name) for name in (MASTER_TIMER, *supervisor.states)
             },
-            "limits": [(each.resource, each.soft, each.hard) for each in runtime.limits],
-            "dropped": master.config.dropped,
+            "limits": [(each.resource, each.soft, each.hard) for each in context.limits],
+            "dropped": context.dropped,
             "announce": InheritedFd(
                 on_started.fd if isinstance(on_started, StartupNotifier) else -1
             ),
-            "log": master.context.log.save_state(),
-            "claim": master.context.instance_lock.save_state(),
+            "log": context.log.save_state(),
+            "claim": context.instance_lock.save_state(),
             "listeners": listener.save_state(),
             "access": access,
-            "surroundings": runtime.exec_context.save_state(),
-            "files": runtime.watcher.save_state(),
-            "domains": master.context.domains.save_state(),
+            "surroundings": context.exec_context.save_state(),
+            "files": context.watcher.save_state(),
+            "domains": context.domains.save_state(),
             "tee": None if tee is None else tee.save_state(),
             "runs": runs,
-            "chronicles": master.context.report.save_state(),
-            "partner": None if master.init_channel is None else master.init_channel.save_state(),
-            **master.subsystems.save_state(),
+            "chronicles": save_histories(context.report.histories),
+            "partner": None if context.init_channel is None else context.init_channel.save_state(),
+            **self._subsystems.save_state(),
         }
         state["fds"] = find_inherited_fds(state)
         return state
@@ -283,8 +261,8 @@ class ReexecCoordinator:
         )
         variable = BOOT_REEXEC_VARIABLE if self._loader.has_controller else REEXEC_VARIABLE
         environment = {**self._loader.environ, variable: f"resume {state_fd}"}
-        self._master.runs.prepare_exec()
-        self._master.interfaces.prepare_exec()
+        self._runs.prepare_exec()
+        self._interfaces.prepare_exec()
         try:
             set_inheritable(fds, inheritable=True)
             os.execve(program[0], program, environment)  # noqa: S606
@@ -315,7 +293,7 @@ class ReexecCoordinator:
     def _cancel(self, reason: str) -> None:
         if self._dry_run is not None:
             self._finish_dry_run()
-        self._master.context.log.put(f"reexec: cancelled: {reason}")
+        self._context.log.put(f"reexec: cancelled: {reason}")
         callbacks, self._failure_callbacks = self._failure_callbacks, []
         for each in callbacks:
             each(reason)

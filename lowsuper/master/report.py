@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.saved_state import SavedHistory
     from lowsuper.log.master import MasterLog
 
 MAX_PENDING_EVENTS = 1000  # events buffered before the histories are updated
@@ -45,54 +44,9 @@ class EventReporter:
             histories[name].record(event, at)
         return histories
 
-    def save_state(self) -> dict[str, SavedHistory]:
-        """Return all daemon histories in the re-exec format."""
-        from lowsuper.core.base.serialize import to_plain
-
-        return {
-            name: {
-                "restarts": entry.restarts,
-                "uid": entry.uid,
-                "gid": entry.gid,
-                "rung": entry.domain_type,
-                "pid": entry.pid,
-                "began": entry.first_started_at,
-                "came": entry.first_ready_at,
-                "failures": entry.failures,
-                "origin": entry.origin,
-                "exit": to_plain(entry.exit),
-                "failure": to_plain(entry.failure),
-                "notes": [(at, to_plain(event)) for at, event in entry.events],
-            }
-            for name, entry in self.histories.items()
-        }
-
-    def resume(self, saved: Mapping[str, SavedHistory]) -> None:
-        """Restore the daemon histories after a re-exec.
-
-        Raises:
-            IncompatibleStateError: A history contains a record unknown to this release.
-        """
-        from lowsuper.core.base.serialize import find_classes, from_plain
-        from lowsuper.core.report import history, log_events
-
-        classes = find_classes((history, log_events))
-        histories = self.histories
-        for name, fields in saved.items():
-            entry = histories[name] = history.DaemonHistory()
-            entry.restarts = fields["restarts"]
-            entry.uid = fields["uid"]
-            entry.gid = fields["gid"]
-            entry.domain_type = fields["rung"]
-            entry.pid = fields["pid"]
-            entry.first_started_at = fields["began"]
-            entry.first_ready_at = fields["came"]
-            entry.failures = fields.get("failures", 0)
-            entry.origin = fields.get("origin", "")
-            entry.exit = from_plain(fields["exit"], classes)
-            entry.failure = from_plain(fields["failure"], classes)
-            for at, event in fields["notes"]:
-                entry.events.append((at, from_plain(event, classes)))
+    def resume(self, histories: dict[str, DaemonHistory]) -> None:
+        """Continue the histories of the previous program: see `master.saved_history`."""
+        self._histories = histories
 
     def log_event(self, event: LogEvent) -> None:
         """Log an event, record it in its daemon's history and notify subscribers."""

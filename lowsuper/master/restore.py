@@ -19,23 +19,30 @@ import os
 
 import lowsuper
 from lowsuper.control.instance_lock import InstanceLock
+from lowsuper.core import reexec
 from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.pidfd import peek_child_status
 from lowsuper.log.master import MasterLog
 from lowsuper.master import background
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.master import MasterProcess
 from lowsuper.master.runtime import finish_startup
+from lowsuper.master.saved_history import load_histories
+from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from lowsuper.core.daemon import State
     from lowsuper.core.reexec import ReexecSnapshot
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.start import ControllerChannel
 
 
@@ -65,7 +72,7 @@ class MasterRestorer:
             instance_lock=self.instance_lock,
             limits=tuple(SpawnLimit(*each) for each in saved["limits"]),
         )
-        master.config.dropped, master.recoveries = saved["dropped"], saved["rescues"]
+        master.context.dropped, master.recoveries = saved["dropped"], saved["rescues"]
         effects.bind(master)
         self.supervisor.resume(snapshot.master, snapshot.daemons)
 
@@ -98,7 +105,7 @@ class MasterRestorer:
         with self._step("daemon logging"):
             master.logs.resume(saved["tee"])
         with self._step("the history"):
-            master.context.report.resume(saved["chronicles"])
+            master.context.report.resume(load_histories(saved["chronicles"]))
         with self._step("the configuration"):
             master.config.configure(spec)
         with self._step("the connection to init"):
@@ -113,7 +120,9 @@ class MasterRestorer:
             if commands := saved["runs"].get("commands"):
                 runs.get_commands().resume(commands)
         with self._step("the pidfiles"):
-            runs.smart.resume(self._snapshot, self._locate)
+            has_pidfiles = any(spec.pidfile is not None for spec, _ in self._snapshot.daemons)
+            if has_pidfiles or saved["runs"]["smart"] is not None:
+                runs.get_smart().resume(self._snapshot, self._locate)
         for spec, state in self._snapshot.daemons:
             with self._step(spec.name):
                 if deadline := saved["timers"][spec.name]:
@@ -158,7 +167,7 @@ class MasterRestorer:
             master.config.configure_logs(spec)
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
-                master.runs.reactivate(daemon, state)
+                self._reactivate(daemon, state)
         with self._step("the mounts and links"):
             master.subsystems.configure_devices(spec, is_resumed=True)
         with self._step("the legion deadlines"):
@@ -174,7 +183,7 @@ class MasterRestorer:
             listener.close_unclaimed(x.endpoint for each in spec.daemons for x in each.listen)
         with self._step("the child processes"):
             master.context.reap()
-        with self._step("the module archive"):
+        with self._step("the modules"):
             finish_startup()
         old_version, new_version = self._snapshot.saved["release"], lowsuper.__version__
         change = (
@@ -183,3 +192,20 @@ class MasterRestorer:
             else f"{new_version} (previously {old_version})"
         )
         master.log_line(f"reexec: now running lowsuper {change}; daemons were not restarted")
+
+    def _reactivate(self, spec: DaemonSpec, state: State) -> None:
+        """Find a smart daemon's processes again, and restart a readiness probe."""
+        runs = self.master.runs
+        if spec.pidfile is not None and isinstance(state, Up | AwaitingPidfile | CheckingPidfile):
+            result = runs.find_running(spec, state.run)
+            status = None if isinstance(state, CheckingPidfile) else peek_child_status(state.pid)
+            event = reexec.catch_up(
+                state, result, status, has_processes=spec.name in runs.table.current
+            )
+            self.supervisor.post_daemon(spec.name, event)
+            runs.on_state_change(spec.name, state)
+        daemon_run = runs.table.current.get(spec.name)
+        if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):
+            daemon_run.use_plan(runs.preparer.prepare(spec).plan)
+        if reexec.needs_probe(spec, state):
+            runs.await_ready(spec, state.run)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
 from time import monotonic_ns
 
 from lowsuper.core.base.signals import SIGCHLD, SIGINT
@@ -15,6 +16,7 @@ from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
+from lowsuper.process.auxiliary import continue_stopped
 from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
@@ -31,7 +33,6 @@ if TYPE_CHECKING:
     from lowsuper.hooks.runner import HookRunner
     from lowsuper.log.master import MasterLog
 
-RLIMIT_NOFILE = 7
 NICE = -10
 SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
@@ -135,8 +136,6 @@ class ProcessRuntime(ProcessContext):
     def _continue_stopped(self) -> None:
         if not pidfd.stopped_child():
             return
-        from lowsuper.process.auxiliary import continue_stopped
-
         if continue_stopped(self.log.put, self.wake_guard):
             at = self.loop.now() + CONTINUE_INTERVAL
             self.loop.set_timer(CONTINUE_TIMER, at, self._continue_stopped)
@@ -248,10 +247,8 @@ def raise_priority() -> None:
 
 def raise_file_limit() -> tuple[SpawnLimit, ...]:
     """Raise the soft RLIMIT_NOFILE to the hard limit; return the old limit for daemons."""
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == hard:
         return ()
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return (SpawnLimit(RLIMIT_NOFILE, soft, hard),)
+    return (SpawnLimit(resource.RLIMIT_NOFILE, soft, hard),)

@@ -1,4 +1,4 @@
-"""Connects smart daemons to the `pidfile` package, which is imported on first use."""
+"""Connects smart daemons to the `pidfile` package. Imported only if there is one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from lowsuper.core.events import (
     Reaped,
 )
 from lowsuper.core.report.log_events import DaemonReaped
-from lowsuper.core.spec.model import has_smart_daemons, needs_monitoring
+from lowsuper.core.spec.model import needs_monitoring
+from lowsuper.pidfile.adopt import SmartDaemonManager
+from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import ChildProcess
 
@@ -23,64 +25,43 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonEvent, PidfileLocked, ProcessFound, ProcessNotFound
     from lowsuper.core.reexec import ReexecSnapshot
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
-    from lowsuper.pidfile.adopt import SmartDaemonManager
-    from lowsuper.pidfile.smart_run import ExitStatusSource, SmartDaemonRun
     from lowsuper.process.launch import PreparedStart
 
 
 class SmartDaemons:
     """Creates the runs of smart daemons, whether launched or adopted through a pidfile."""
 
-    manager: SmartDaemonManager | None = None
-    exit_source: ExitStatusSource | None = None  # reports exit statuses of non-child processes
-
     def __init__(self, context: MasterContext, table: RunTable) -> None:
         self._context, self._loop, self._table = context, context.loop, table
-
-    def get_manager(self) -> SmartDaemonManager:
-        """Return the smart daemon manager, importing and creating it on first use."""
-        if self.manager is None:
-            from lowsuper.pidfile.adopt import SmartDaemonManager
-
-            self.manager = SmartDaemonManager(
-                self._loop,
-                self._context.domains,
-                self._context.watcher,
-                children=self._context.children,
-                create_run=self._create_run,
-                post=self._context.post_daemon,
-                log_line=self._context.log_line,
-                helper=self._context.spawner.identify_helper(),
-            )
-        return self.manager
-
-    def open_records(self, spec: MasterSpec) -> None:
-        """Open the directory of pidfile records if the configuration has a smart daemon.
-
-        Raises:
-            KernelError: The directory cannot be opened or is not trustworthy.
-        """
-        if has_smart_daemons(spec):
-            self.get_manager().open(spec)
+        self.manager = SmartDaemonManager(
+            context.loop,
+            context.domains,
+            context.watcher,
+            children=context.children,
+            create_run=self._create_run,
+            post=context.post_daemon,
+            log_line=context.log_line,
+            helper=context.spawner.identify_helper(),
+        )
 
     def find_running(
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
-        if not self.get_manager().holds_lock(spec.name):
+        if not self.manager.holds_lock(spec.name):
             try:
                 self._table.reserve_fds(spec.name)
             except KernelError as error:
                 return LookupFailed(run, f"cannot check whether {spec.name} is running: {error}")
-        return self.get_manager().find_running(spec, run)
+        return self.manager.find_running(spec, run)
 
     def record_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
         """Record the cgroup in which a daemon is about to be launched."""
-        self.get_manager().before_launch(spec, leaf, self._ready_file(spec))
+        self.manager.before_launch(spec, leaf, self._ready_file(spec))
 
     def track(
         self,
@@ -106,7 +87,7 @@ class SmartDaemons:
         ready_file = self._ready_file(spec)
         if self._context.monitor is not None:
             self._context.monitor.track_run(spec, run, smart, adopted=False)
-        self.get_manager().after_launch(spec, run, smart, launch, ready_file)
+        self.manager.after_launch(spec, run, smart, launch, ready_file)
 
     def _ready_file(self, spec: DaemonSpec) -> FileSignature:
         """Return the state of the file of `ready = file:` before the current launch."""
@@ -116,8 +97,6 @@ class SmartDaemons:
 
     def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
         """Add a smart daemon run, still without a process, to the run table and return it."""
-        from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
-
         name = spec.name
 
         def post(event: DaemonEvent) -> None:
@@ -136,11 +115,11 @@ class SmartDaemons:
             run,
             post=post,
             timeout=reap_timeout(spec),
-            status_source=self.exit_source,
+            status_source=self._context.exit_source,
         )
         self._table.current[name] = daemon_run
         if needs_monitoring(spec):
-            stale = self.get_manager().stale_ready_file(name)
+            stale = self.manager.stale_ready_file(name)
             self._context.get_monitor().track_run(
                 spec, run, daemon_run, adopted=True, stale_file=stale
             )
@@ -150,12 +129,12 @@ class SmartDaemons:
         """Take over the pidfiles of smart daemons. `locate` makes a path absolute."""
         saved = snapshot.saved["runs"]["smart"]
         if saved is not None:
-            self.get_manager().resume({spec.name: spec for spec, _ in snapshot.daemons}, saved)
+            self.manager.resume({spec.name: spec for spec, _ in snapshot.daemons}, saved)
             return
         for spec, state in snapshot.daemons:  # the state is older than version 3
             if spec.pidfile is not None:
-                self.get_manager().open(snapshot.spec)
+                self.manager.open(snapshot.spec)
                 if isinstance(state, Up):
-                    self.get_manager().rebuild_record(
+                    self.manager.rebuild_record(
                         spec, locate(spec.pidfile), state.pid, snapshot.taken
                     )

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-import gc
 import os
 
+from lowsuper.control.instance_lock import AlreadyRunningError, InstanceLock, lock_instance
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.events import Boot
+from lowsuper.core.supervisor import Supervisor
+from lowsuper.log.master import MasterLog
 from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.master.effects import MasterEffects
+from lowsuper.master.main_loop import MainLoop
+from lowsuper.master.master import MasterProcess
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.supervisor import Supervisor
     from lowsuper.jail.channel import InnerChannel
-    from lowsuper.jail.inside import MasterRunner
-    from lowsuper.log.master import MasterLog
     from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.master import MasterProcess
     from lowsuper.process.spawn import Spawner
 
     class ControllerChannel(Protocol):
@@ -55,16 +56,12 @@ if TYPE_CHECKING:
             """Connect the channel to a master whose event loop is about to start."""
 
 
-GC_THRESHOLD = 50_000  # more objects than startup allocates; few of those are garbage
-
-
 def _noop() -> None:
     """Do nothing. The default callback when no process waits for startup."""
 
 
 def start_master(arguments: list[str], controller: ControllerChannel | None = None) -> int:
     """Load the configuration, take the instance lock, run the master and return its exit code."""
-    gc.set_threshold(GC_THRESHOLD)
     try:
         start_directory = os.getcwd()
     except OSError as error:
@@ -73,8 +70,6 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
         ) from error
     files = ConfigLoader(arguments, start_directory, controller)
     spec = files.load()
-    from lowsuper.control.instance_lock import AlreadyRunningError, lock_instance
-
     try:
         instance_lock = lock_instance(spec, os.environ, arguments)
     except AlreadyRunningError:
@@ -138,13 +133,22 @@ def _run_master_or_jail(  # noqa: PLR0917
             claim=instance_lock,
             controller=controller,
         )
-    supervise: MasterRunner = _supervise
     if controller is not None:
-        from functools import partial
-
         controller.report_jailed()
-        supervise = partial(_supervise, controller=controller)
     from lowsuper.master.jail_supervisor import JailSupervisor
+
+    def supervise(
+        spec: MasterSpec,
+        log: MasterLog,
+        files: InnerChannel,
+        announce: Callable[[], None],
+        *,
+        spawner: Spawner,
+        null_fd: int,
+    ) -> int:
+        return _supervise(
+            spec, log, files, announce, spawner=spawner, null_fd=null_fd, controller=controller
+        )
 
     jail_supervisor = JailSupervisor(
         spec, log, files, announce, supervise, instance_lock=instance_lock
@@ -168,12 +172,6 @@ def _supervise(
     controller: ControllerChannel | None = None,
 ) -> int:
     """Run a master in this process and return its exit code."""
-    from lowsuper.core.events import Boot
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.master.effects import MasterEffects
-    from lowsuper.master.main_loop import MainLoop
-    from lowsuper.master.master import MasterProcess
-
     effects = MasterEffects()
     supervisor = Supervisor(spec, effects)
     master = MasterProcess(
@@ -197,8 +195,6 @@ def _supervise(
 
 def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:
     """Open the master's log, after reporting the configuration's warnings."""
-    from lowsuper.log.master import MasterLog
-
     log = MasterLog(spec.log_date, spec.log_format)
     path = background or _initial_log_path(spec)
     if spec.notices:

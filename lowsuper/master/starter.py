@@ -19,6 +19,8 @@ from lowsuper.process.spawn import ChildProcess, pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonEvent
@@ -47,11 +49,11 @@ class DaemonStarter:
         context: MasterContext,
         table: RunTable,
         preparer: StartPreparer,
-        smart: SmartDaemons,
         signaller: RunSignaller,
+        get_smart: Callable[[], SmartDaemons],
     ) -> None:
         self._context, self._loop, self._table = context, context.loop, table
-        self._preparer, self._smart, self._signaller = preparer, smart, signaller
+        self._preparer, self._signaller, self._get_smart = preparer, signaller, get_smart
         self._launcher = DaemonLauncher(context.spawner, context.domains)
 
     def configure(self, spec: MasterSpec) -> None:
@@ -100,10 +102,11 @@ class DaemonStarter:
             plan, mount_fd = mount_credentials(plan)
             opened.append(mount_fd)
         if spec.ready is not None:
-            self._context.get_monitor().probes.record_baseline(spec)
+            probes = self._context.get_monitor().probes
+            probes.record_baseline(spec)
             if spec.ready.kind == "log":
                 daemons = self._context.spec.daemons
-                plan = self._context.get_monitor().relay_output(spec, run, plan, daemons, opened)
+                plan = probes.get_log_probes().add_relay(spec, run, plan, daemons, opened)
         if self.early is None or not self.early.has(spec.name):
             plan = self._context.logs.add_relays(spec, plan, opened)
         if spec.ready is not None and spec.ready.kind == "fd":
@@ -128,7 +131,7 @@ class DaemonStarter:
             until=0
             if spec.legion is None or legions is None
             else legions.lease_expiry(spec.legion),
-            on_leaf=(lambda leaf: self._smart.record_launch(spec, leaf))
+            on_leaf=(lambda leaf: self._get_smart().record_launch(spec, leaf))
             if start.survives
             else None,
         )
@@ -142,7 +145,7 @@ class DaemonStarter:
         leaf: LeafCgroup | None,
     ) -> None:
         if start.survives:
-            self._smart.track(spec, run, start, child, leaf)
+            self._get_smart().track(spec, run, start, child, leaf)
             return
         self._monitor(spec, self._create_run(run, start.plan, child, leaf, start.domain_type))
         self._loop.call_guarded(self._request_spare, spec, run)

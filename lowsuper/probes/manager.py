@@ -9,6 +9,9 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HealthCheckResult, NotReady, Ready
 from lowsuper.linux import native
 from lowsuper.linux.inotify import FileWatcher, file_signature
+from lowsuper.probes.address_conflicts import AddressConflicts, record_listeners
+from lowsuper.probes.command import ExecProbe, build_probe_plan
+from lowsuper.probes.http import HttpWorker
 from lowsuper.probes.runner import (
     ADDRESS_HELD,
     TIMEOUT,
@@ -19,6 +22,7 @@ from lowsuper.probes.runner import (
     ProbeRunner,
     ReadinessPipe,
 )
+from lowsuper.probes.sockets import TcpProbe, UnixProbe
 from lowsuper.process.namespaces import NamespaceView, current_directory, host_path, resolve
 
 TYPE_CHECKING = False
@@ -31,10 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import ProbeSpec
     from lowsuper.linux.inotify import FileSignature
-    from lowsuper.log.relay import OutputRelays
-    from lowsuper.probes.address_conflicts import AddressConflicts
-    from lowsuper.probes.http import HttpWorker
-    from lowsuper.probes.output import LogMatcher
+    from lowsuper.probes.output import LogProbes
     from lowsuper.probes.runner import FindOutput, Probe
     from lowsuper.process.activation import SocketActivation
     from lowsuper.process.context import ProcessContext
@@ -70,17 +71,16 @@ class ProbeManager:
             str, FileSignature
         ] = {}  # marks of smart daemons, from before a re-exec
         self._logged_conflicts: dict[str, str] = {}  # the last logged address conflict per daemon
-        self._matchers: dict[bool, LogMatcher] = {}
         self._reported: dict[str, Ns] = {}
-        self.relays: OutputRelays | None = None
+        self.log_probes: LogProbes | None = None
 
-    def find_relays(self) -> OutputRelays:
-        """Return the output relays, importing them on first use."""
-        if self.relays is None:
-            from lowsuper.log.relay import OutputRelays
+    def get_log_probes(self) -> LogProbes:
+        """Return the shared part of all log probes, importing and creating it on first use."""
+        if self.log_probes is None:
+            from lowsuper.probes.output import LogProbes
 
-            self.relays = OutputRelays(self._loop, self._context.spawner, self._context.log_line)
-        return self.relays
+            self.log_probes = LogProbes(self._context, self._find_output)
+        return self.log_probes
 
     def unknown_until(self, name: str) -> Ns:
         """Return until when a start must not time out because the master could not probe it."""
@@ -98,12 +98,7 @@ class ProbeManager:
     def record_baseline(self, spec: DaemonSpec) -> None:
         """Record existing files, output or listeners that could be mistaken for readiness."""
         if spec.ready is not None and spec.ready.kind == "log":
-            from lowsuper.probes.output import find_end
-
-            self._pending_baselines[spec.name] = (
-                find_end(spec, self._find_output(spec)[0]),
-                None,
-            )
+            self._pending_baselines[spec.name] = self.get_log_probes().find_mark(spec), None
         else:
             self._pending_baselines[spec.name] = take_baseline(spec)
 
@@ -288,8 +283,6 @@ class ProbeManager:
                     prober, view, spec, probe_spec, launch.directory, conflicts=conflicts
                 )
             case "exec":
-                from lowsuper.probes.command import ExecProbe, build_probe_plan
-
                 probe_plan = build_probe_plan(target, launch)
                 return ExecProbe(prober, self._context, view, probe_plan)
             case "fd":
@@ -302,17 +295,7 @@ class ProbeManager:
             case "notify":
                 return NotifyProbe(prober)
             case "log":
-                from lowsuper.probes.output import OutputProbe
-
-                capture = None if self.relays is None else self.relays.captures.get(spec.name)
-                return OutputProbe(
-                    prober,
-                    self._find_output,
-                    spec,
-                    self._matchers,
-                    capture=capture,
-                    mark=file_state,
-                )
+                return self.get_log_probes().start(prober, spec, file_state)
             case _:
                 raise AssertionError(f"unknown probe type: {probe_spec}")
 
@@ -327,8 +310,6 @@ class ProbeManager:
         conflicts: AddressConflicts | None,
     ) -> Probe:
         """Start a TCP, HTTP or Unix socket probe."""
-        from lowsuper.probes.sockets import TcpProbe, UnixProbe
-
         target = probe_spec.target
         if probe_spec.kind != "unix":
             http_worker = self._ensure_http_worker() if probe_spec.kind == "http" else None
@@ -342,8 +323,6 @@ class ProbeManager:
 
     def _ensure_http_worker(self) -> HttpWorker:
         if self._http_worker is None:
-            from lowsuper.probes.http import HttpWorker
-
             self._http_worker = HttpWorker(self._loop, self._context.spawner)
         return self._http_worker
 
@@ -379,8 +358,8 @@ class ProbeManager:
             self._http_worker.close()
         for name in list(self._pipes):
             self.close_pipe(name)
-        if self.relays is not None:
-            self.relays.close()
+        if self.log_probes is not None:
+            self.log_probes.relays.close()
         self._watcher.close()
 
 
@@ -394,8 +373,6 @@ def take_baseline(spec: DaemonSpec) -> Baseline:
         ), None
     if ready.kind not in ("tcp", "unix", "http"):
         return None, None
-    from lowsuper.probes.address_conflicts import AddressConflicts, record_listeners
-
     conflicts = AddressConflicts(NamespaceView(spec, 0))
     record_listeners(conflicts, spec, ready)
     return None, conflicts

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import marshal
 import os
+import re
+import warnings
 from select import select
 from time import monotonic
 
@@ -35,9 +37,7 @@ FOUND, TIMED_OUT, DONE = b"+", b"-", b"."  # replies, each followed by the job n
 
 def serve(channel: _socket.socket, *, opens_files: bool) -> None:
     """Handle requests and poll logs until the master closes the channel."""
-    import re
-
-    _preload_for_patterns()
+    warnings.simplefilter("ignore")  # already reported when the configuration was read
     if not opens_files:
         drop_to_nobody()
     _signal.signal(_signal.SIGVTALRM, _interrupt)
@@ -82,16 +82,6 @@ def drop_to_nobody() -> None:
     except OSError:
         pass  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
     die_with(master)
-
-
-def _preload_for_patterns() -> None:
-    """Import the modules that `re` loads on demand, which the user `nobody` may not read."""
-    try:
-        import unicodedata  # noqa: F401  # for named characters
-        import warnings
-    except ImportError:
-        return  # the master has dropped its privileges; most patterns need neither module
-    warnings.simplefilter("ignore")  # already reported when the configuration was read
 
 
 class MatchJob:

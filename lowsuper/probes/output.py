@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.primitives import _socket
+from lowsuper.log.relay import OutputRelays
 from lowsuper.log.streams import read_ring, uses_logger
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
 from lowsuper.process.worker import Worker, fork
@@ -23,15 +24,50 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
+    from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
     from lowsuper.linux.loop import EventLoop
-    from lowsuper.log.relay import LineCapture
     from lowsuper.log.tail import RingBufferSource
     from lowsuper.probes.runner import FindOutput, ProbeRunner
+    from lowsuper.process.context import ProcessContext
+    from lowsuper.process.plan import SpawnPlan
 
 NAME = "lowsuper-match"
 CHUNK = 48 * 1024  # bytes of lines in one request
+
+
+class LogProbes:
+    """The relays and matchers that the log probes of one master share."""
+
+    def __init__(self, context: ProcessContext, find_output: FindOutput) -> None:
+        self.find_output = find_output
+        self.relays = OutputRelays(context.loop, context.spawner, context.log_line)
+        self.matchers = {each: LogMatcher(context.loop, opens_files=each) for each in (False, True)}
+
+    def add_relay(
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        plan: SpawnPlan,
+        daemons: Iterable[DaemonSpec],
+        opened: list[int],
+    ) -> SpawnPlan:
+        """Return the plan for a run with `ready = log:`; see `OutputRelays.insert`."""
+        if not needs_relay(spec, daemons):
+            return plan
+        try:
+            return self.relays.insert(plan, run, opened)
+        except OSError:
+            return plan  # the probe reads the log instead; the start reports an unusable log
+
+    def find_mark(self, spec: DaemonSpec) -> FileSignature:
+        """Return the current end of a daemon's log, for the `mark` of a later probe."""
+        return find_end(spec, self.find_output(spec)[0])
+
+    def start(self, prober: ProbeRunner, spec: DaemonSpec, mark: FileSignature) -> OutputProbe:
+        """Start a probe. `mark` is the end of the log before the start, or None without a log."""
+        return OutputProbe(prober, self, spec, mark)
 
 
 class LogMatcher:
@@ -113,33 +149,15 @@ class OutputProbe:
     """Waits for a matching line."""
 
     def __init__(
-        self,
-        prober: ProbeRunner,
-        find_output: FindOutput,
-        spec: DaemonSpec,
-        matchers: dict[bool, LogMatcher],
-        *,
-        capture: LineCapture | None,
-        mark: FileSignature,
+        self, prober: ProbeRunner, shared: LogProbes, spec: DaemonSpec, mark: FileSignature
     ) -> None:
-        """Start searching the daemon's output.
-
-        Args:
-            prober: Receives the result.
-            find_output: Locates the daemon's log.
-            spec: The daemon.
-            matchers: The master's matchers, by `opens_files`. A missing one is added.
-            capture: The lines of this run, or None to read the log.
-            mark: The end of the log before the start, or None if there was no log.
-        """
+        """Start searching the captured lines of this run or, if there are none, the log."""
         assert spec.ready is not None
-        self._prober, self._find_output, self._spec = prober, find_output, spec
+        capture = shared.relays.captures.get(spec.name)
+        self._prober, self._find_output, self._spec = prober, shared.find_output, spec
         self._expression, self._capture, self._mark = spec.ready.target, capture, mark
         self._path = _path_of(spec) if capture is None else ""
-        opens_files = bool(self._path)
-        self._matcher = matchers.setdefault(
-            opens_files, LogMatcher(prober.loop, opens_files=opens_files)
-        )
+        self._matcher = shared.matchers[bool(self._path)]
         self._source: tuple[int, str, int, FileSignature] | None = None
         self._fd, self._job_id = -1, 0
         self._is_registered = False

@@ -16,7 +16,7 @@ from lowsuper.sdnotify.receive import NotifyServer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
@@ -66,9 +66,10 @@ class ReadinessMonitor:
 
     def save_state(self) -> SavedReadiness:
         """Return the state for `resume` after a re-exec."""
+        log_probes = self.probes.log_probes
         return {
             **self.notifications.save_state(),
-            "output": None if self.probes.relays is None else self.probes.relays.save_state(),
+            "output": None if log_probes is None else log_probes.relays.save_state(),
             "marks": self.probes.list_marks(),
             "pipes": self.probes.list_pipes(),
         }
@@ -76,7 +77,7 @@ class ReadinessMonitor:
     def resume(self, saved: SavedReadiness) -> None:
         """Restore the state after a re-exec. Call `track_run` next for each running daemon."""
         if output := saved.get("output"):
-            self.probes.find_relays().resume(output)
+            self.probes.get_log_probes().relays.resume(output)
         self.notifications.resume(saved)
         self.probes.resume(saved["marks"])
         self.probes.resume_pipes(saved["pipes"])
@@ -108,24 +109,6 @@ class ReadinessMonitor:
         number = int(spec.ready.target)
         fds = tuple(source for source in plan.fds if source.target != number)
         return write_fd, pack(plan.replace(fds=(*fds, FdSource(number, write_fd))))
-
-    def relay_output(
-        self,
-        spec: DaemonSpec,
-        run: RunId,
-        plan: SpawnPlan,
-        daemons: Iterable[DaemonSpec],
-        opened: list[int],
-    ) -> SpawnPlan:
-        """Return the plan for a run with `ready = log:`; see `OutputRelays.insert`."""
-        from lowsuper.probes.output import needs_relay
-
-        if not needs_relay(spec, daemons):
-            return plan
-        try:
-            return self.probes.find_relays().insert(plan, run, opened)
-        except OSError:
-            return plan  # the probe reads the log instead; the start reports an unusable log
 
     def track_run(
         self,
@@ -171,7 +154,7 @@ class ReadinessMonitor:
         is_ready = getattr(state, "ready", None)  # only the Up state has this attribute
         if is_ready is not False:
             self.probes.cancel(name)
-            relays = self.probes.relays
+            relays = None if self.probes.log_probes is None else self.probes.log_probes.relays
             capture = None if relays is None else relays.captures.get(name)
             if relays and capture and capture.run == state.run and not isinstance(state, Starting):
                 relays.stop_capture(name)

@@ -184,7 +184,7 @@ class RunnerChannel:
         self._started_at = master.loop.now()
         # Lines that go to a log file are never suppressed.
         self._logs_to_stderr = supervisor.spec.logto is None and supervisor.spec.logto2 is None
-        master.hold_lines(is_held=self._quiet and self._logs_to_stderr)
+        master.log.hold(is_held=self._quiet and self._logs_to_stderr)
         if self._timeout is not None:
             master.loop.set_timer(
                 READY_TIMER, Ns(self._started_at + self._timeout), self._on_timeout
@@ -215,10 +215,10 @@ class RunnerChannel:
         if self._logs_to_stderr and not self._startup_failed:
             # Suppress shutdown messages, unless it is slow, so that the command's output comes
             # last.
-            self._master.hold_lines(is_held=True)
+            self._master.log.hold(is_held=True)
             at = Ns(self._master.loop.now() + PROGRESS_INTERVAL)
             self._master.loop.set_timer(
-                PROGRESS_TIMER, at, lambda: self._master.hold_lines(is_held=False)
+                PROGRESS_TIMER, at, lambda: self._master.log.hold(is_held=False)
             )
 
     def _was_started_here(self, name: str) -> bool:
@@ -271,7 +271,7 @@ class RunnerChannel:
                 self._send("not-ready", name, self._failure_report(name))
             waited = format_duration(Ns(self._master.loop.now() - self._started_at))
             self._startup_failed = True
-            self._master.hold_lines(is_held=False)
+            self._master.log.hold(is_held=False)
             self._send(
                 "refused",
                 f"timed out after {waited} waiting for the daemons" if self._timed_out else "",

@@ -21,8 +21,7 @@ class World:
 
     def __init__(self):
         self.loop = EventLoop()
-        self.runtime = SimpleNamespace(attempt=lambda call: call(), reap=lambda: True)
-        self.runs = SimpleNamespace(smart=SimpleNamespace(exit_source=None))
+        self.context = SimpleNamespace(attempt=lambda call: call(), reap=lambda: True)
 
     def log_line(self, line):
         raise AssertionError(line)

@@ -1,0 +1,41 @@
+"""Switches the master to its configured user and capabilities."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.log.logger import prepare_state_directory
+from lowsuper.log.reopen import share_pipe
+from lowsuper.log.streams import needs_logger
+from lowsuper.process.user import drop_privileges, resolve_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons import DaemonRunner
+
+
+def switch_user(context: MasterContext, runs: DaemonRunner, spec: MasterSpec) -> None:
+    """Switch permanently to the configured user and capabilities, then open its files."""
+    identity = resolve_master(spec)
+    if identity is None:
+        if spec.caps is not None:
+            # Root without CAP_DAC_OVERRIDE may not write in the directory above our cgroups.
+            context.domains.delegate(os.geteuid(), os.getegid())
+            drop_privileges(None, spec.caps)
+        return
+    context.domains.delegate(identity.uid, identity.gid)
+    runs.prepare_privilege_drop(spec, identity)
+    if needs_logger(spec):
+        prepare_state_directory(spec, identity)
+    share_pipe(1)
+    share_pipe(2)
+    drop_privileges(identity, spec.caps)
+    context.dropped = True
+    runs.open_records(spec)
+    context.exec_context.set_user(identity)
+    runs.invalidate_plans()
+    if spec.logto2:
+        context.log.open(spec.logto2)
+    context.logs.configure(spec)

@@ -1,0 +1,59 @@
+"""Converts the histories of daemons to and from the re-exec format."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
+from lowsuper.core.report import history, log_events
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from lowsuper.core.saved_state import SavedHistory
+
+
+def save_histories(histories: Mapping[str, history.DaemonHistory]) -> dict[str, SavedHistory]:
+    """Return all daemon histories in the re-exec format."""
+    return {
+        name: {
+            "restarts": entry.restarts,
+            "uid": entry.uid,
+            "gid": entry.gid,
+            "rung": entry.domain_type,
+            "pid": entry.pid,
+            "began": entry.first_started_at,
+            "came": entry.first_ready_at,
+            "failures": entry.failures,
+            "origin": entry.origin,
+            "exit": to_plain(entry.exit),
+            "failure": to_plain(entry.failure),
+            "notes": [(at, to_plain(event)) for at, event in entry.events],
+        }
+        for name, entry in histories.items()
+    }
+
+
+def load_histories(saved: Mapping[str, SavedHistory]) -> dict[str, history.DaemonHistory]:
+    """Return the histories that the previous program has saved.
+
+    Raises:
+        IncompatibleStateError: A history contains a record unknown to this release.
+    """
+    classes = find_classes((history, log_events))
+    histories = {}
+    for name, fields in saved.items():
+        entry = histories[name] = history.DaemonHistory()
+        entry.restarts = fields["restarts"]
+        entry.uid = fields["uid"]
+        entry.gid = fields["gid"]
+        entry.domain_type = fields["rung"]
+        entry.pid = fields["pid"]
+        entry.first_started_at = fields["began"]
+        entry.first_ready_at = fields["came"]
+        entry.failures = fields.get("failures", 0)
+        entry.origin = fields.get("origin", "")
+        entry.exit = from_plain(fields["exit"], classes)
+        entry.failure = from_plain(fields["failure"], classes)
+        for at, event in fields["notes"]:
+            entry.events.append((at, from_plain(event, classes)))
+    return histories
