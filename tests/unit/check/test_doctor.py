@@ -51,7 +51,7 @@ def test_plain_daemon_has_only_basic_requirements():
         ("attach-daemon = true\nnamespace = /n\nnamespace-user = true", "idmapped mounts"),
     ],
 )
-def test_option_needs_its_row(text, wanted):
+def test_option_requires_its_feature(text, wanted):
     assert wanted in needs_of(text) - PLAIN
 
 
@@ -67,7 +67,7 @@ def test_table_shows_effect_and_advice():
     )
 
 
-def test_table_marks_what_is_needed():
+def test_table_marks_required_features():
     lines = format_table(ROWS, {"pivot_root"}, color=False).splitlines()
     assert [line for line in lines if line.startswith("*")] == [
         "* missing   pivot_root  EINVAL",
@@ -75,12 +75,12 @@ def test_table_marks_what_is_needed():
     ]
 
 
-def test_table_has_colours_only_where_they_are_wanted():
+def test_table_is_colored_only_on_request():
     assert "\033" not in format_table(ROWS, (), color=False)
     assert "\033[31mmissing \033[0m" in format_table(ROWS, (), color=True)
 
 
-def test_table_is_broken_to_the_columns_of_the_terminal():
+def test_table_wraps_at_the_terminal_width():
     rows = (ReportRow("name", "missing", "words " * 20, "words " * 20, "words " * 20),)
     lines = format_table(rows, (), color=False, columns=50).splitlines()
     assert max(map(len, lines)) <= 50

@@ -23,7 +23,7 @@ FOUND = [
 ]
 
 
-def test_start_is_that_of_daemons_that_began_together():
+def test_startup_covers_the_daemons_that_started_together():
     starts, others = plot.arrange(FOUND)
     assert [each.name for each in starts] == ["db", "cache", "bad", "web"]
     assert others == ["late", "off"]
@@ -31,7 +31,7 @@ def test_start_is_that_of_daemons_that_began_together():
     assert plot.critical_path(starts) == ["web", "db"]
 
 
-def test_chain_ends_where_daemons_wait_for_each_other():
+def test_critical_path_ends_at_a_dependency_cycle():
     starts = [plot.StartTiming("a", 0.0, 1.0, "b"), plot.StartTiming("b", 0.0, 2.0, "a")]
     assert plot.critical_path(starts) == ["b", "a"]
 

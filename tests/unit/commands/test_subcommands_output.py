@@ -55,11 +55,11 @@ def typed(line):
         ("--help status", -1),
     ],
 )
-def test_find_verb_finds_requests_only(line, place):
+def test_only_control_subcommands_are_found(line, place):
     assert find_subcommand(line.split()) == place
 
 
-def test_options_stand_before_or_after_names():
+def test_options_may_precede_or_follow_names():
     expected = typed("restart web db --timeout 1m --no-block -n main")
     assert (expected.names, expected.timeout) == (("web", "db"), 60.0)
     for line in (
@@ -71,12 +71,12 @@ def test_options_stand_before_or_after_names():
         assert (call.names, call.options) == (expected.names, expected.options)
 
 
-def test_words_after_two_dashes_are_names():
+def test_arguments_after_a_double_dash_are_names():
     assert typed("why -- -web").names == ("-web",)
     assert typed("status -- --watch -n").names == ("--watch", "-n")
 
 
-def test_all_stands_for_every_daemon():
+def test_all_option_selects_every_daemon():
     assert typed("stop --all").names == ("*",)
     assert typed("stop -a").names == ("*",)
 
@@ -103,7 +103,7 @@ def test_invalid_command_line_is_explained(line, problem):
         typed(line)
 
 
-def test_logs_take_numbers_of_lines_as_tail_does():
+def test_logs_accepts_line_counts_like_tail():
     assert typed("logs -n 20 web").options == {"lines": "20"}
     assert typed("logs -20 web").options == {"lines": "20"}
     assert typed("logs -fn5 web").options == {"follow": "", "lines": "5"}
@@ -119,16 +119,16 @@ def test_signal_may_be_an_option(line):
     assert (call.options["signal"], call.names) == ("HUP", ("web",))
 
 
-def test_signal_by_number_is_an_option_too():
+def test_signal_number_may_be_an_option():
     assert typed("signal -9 web").options == {"signal": "9"}
 
 
 @pytest.mark.parametrize("words", [["HUP", "web"], ["web", "HUP"]])
-def test_signal_stands_before_or_after_the_name(words):
+def test_signal_may_precede_or_follow_the_name(words):
     assert act._find_signal(words) == ("HUP", ["web"])
 
 
-def test_signal_that_a_daemon_is_named_like_comes_first():
+def test_first_operand_is_the_signal_if_both_are_signal_names():
     assert act._find_signal(["HUP", "USR1"]) == ("HUP", ["USR1"])
 
 
@@ -144,11 +144,11 @@ def test_every_subcommand_has_help_and_appears_in_the_usage(name):
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_every_verb_has_a_function(name):
+def test_every_subcommand_has_a_handler(name):
     assert callable(main.load_handler(name))
 
 
-def test_help_shows_letters_that_work():
+def test_help_omits_overridden_short_options():
     assert "-n, --lines" in format_help("logs")
     assert "-n, --instance" not in format_help("logs")
     assert "-n, --instance" in format_help("stop")
@@ -211,7 +211,7 @@ def test_error_has_the_exit_code_of_init_scripts(line, code, status):
     assert subcommands.exit_code(typed(line), client.ClientError(code, "")) == status
 
 
-def test_status_of_names_is_that_of_the_first_that_does_not_run(tmp_path):
+def test_status_exit_code_is_that_of_the_first_inactive_daemon(tmp_path):
     pidfile = tmp_path / "pid"
     up = Daemon({"name": "up", "state": "running"})
     ready = Daemon({"name": "ready", "state": "ready"})
@@ -288,7 +288,7 @@ def test_note_describes_unusual_states(fields, note):
         *((3_500_000, "3.3M"), (12 << 20, "12M"), (5 << 30, "5.0G"), (3 << 40, "3.0T")),
     ],
 )
-def test_size_is_short(size, text):
+def test_size_is_abbreviated(size, text):
     assert table.format_size(size) == text
 
 
@@ -298,11 +298,11 @@ def test_table_omits_an_empty_note_column():
     assert "MEMORY" in text
 
 
-def test_table_without_rows_is_its_heads():
+def test_empty_table_has_only_headers():
     assert table.format_table([]).startswith("NAME")
 
 
-def test_table_lines_up_and_fits():
+def test_table_is_aligned_and_fits_the_width():
     daemons = [Daemon({"name": name, "state": "running"}) for name in ("a", "much-longer", "bb")]
     lines = table.format_table(rows_of(*daemons)).splitlines()
     assert len({line.index("running") for line in lines[1:]}) == 1
@@ -360,11 +360,11 @@ def test_problems_of_a_running_daemon_are_shown():
     ("seconds", "text"),
     [(0.9, "0s"), (59.9, "59s"), (200, "3m20s"), (18120, "5h2m"), (273600, "3d4h"), (-1, "0s")],
 )
-def test_short_length_of_time(seconds, text):
+def test_duration_is_abbreviated(seconds, text):
     assert table.format_short(seconds) == text
 
 
-def test_table_paints_the_state_only():
+def test_table_colors_only_the_state():
     rows = rows_of(Daemon({"name": "running", "state": "failed"}))
     plain, painted = table.format_table(rows), table.format_table(rows, color=True)
     line = painted.splitlines()[1]
@@ -372,7 +372,7 @@ def test_table_paints_the_state_only():
     assert line.replace("\x1b[31m", "").replace("\x1b[m", "") == plain.splitlines()[1]
 
 
-def test_name_that_would_steer_the_terminal_does_not():
+def test_control_characters_in_names_are_escaped():
     rows = rows_of(Daemon({"name": "a\x1b]0;x\x07", "state": "st\nate"}))
     text = table.format_table(rows, color=False)
     assert len(text.splitlines()) == 2
@@ -402,7 +402,7 @@ def test_color_follows_the_usual_rules(monkeypatch):
 # Other texts.
 
 
-def test_why_is_one_screen():
+def test_why_report_lists_state_history_and_output():
     reasons = Reasons(
         {
             "name": "web",

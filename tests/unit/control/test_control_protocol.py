@@ -59,7 +59,7 @@ def refusal_of(line: bytes) -> str:
     return caught.value.code
 
 
-def test_schema_has_the_verbs_the_errors_and_the_fields():
+def test_schema_lists_the_goals_errors_and_fields():
     schema = json.loads((ROOT / "lowsuper" / "schema" / "control-1.json").read_text())["$defs"]
     request_ = schema["request"]["properties"]
     assert request_["for"]["enum"] == list(protocol.GOALS)

@@ -75,7 +75,7 @@ def test_old_value_is_reported_too():
     assert values("", "nice = 3") == [("nice", "3", None)]
 
 
-def test_variables_are_named_and_never_shown():
+def test_variables_are_reported_without_their_values():
     old = load_text(f"{BEFORE}env = PASSWORD=secret1\nenv = SAME=1\n")
     new = load_text(f"{BEFORE}env = PASSWORD=secret2\nenv = SAME=1\nenv = TOKEN=secret3\n")
     found = describe_changes(compare(old, {each.name: each for each in old.daemons}, new))

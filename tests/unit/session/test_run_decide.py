@@ -90,7 +90,7 @@ def test_exit_code(events, code):
 
 
 @pytest.mark.parametrize("event", [DaemonFailed("a"), MasterStopping(), MasterExited(0)])
-def test_strict_ends_the_command(event):
+def test_strict_terminates_the_command(event):
     state, done = play(AllDaemonsReady(), event, strict=True)
     assert (state.phase, state.code) == (RUNNING, 125)
     assert done[1] == SignalCommand(TERM)
@@ -99,7 +99,7 @@ def test_strict_ends_the_command(event):
     assert actions[-1] == SignalCommand(KILL)
 
 
-def test_first_signal_is_for_the_command_and_the_second_ends_all():
+def test_first_signal_is_forwarded_and_the_second_kills_everything():
     state, done = play(AllDaemonsReady(), SignalReceived(TERM))
     assert done[1:] == [SignalCommand(TERM)]
     assert state.phase == RUNNING
@@ -107,14 +107,14 @@ def test_first_signal_is_for_the_command_and_the_second_ends_all():
     assert actions[1:] == (SignalCommand(KILL), StopMaster(now=True))
 
 
-def test_other_signals_are_only_passed_on():
+def test_other_signals_are_only_forwarded():
     state, done = play(AllDaemonsReady(), *[SignalReceived(QUIT)] * 3)
     assert done[1:] == [SignalCommand(QUIT)] * 3
     assert state.signals == 0
 
 
 @pytest.mark.parametrize(("signal", "now"), [(INT, True), (TERM, False), (HUP, False)])
-def test_only_an_interrupt_hurries_a_stop_at_once(signal, now):
+def test_only_sigint_escalates_a_shutdown_immediately(signal, now):
     state, done = play(AllDaemonsReady(), CommandExited(0), SignalReceived(signal))
     assert state.phase == STOPPING
     assert (StopMaster(now=True) in done) is now
@@ -122,7 +122,7 @@ def test_only_an_interrupt_hurries_a_stop_at_once(signal, now):
     assert actions == (StopMaster(now=True),)
 
 
-def test_ready_again_runs_nothing_twice():
+def test_repeated_readiness_runs_the_command_once():
     _, done = play(AllDaemonsReady(), AllDaemonsReady(), CommandExited(0), AllDaemonsReady(), *END)
     assert done.count(RunCommand()) == 1
 

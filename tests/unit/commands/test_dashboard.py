@@ -33,7 +33,7 @@ def test_stopping_a_daemon_requires_confirmation(board):
     assert press(board, "a") == [DaemonRequest("start", ROWS[1])]
 
 
-def test_question_is_about_the_one_that_was_chosen_then(board):
+def test_confirmation_applies_to_the_daemon_selected_at_the_prompt(board):
     press(board, "jjr")
     board.set_rows(["/run/a.sock/new", *ROWS[:2]])
     assert press(board, "y") == [DaemonRequest("restart", ROWS[2])]
@@ -48,7 +48,7 @@ def test_selection_persists_when_other_daemons_change(board):
     assert board.footer("none") == ["none", HELP]
 
 
-def test_chosen_one_is_among_the_lines_that_fit(board):
+def test_selected_daemon_stays_visible(board):
     lines = [("HEAD", -1), ("\x1b[32mweb\x1b[m", 0), ("db", 1), ("web", 2)]
     assert board.show_table(lines, 2) == ["HEAD", "\x1b[7m\x1b[32mweb\x1b[m\x1b[7m\x1b[m"]
     press(board, "jj")
@@ -58,7 +58,7 @@ def test_chosen_one_is_among_the_lines_that_fit(board):
     assert board.show_table(lines, 4, highlight=False) == [line for line, _ in lines]
 
 
-def test_page_is_wrapped_and_scrolled_and_left(board):
+def test_page_wraps_scrolls_and_closes(board):
     press(board, "w")
     assert board.show_page(["abcde", "", "f"], 3, 3) == ["abc", "de", ""]
     press(board, "jjj")
