@@ -69,6 +69,8 @@ def required_features(spec: MasterSpec) -> frozenset[str]:
         needs.add("cgroup v2")
     if uses_images(spec):
         needs |= {"overlay", "seccomp filters", "program skopeo", "program umoci"}
+    if spec.caps is not None or spec.legions:
+        needs.add("module prctl")
     if spec.cgroup_settings:
         needs.add("cgroup controllers")
     if spec.touch_reload or any(daemon.touch or daemon.pidfile for daemon in spec.daemons):

@@ -15,6 +15,7 @@ from lowsuper.control.discovery import find_directory
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES
 from lowsuper.linux import proc
+from lowsuper.linux.capabilities import read_securebits
 from lowsuper.network.pasta_command import find_pasta
 
 TYPE_CHECKING = False
@@ -61,7 +62,7 @@ INITIAL_NAMESPACES = {"pid": 0xEFFFFFFC, "user": 0xEFFFFFFD}
 _MODULES = {
     "prctl": (
         MISSING,
-        "lowsuper enter, caps and process titles are unavailable",
+        "lowsuper enter, caps, legions and process titles are unavailable",
         "pip install python-prctl",
     ),
     "pyroute2": (DEGRADED, "jail networking is unavailable", "pip install pyroute2"),
@@ -161,10 +162,11 @@ def _check_capabilities(status: dict[str, str]) -> Iterator[ReportRow]:
 
 def _check_restrictions(status: dict[str, str]) -> Iterator[ReportRow]:
     """Check for restrictions that daemons inherit: securebits, no_new_privs and seccomp."""
-    import prctl
-
-    bits = prctl.get_securebits()
-    if bits:
+    bits = read_securebits()
+    if bits is None:
+        effect = "the securebits cannot be read without the module prctl"
+        yield ReportRow("securebits", DEGRADED, "unknown", effect, "pip install python-prctl")
+    elif bits:
         effect = "daemons inherit the securebits and may lack capabilities even as root"
         yield ReportRow(
             "securebits", DEGRADED, f"{bits:#x}", effect, "start lowsuper without securebits"
@@ -411,5 +413,7 @@ def _check_modules() -> Iterator[ReportRow]:
     for name, (state, effect, advice) in _MODULES.items():
         if find_spec(name) is None:
             yield ReportRow(f"module {name}", state, "not installed", effect, advice)
+        elif name == "prctl" and read_securebits() is None:  # libcap may be missing
+            yield ReportRow(f"module {name}", state, "cannot be imported", effect, advice)
         else:
             yield ReportRow(f"module {name}", OK, "installed")

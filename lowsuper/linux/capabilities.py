@@ -10,10 +10,8 @@ from __future__ import annotations
 import os
 from errno import EPERM
 
-import prctl  # slow to import, so the master loads this module only on demand
-
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 
@@ -21,14 +19,31 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+try:
+    import prctl  # slow to import, so the master loads this module only on demand
+except ImportError:
+    prctl = None  # `check` and `doctor` only read capabilities, and must work without it
+
 _MAX_CAPABILITIES = 64  # bits in a capability set
 _SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
-_FLAGS = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
 _ADVICE = "start lowsuper as root with all of the requested capabilities"
+
+
+def require_prctl() -> None:
+    """Raise UnsupportedError unless python-prctl, which changes the capabilities, is available."""
+    if prctl is None:
+        raise UnsupportedError("cannot set capabilities; install the Python package python-prctl")
+
+
+def read_securebits() -> int | None:
+    """Return the securebits flags, or None if python-prctl is unavailable."""
+    return None if prctl is None else int(prctl.get_securebits())
 
 
 def list_supported() -> list[int]:
     """Return the capabilities that this kernel has. See PR_CAPBSET_READ(2const)."""
+    if prctl is None:
+        return list(range(int(proc.read_file("/proc/sys/kernel/cap_last_cap")) + 1))
     supported = []
     for cap in range(_MAX_CAPABILITIES):
         try:
@@ -44,7 +59,9 @@ def prepare(caps: Collection[int]) -> None:
 
     Raises:
         KernelError: prctl(2) failed.
+        UnsupportedError: python-prctl is unavailable.
     """
+    require_prctl()
     cap = -1
     try:
         for cap in list_supported():
@@ -65,8 +82,9 @@ def finish(caps: Collection[int]) -> None:
     names = " ".join(map(format_capability, sorted(caps)))
     others = [cap for cap in list_supported() if cap not in caps]
     # The permitted set must be reduced last and extended first.
-    changes = [(others, flag, False) for flag in reversed(_FLAGS) if others]
-    changes += [(list(caps), flag, True) for flag in _FLAGS if caps]
+    flags = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
+    changes = [(others, flag, False) for flag in reversed(flags) if others]
+    changes += [(list(caps), flag, True) for flag in flags if caps]
     try:
         prctl.set_caps(*changes)
         prctl.set_keepcaps(False)

@@ -83,7 +83,7 @@ def resolve_master(spec: MasterSpec) -> UserIdentity | None:
     """
     if spec.master_as_root:
         return None
-    if spec.caps:
+    if spec.caps is not None:
         require_capabilities(spec)
     origin = ConfigOrigin(
         spec.files[0] if spec.files else "command line", 0, "uid", spec.user or ""
@@ -112,9 +112,11 @@ def require_capabilities(spec: MasterSpec) -> None:
 
     Raises:
         PlanError: The kernel or this process lacks one of them.
+        UnsupportedError: python-prctl is unavailable.
     """
-    from lowsuper.linux.capabilities import find_unavailable
+    from lowsuper.linux.capabilities import find_unavailable, require_prctl
 
+    require_prctl()
     missing = find_unavailable(spec.caps or ())
     if missing:
         raise SpawnPlanError(missing_caps_problem(spec, missing))

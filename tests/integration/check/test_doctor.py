@@ -78,6 +78,41 @@ def test_rows_are_distinguished_and_complete(usual):
     assert {"pidfd_open", "clone3", "kill domain", "/proc", "runtime directory"} <= rows.keys()
 
 
+def hiding(tmp_path, *modules):
+    """Return an environment in which these modules cannot be imported."""
+    text = f"import sys; sys.modules.update(dict.fromkeys({modules!r}))"
+    (tmp_path / "sitecustomize.py").write_text(text)
+    return os.environ | {"PYTHONPATH": str(tmp_path)}
+
+
+@pytest.mark.parametrize("prctl", ["prctl", "_prctl"])
+def test_report_is_complete_without_optional_modules(usual, tmp_path, prctl):
+    env = hiding(tmp_path, prctl, "pyroute2", "cryptography", "etcd3gw", "cronsim", "yaml")
+    code, rows = doctor(env=env)
+    assert (code, rows.keys()) == (1, usual[1].keys())
+    states = [rows[f"module {name}"]["state"] for name in ("prctl", "pyroute2", "cryptography")]
+    assert states == ["missing", "degraded", "degraded"]
+
+
+@needs_root
+@pytest.mark.parametrize(("options", "is_needed"), [((), False), (("--cap", "kill"), True)])
+def test_configuration_is_checked_without_prctl(tmp_path, options, is_needed):
+    code, rows = doctor("--attach-daemon", "true", *options, env=hiding(tmp_path, "prctl"))
+    assert (code, rows["module prctl"]["needed"]) == (is_needed, is_needed)
+
+
+@needs_root
+def test_master_starts_no_daemon_if_it_cannot_restrict_its_capabilities(tmp_path):
+    options = ("--cap", "kill", "--attach-daemon2", f"cmd=touch {tmp_path}/started,control=true")
+    env = hiding(tmp_path, "prctl") | {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+    done = subprocess.run(
+        [*DOCTOR[:-1], *options], env=env, capture_output=True, timeout=DEADLINE, check=False
+    )
+    assert done.returncode
+    assert b"Traceback" not in done.stderr
+    assert not (tmp_path / "started").exists()
+
+
 def test_every_row_that_can_be_needed_exists(usual):
     rows = usual[1].keys()
     origin = ConfigOrigin("", 0, "", "")
@@ -96,6 +131,7 @@ def test_every_row_that_can_be_needed_exists(usual):
     jail = JailSpec("/", net=True, overlay=True, keeps=(keep,))
 
     class Spec:
+        caps = ()
         daemons = (daemon,)
         touch_reload = ()
         kill_domain = "cgroup"

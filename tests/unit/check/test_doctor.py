@@ -42,6 +42,7 @@ def test_plain_daemon_has_only_basic_requirements():
         ("smart-attach-daemon = /run/a true", "state directory"),
         ("smart-attach-daemon = /run/a true", "systemd unit"),
         ("attach-daemon = true\nkill-domain = cgroup", "cgroup v2"),
+        ("attach-daemon = true\nlegion-etcd = web http://127.0.0.1:2379", "module prctl"),
         ("attach-daemon = true\ntouch-reload = /a", "inotify"),
         ("attach-daemon = true\nnamespace = /ns", "pivot_root"),
         ("attach-daemon = true\nnamespace = /ns", "namespace mount"),
