@@ -156,9 +156,9 @@ static int has_lowsuper_param(void)
 	return size < 0;
 }
 
-static int make_directory(int parent, const char *name)
+static int make_directory(int parent, const char *name, mode_t mode)
 {
-	syscall(SYS_mkdirat, parent, name, 0755);
+	syscall(SYS_mkdirat, parent, name, mode);
 	return openat(parent, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
@@ -170,10 +170,10 @@ static const char *lock_tree(struct early *early, const char *path)
 	if (has_lowsuper_param())
 		return "the kernel command line has a lowsuper.* parameter";
 	set_loopback_up();
-	header->base_fd = keep_for_master(make_directory(AT_FDCWD, path));
+	header->base_fd = keep_for_master(make_directory(AT_FDCWD, path, 0711));
 	header->parent_fd =
 		keep_for_master(openat(header->base_fd, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC));
-	early->dumb = make_directory(header->base_fd, "dumb");
+	early->dumb = make_directory(header->base_fd, "dumb", 0755);
 	early->result = keep_for_master(memfd_create("lowsuper-early", 0));
 	if (early->dumb < 0 || header->parent_fd < 0 || early->result < 0 ||
 	    syscall(SYS_flock, header->base_fd, LOCK_EX | LOCK_NB) ||
@@ -239,7 +239,7 @@ static void start_daemon(struct early *early, const char *plan, int32_t size)
 {
 	struct lowsuper_early_daemon daemon = {
 		.place = early->place++,
-		.leaf_fd = keep_for_master(make_directory(early->dumb, early->leaf)),
+		.leaf_fd = keep_for_master(make_directory(early->dumb, early->leaf, 0755)),
 		.output_fds = { -1, -1 },
 	};
 	struct pollfd outcome = { .fd = -1 };

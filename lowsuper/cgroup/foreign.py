@@ -6,11 +6,11 @@ Imported only when a pidfile record refers to such a cgroup.
 from __future__ import annotations
 
 import os
-from fcntl import LOCK_EX, LOCK_NB, flock
 
 from lowsuper.cgroup.leaf import LeafCgroup
 from lowsuper.cgroup.paths import DIRECTORY, find_leaf, find_mount, is_private
 from lowsuper.cgroup.tree import remove_instance
+from lowsuper.linux.locks import try_lock
 from lowsuper.linux.native import move_high
 
 
@@ -58,7 +58,7 @@ def _remove_parents(leaf: str) -> None:
     try:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
-        flock(fds[1], LOCK_EX | LOCK_NB)
+        try_lock(fds[1])
         remove_instance(name, fds[1], fds[0])
     except (FileNotFoundError, PermissionError, BlockingIOError):
         pass  # already removed, owned by another user, or in use

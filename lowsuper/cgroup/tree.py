@@ -6,8 +6,8 @@ daemon, which keeps running. The master moves to `master` if it drops privileges
 
 Controllers are enabled only when limits are set (see `cgroup.limits`). Otherwise the "no internal
 processes" rule does not apply, and a leaf only groups processes for `cgroup.kill` (Linux 5.14). A
-master holds a flock on the instance directory, because two masters with the same configuration
-would kill each other's daemons as leftovers.
+master locks the instance directory, because two masters with the same configuration would kill
+each other's daemons as leftovers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from __future__ import annotations
 import os
 import time
 from errno import EEXIST
-from fcntl import LOCK_EX, LOCK_NB, flock
 
 from lowsuper.cgroup.leaf import MAX_DEPTH, LeafCgroup, read_at, remove_cgroup, write_at
 from lowsuper.cgroup.paths import (
@@ -28,7 +27,7 @@ from lowsuper.cgroup.paths import (
     parse_leaf,
 )
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
-from lowsuper.linux import safepath
+from lowsuper.linux import locks, safepath
 from lowsuper.linux.native import move_high
 from lowsuper.linux.pidfd import is_running
 
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from typing import Final
 
 
+INSTANCE_MODE = 0o711  # users who can read a directory can lock it; 0.3.0 used 0755
 LOCK_TIMEOUT = 8.0  # seconds; a guard waits up to 5 s for killed processes to exit
 LOCK_POLL_INTERVAL = 0.02
 SWEEP_LOCK_TIMEOUT = 0.1  # seconds for which cleanup by another process may hold the lock
@@ -210,25 +210,23 @@ def _lock_directory(name: str, parent_fd: int, timeout: float) -> int:
     now = time.monotonic()
     deadline, sweep_deadline = now + timeout, now + min(timeout, SWEEP_LOCK_TIMEOUT)
     while True:
-        _make_directory(name, parent_fd)
+        _make_directory(name, parent_fd, INSTANCE_MODE)
         try:
             fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
         except FileNotFoundError:
             continue  # the lock holder has just removed it
         try:
-            flock(fd, LOCK_EX | LOCK_NB)
+            locks.try_lock(fd)
             # The previous holder may have removed the directory just before unlocking it.
             if safepath.is_named(fd, name, parent_fd):
                 return fd
-        except BlockingIOError as error:
-            from lowsuper.linux.locks import find_lock_holder
-
-            holder = find_lock_holder(fd)
+        except locks.LockedError as error:
+            os.close(fd)
             now = time.monotonic()
-            if now >= deadline or (now >= sweep_deadline and is_running(holder)):
-                os.close(fd)
-                raise InstanceLockedError(holder) from error
+            if now >= deadline or (now >= sweep_deadline and is_running(error.pid)):
+                raise InstanceLockedError(error.pid) from error
             time.sleep(LOCK_POLL_INTERVAL)  # there is no notification when a lock is released
+            continue
         except OSError:
             os.close(fd)
             raise
@@ -261,7 +259,7 @@ def _remove_abandoned(parent: str, name: str) -> None:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         # A starting master tolerates this brief lock; see `_lock_directory`.
-        flock(fds[1], LOCK_EX | LOCK_NB)
+        locks.try_lock(fds[1])
         remove_cgroup(name, fds[0], MAX_DEPTH)
     except OSError:
         return  # already removed, owned by another user, or in use
@@ -279,9 +277,9 @@ def _open_new(leaf: str, parent_fd: int) -> int:
         raise
 
 
-def _make_directory(name: str, dir_fd: int) -> None:
+def _make_directory(name: str, dir_fd: int, mode: int = 0o755) -> None:
     try:
-        os.mkdir(name, 0o755, dir_fd=dir_fd)
+        os.mkdir(name, mode, dir_fd=dir_fd)
     except FileExistsError:
         return
 

@@ -3,7 +3,7 @@
 `enter` runs in the jail's first process. Its only effect on the host is to create missing mount
 points in the jail's root. `remove_mount_points` deletes them, but only after the jail exits,
 because deleting a mount point unmounts it in other namespaces. To protect other jails with the same
-root, each jail holds a shared flock(2) on its mount points, and removal requires an exclusive lock.
+root, each jail holds a shared lock on its mount points, and removal requires an exclusive lock.
 
 The order matters. Propagation is made private first; a tree cloned earlier would stay shared and
 leak mounts to the host. Bind mounts are attached after the pivot, so that a symbolic link cannot
@@ -13,7 +13,6 @@ redirect a mount onto /etc.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
@@ -21,7 +20,7 @@ from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTS
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.record import Record
 from lowsuper.jail import standard_mounts, users
-from lowsuper.linux import mount, native, proc
+from lowsuper.linux import locks, mount, native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -507,11 +506,10 @@ def _open_lock(target_fd: int, is_directory: bool) -> int:
         if is_directory:
             fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=target_fd)
         elif stat.S_ISREG(status.st_mode) and not status.st_size:
-            fd = os.open(f"/proc/self/fd/{target_fd}", os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(f"/proc/self/fd/{target_fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         else:
             return -1
-        # This blocks only briefly, while another process removes the mount point.
-        fcntl.flock(fd, fcntl.LOCK_SH)
+        locks.lock_shared(fd)
     except OSError:
         # Some network file systems do not support locks.
         if fd >= 0:
@@ -598,7 +596,7 @@ def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
 def _lock_exclusive(fd: int) -> None:
     """Lock a mount point exclusively; raise BlockingIOError if a jail is using it."""
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        locks.try_lock(fd)
     except BlockingIOError:
         raise
     except OSError:

@@ -37,9 +37,9 @@ def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -
         OSError: A file cannot be written.
     """
     os.makedirs(SOURCES_DIR, 0o755, exist_ok=True)
-    fd = os.open(SOURCES_DIR, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = os.open(f"{SOURCES_DIR}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        flock(fd, LOCK_EX)  # DHCP clients can run concurrently
+        flock(fd, LOCK_EX)  # DHCP clients can run concurrently; other users cannot open the file
         _write(f"{SOURCES_DIR}/{source}", " ".join(servers) + f"\n{domain}\n")
         entries = list(map(_read, sorted(os.listdir(SOURCES_DIR), key=_rank)))
         merged = _join(names for names, _ in entries)

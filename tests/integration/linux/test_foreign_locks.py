@@ -1,0 +1,86 @@
+"""Locks that another user takes on the directories that lowsuper locks."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from lowsuper.cgroup.tree import InstanceLockedError, open_tree
+from lowsuper.network import resolv_conf
+from tests.support.jails import make_root
+from tests.support.masters import has_cgroups, need, needs_root
+
+pytestmark = needs_root
+
+STRANGER = 4321
+
+
+@contextmanager
+def locked_by(uid, path):
+    """Leave a lock to a process of `uid`. The PID in /proc/locks is that of a root process."""
+    fd = os.open(path, os.O_RDONLY)
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, user=uid, pass_fds=[fd]):
+        os.close(fd)
+        yield
+
+
+@pytest.fixture
+def instance():
+    need(has_cgroups(), "cgroup v2")
+    name = f"locks-{os.getpid()}"
+    tree = open_tree(name)
+    tree.close(remove=False)
+    yield name, tree.path
+    open_tree(name).close(remove=True)
+
+
+def test_other_users_cannot_lock_an_instance(instance):
+    command = ["flock", "-n", instance[1], "true"]
+    assert subprocess.run(command, check=False).returncode == 0
+    assert subprocess.run(command, user=STRANGER, group=STRANGER, check=False).returncode
+
+
+def test_instance_of_an_earlier_release_that_another_user_has_locked(instance):
+    name, path = instance
+    os.chmod(path, 0o755)
+    with locked_by(STRANGER, path):
+        tree = open_tree(name, timeout=0)
+        with pytest.raises(InstanceLockedError):
+            open_tree(name, timeout=0)
+    with pytest.raises(InstanceLockedError):
+        open_tree(name, timeout=0)
+    tree.close(remove=False)
+
+
+@pytest.mark.parametrize("uid", [0, 1234])
+def test_master_of_an_earlier_release_is_detected(instance, uid):
+    name, path = instance
+    os.chmod(path, 0o755)
+    os.chown(path, uid, -1)
+    with locked_by(uid, path), pytest.raises(InstanceLockedError):
+        open_tree(name, timeout=0)
+
+
+def test_jail_starts_while_its_mount_point_is_locked(open_masters):
+    root = make_root(open_masters.directory / "root")
+    (root / "data").mkdir()
+    (open_masters.directory / "data").mkdir()
+    text = f"namespace = {root}\nnamespace-keep-mount = {{T}}/data:/data\n"
+    with locked_by(STRANGER, root / "data"):
+        master = open_masters.start(f"{text}[daemon:web]\ncommand = sleep 1000\n")
+        assert master.stop() == 0
+
+
+def test_name_servers_are_updated_while_their_directory_is_locked(tmp_path, monkeypatch):
+    sources = tmp_path / "resolv"
+    sources.mkdir()
+    monkeypatch.setattr(resolv_conf, "SOURCES_DIR", str(sources))
+    monkeypatch.setattr(resolv_conf, "PATH", str(tmp_path / "resolv.conf"))
+    with locked_by(STRANGER, sources):
+        resolv_conf.update_name_servers("lo", ["192.0.2.1"])
+    assert (tmp_path / "resolv.conf").read_text() == "nameserver 192.0.2.1\n"
