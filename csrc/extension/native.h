@@ -9,6 +9,7 @@
 #include "common/settings.h"
 #include "common/spawn.h"
 #include "extension/calls.h"
+#include "extension/discard.h"
 #include "protocol/boot_plan.h"
 #include "protocol/constants.h"
 #include "protocol/guard_messages.h"

@@ -6,7 +6,7 @@ a generator that advances only after its previous chunk was sent. A slow client 
 connection slot and at most one chunk.
 
 The number of connections (total and per user), the request size and the event buffer are all
-limited. Ancillary data is never read, so the kernel closes any descriptors that a client sends.
+limited. Descriptors that a client sends are discarded; see `linux.discard`.
 
 The request handlers are in `control.handlers`.
 """
@@ -34,6 +34,7 @@ from lowsuper.control.protocol import (
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux import discard
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
@@ -182,12 +183,12 @@ class ControlServer:
         try:
             peer = identify(client, self._permissions())
         except OSError:  # the client has disconnected
-            client.close()
+            discard.close_connection(client)
             return
         problem = self._check_admission(peer)
         if problem is not None:
             _send_rejection(client, error_response(problem))
-            client.close()
+            discard.close_connection(client)
             return
         self.add_client(client, peer)
 
@@ -231,7 +232,7 @@ class ControlServer:
             self._epoll.unregister(connection.fd)
         connection.job = None  # finalizes the generator, which releases its resources
         connection.is_parked = connection.is_subscribed = False
-        connection.socket.close()
+        discard.close_connection(connection.socket)
         uid = connection.peer.uid
         self._users[uid] -= 1
         if not self._users[uid]:
@@ -279,7 +280,7 @@ class ControlServer:
         try:
             peer = identify(client, self._permissions())
         except OSError:  # the client has disconnected
-            client.close()
+            discard.close_connection(client)
             return
         self.add_client(client, peer, data.encode("latin-1"))
         connection = self._connections.get(fd)
@@ -351,7 +352,7 @@ class ControlServer:
             self._watch(connection, connection.mask & ~READ)  # until the response is complete
             return
         try:
-            data = connection.socket.recv(READ_BYTES)
+            data = discard.receive(connection.socket, READ_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -483,6 +484,8 @@ class ControlServer:
             connection.is_closing = True
             self._write(connection)
         else:
+            self._epoll.unregister(connection.fd)
+            discard.close_shared(connection.socket.detach())
             self.drop(connection)
 
 

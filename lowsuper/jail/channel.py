@@ -16,7 +16,7 @@ from __future__ import annotations
 import _socket
 import os
 
-from lowsuper.linux import unix
+from lowsuper.linux import discard, unix
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
@@ -119,7 +119,7 @@ class InnerChannel:
             _socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd)
         )
         if self.server is None:
-            connection.close()  # the master is exiting
+            discard.close_connection(connection)  # the master is exiting
             return
         allowed = None if subcommands == "*" else frozenset(subcommands.split(","))
         self.server().add_client(connection, ClientIdentity(pid, uid, allowed), data)

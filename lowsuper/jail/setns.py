@@ -20,7 +20,7 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.jail.chroot import NamespaceFd, unshare_flags
-from lowsuper.linux import mount, unix
+from lowsuper.linux import discard, mount, unix
 from lowsuper.linux.listener import ConnectionAcceptor, Listener
 from lowsuper.linux.loop import READ
 
@@ -109,7 +109,7 @@ class NamespaceServer:
         except OSError as error:
             self._log_line(f"{OPTION} {self.path}: {error.strerror}")
         finally:
-            client.close()
+            discard.close_connection(client)
 
     def _serve(self, client: _socket.socket) -> None:
         _, uid, _ = unix.peer_credentials(client)
@@ -197,7 +197,7 @@ class NamespaceClient:
     def _disconnect(self) -> None:
         if self._socket is not None:
             self._loop.unwatch(self._socket.fileno())
-            self._socket.close()
+            discard.close_connection(self._socket)
             self._socket = None
 
     def _retry_later(self, reason: str) -> None:

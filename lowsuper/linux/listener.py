@@ -12,7 +12,7 @@ import stat
 from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.linux import safepath
+from lowsuper.linux import discard, safepath
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high, openat2
 
@@ -218,6 +218,8 @@ class Listener:
         """
         if _open.get(self._key) is self:
             del _open[self._key]
+        if self.socket.family == _socket.AF_UNIX and self.socket.fileno() >= 0:
+            discard.close_bound(self.socket.detach())
         self.socket.close()
         if self._dir_fd < 0:
             return
@@ -258,9 +260,10 @@ def is_inherited(endpoint: Endpoint) -> bool:
 def close_unclaimed(keep: Iterable[Endpoint]) -> None:
     """Close the inherited sockets without a `Listener`, whose clients would wait forever."""
     for key in _unclaimed.keys() - map(_key_of, keep):
-        for fd in _unclaimed.pop(key)[:2]:
-            if fd >= 0:
-                os.close(fd)
+        fd, dir_fd, _, _ = _unclaimed.pop(key)
+        discard.close_bound(fd)
+        if dir_fd >= 0:
+            os.close(dir_fd)
 
 
 def save_state() -> dict[str, SavedListener]:
@@ -334,7 +337,7 @@ def remove_stale_socket(name: str, dir_fd: int, owner: int | None) -> None:
     else:
         raise refuse("another process is listening on this address")
     finally:
-        probe.close()
+        discard.close_connection(probe)
     if owner is not None and status.st_uid not in (0, os.geteuid(), owner):
         raise refuse(f"a stale socket owned by uid {status.st_uid} exists; remove it")
     os.unlink(name, dir_fd=dir_fd)
@@ -441,7 +444,7 @@ class ConnectionAcceptor:
             try:
                 self._on_client(client)
             except BaseException:
-                client.close()
+                discard.close_connection(client)
                 raise
 
     # The socket file.

@@ -22,6 +22,7 @@ from struct import pack
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux import discard
 from lowsuper.linux.loop import WRITE
 from lowsuper.probes.address_conflicts import split_target
 from lowsuper.probes.runner import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
@@ -110,7 +111,7 @@ class UnixProbe:
             finally:
                 os.close(path_fd)
         finally:
-            sock.close()
+            discard.close_connection(sock)
 
     def close(self) -> None:
         """Stop watching the socket path."""

@@ -57,7 +57,8 @@ def _read_copy(pid: int, path: str, uid: int) -> bytes:
         status = os.fstat(fd)
         if not S_ISREG(status.st_mode) or status.st_uid != uid:
             raise KernelError(CALL, EPERM, path)
-        with open(f"/proc/self/fd/{fd}", "rb") as file:
+        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC  # the daemon may hold a lease
+        with open(os.open(f"/proc/self/fd/{fd}", flags), "rb") as file:
             return file.read(min(status.st_size, MAX_BYTES))
 
 

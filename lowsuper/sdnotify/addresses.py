@@ -15,15 +15,13 @@ from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.linux import discard
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec
-
-
-SO_PASSPIDFD = 76  # from linux/socket.h; the same on most architectures
 
 
 def make_stable_address(identity: str) -> str:
@@ -136,8 +134,6 @@ class NotifySockets:
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
         try:
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
-            with suppress(OSError):  # Linux before 6.5
-                sock.setsockopt(_socket.SOL_SOCKET, SO_PASSPIDFD, 1)
             if address.startswith("@"):
                 sock.bind(b"\0" + os.fsencode(address[1:]))
             else:
@@ -155,7 +151,7 @@ class NotifySockets:
     def close(self) -> None:
         """Close the sockets, and remove the file in the runtime directory."""
         for address, sock in self.bound.items():
-            sock.close()
+            discard.close_bound(sock.detach())
             if not address.startswith("@"):
                 _unlink(address)
         self.bound.clear()

@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import _socket
 import os
-from struct import Struct
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
-from lowsuper.linux import procfs
+from lowsuper.linux import discard, procfs
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
-from lowsuper.linux.unix import unpack_fds
+from lowsuper.process.spawn import wait_readable
 from lowsuper.sdnotify.addresses import NotifySockets
 from lowsuper.sdnotify.peers import (
     NotifyPeer,
@@ -42,10 +42,8 @@ if TYPE_CHECKING:
     from lowsuper.sdnotify.peers import TrackedRun
 
 
-SCM_PIDFD = 4  # from linux/socket.h
 MAX_DATAGRAM = 4096  # bytes, as in systemd
 MAX_STATUS = 200  # characters that are kept
-MAX_FDS = 8  # received per datagram and closed; the kernel discards the rest
 
 ITERATION_BUDGET: Ns = SECOND // 1000  # reading time per loop iteration
 WINDOW_BUDGET: Ns = SECOND // 200  # reading time per WINDOW: 10% of one CPU
@@ -58,14 +56,6 @@ TIMER_KEY = "notify"
 RETRY_KEY = "notify retry"
 MAX_UNIDENTIFIED = 256
 
-_CREDENTIALS = Struct("iII")  # struct ucred: pid, uid, gid
-_INT = Struct("i")
-_ANCILLARY_SIZE = (
-    _socket.CMSG_SPACE(_CREDENTIALS.size)
-    + _socket.CMSG_SPACE(_INT.size)
-    + _socket.CMSG_SPACE(_INT.size * MAX_FDS)
-)
-_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_CMSG_CLOEXEC
 _DISABLED = (0, (1 << 64) - 1)  # WATCHDOG_USEC values that disable the watchdog
 RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
 
@@ -105,10 +95,13 @@ class NotifyServer:
         self._peers = NotifyPeerTable(instance)
         self._window: Ns = 0  # start of the current rate limit window
         self._spent: Ns = 0  # time spent reading in this window
+        self._has_read_fds = False  # in this window
         self._is_paused = False
         self._quiet_until: Ns = 0
         self._unidentified: set[tuple[int, int]] = set()  # pid and uid of senders of READY=1
         self._unidentified_at: Ns = 0  # when a sender last could not be identified
+        self._stalled_at: Ns = 0  # when descriptors last held up the queue, and so the pings
+        self._stall_quiet_until: Ns = 0
         self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
         self._saved_peers: dict[str, SavedPeer] = {}  # saved before a re-exec
         self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
@@ -299,7 +292,7 @@ class NotifyServer:
             self._on_readable(sock)
         if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
             return
-        now, due = self._loop.now(), peer.last_ping + peer.interval
+        now, due = self._loop.now(), max(peer.last_ping, self._stalled_at) + peer.interval
         if peer.access_all:  # the unidentified sender may have been one of its processes
             due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_GRACE:
@@ -323,7 +316,7 @@ class NotifyServer:
             return
         started = now = self._loop.now()
         if started - self._window >= WINDOW:
-            self._window, self._spent = started, 0
+            self._window, self._spent, self._has_read_fds = started, 0, False
         deadline = started + min(ITERATION_BUDGET, WINDOW_BUDGET - self._spent)
         self._peers.mark_stale()
         while now < deadline and self._receive_one(sock):
@@ -338,6 +331,9 @@ class NotifyServer:
     def _on_pause_end(self) -> None:
         self._is_paused = False
         for sock in self._sockets.bound.values():
+            # A flood of descriptors is read too slowly for FLOOD_GRACE.
+            if self._has_read_fds and wait_readable(sock.fileno(), 0):
+                self._stalled_at = self._loop.now()
             self._watch(sock)
 
     def _watch(self, sock: _socket.socket) -> None:
@@ -347,30 +343,18 @@ class NotifyServer:
     def _receive_one(self, sock: _socket.socket) -> bool:
         """Read and handle one datagram; return False if none is pending."""
         try:
-            data, ancillary, flags, _ = sock.recvmsg(MAX_DATAGRAM, _ANCILLARY_SIZE, _FLAGS)
-        except BlockingIOError:
+            result = discard.receive_datagram(sock, MAX_DATAGRAM + 1, self._dispatch)
+        except KernelError as error:
+            now = self._stalled_at = self._loop.now()
+            self._spent = WINDOW_BUDGET  # try again in the next window
+            if now >= self._stall_quiet_until:
+                self._stall_quiet_until = now + LOG_INTERVAL
+                self._log_line(f"notifications are delayed: {error}")
             return False
-        pid = uid = 0
-        pidfd = -1
-        fds = unpack_fds(ancillary)
-        for level, kind, value in ancillary:
-            if level != _socket.SOL_SOCKET:
-                continue
-            if kind == _socket.SCM_CREDENTIALS:
-                pid, uid, _ = _CREDENTIALS.unpack(value)
-            elif kind == SCM_PIDFD:
-                pidfd = _INT.unpack(value)[0]
-        try:
-            self._dispatch(pid, uid, pidfd, data, is_truncated=bool(flags & _socket.MSG_TRUNC))
-        finally:
-            if pidfd >= 0:
-                os.close(pidfd)
-            # Closing acknowledges BARRIER=1. Storing other descriptors is unsupported.
-            for fd in fds:
-                os.close(fd)
-        return True
+        self._has_read_fds |= result == discard.WITH_FDS
+        return result != discard.EMPTY
 
-    def _dispatch(self, pid: int, uid: int, pidfd: int, data: bytes, *, is_truncated: bool) -> None:
+    def _dispatch(self, pid: int, uid: int, pidfd: int, data: bytes) -> None:
         """Apply a datagram. Failure to identify its sender must not count against a daemon."""
         try:
             peer = self._authenticate(pid, uid, pidfd)
@@ -384,12 +368,12 @@ class NotifyServer:
                 self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
             return
         if peer is not None:
-            self._apply_message(peer, data, is_truncated=is_truncated)
+            self._apply_message(peer, data, is_truncated=len(data) > MAX_DATAGRAM)
 
     def _retry_ready(self) -> None:
         senders, self._unidentified = self._unidentified, set()
         for pid, uid in senders:
-            self._dispatch(pid, uid, -1, b"READY=1", is_truncated=False)
+            self._dispatch(pid, uid, -1, b"READY=1")
 
     # Sender authentication.
 
@@ -487,7 +471,9 @@ class NotifyServer:
         pid = procfs.translate_pid(number, find_top_pid(peer.daemon_run)) or number
         if pid in (peer.daemon_run.known_pid, peer.main[0]):
             return
-        opened = procfs.open_process(pid) if pid > 1 else None
+        # Another user's process can block a read of its command line, so check the domain first.
+        is_candidate = pid > 1 and self._peers.find_by_domain(pid, -1) is peer
+        opened = procfs.open_process(pid) if is_candidate else None
         if opened is not None:
             pidfd, process = opened
             try:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import _socket
 import os
-import sys
 from errno import EAGAIN, EINVAL, ENOBUFS
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux import discard
 from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
@@ -27,8 +27,9 @@ BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping
 KEY, WATCHDOG_KEY, RELAY_KEY = "parent", "parent watchdog", "parent relay"  # timer keys
 RETRY_DELAY: Ns = SECOND // 10
 MAX_QUEUED = 16
+MAX_FORWARDED = 64  # datagrams per loop iteration
+PAUSE_KEY = "notify relay pause\0"
 MAX_BYTES = 8192
-SCM_CREDENTIALS = 2  # see unix(7)
 _RETRY_ERRNOS = (EAGAIN, ENOBUFS)
 
 
@@ -204,18 +205,25 @@ class NotifyRelay:
         """Start forwarding messages from the master with this pid."""
         self._pid, self._loop = pid, loop
         self._outbox.attach(loop, log_line)
-        loop.watch(self._socket.fileno(), READ, self.forward)
+        self._watch()
 
     def forward(self) -> None:
-        """Forward all pending messages from the master."""
-        while True:
-            try:
-                text, ancillary, _, _ = self._socket.recvmsg(MAX_BYTES, _socket.CMSG_SPACE(12))
-            except BlockingIOError:
-                return
-            senders = [data[:4] for _, kind, data in ancillary if kind == SCM_CREDENTIALS]
-            if [int.from_bytes(sender, sys.byteorder) for sender in senders] == [self._pid]:
-                self._outbox.send(text)
+        """Forward pending messages from the master. Any user can send others."""
+        try:
+            for _ in range(MAX_FORWARDED):
+                result = discard.receive_datagram(self._socket, MAX_BYTES, self._forward_one)
+                if result == discard.EMPTY:
+                    return
+        except KernelError:
+            self._loop.unwatch(self._socket.fileno())
+            self._loop.set_timer(PAUSE_KEY, self._loop.now() + SECOND, self._watch)
+
+    def _forward_one(self, pid: int, _uid: int, _pidfd: int, text: bytes) -> None:
+        if pid == self._pid:
+            self._outbox.send(text)
+
+    def _watch(self) -> None:
+        self._loop.watch(self._socket.fileno(), READ, self.forward)
 
     def close(self, code: int) -> None:
         """Forward the last messages, send EXIT_STATUS= if this is pid 1, and close."""
@@ -223,5 +231,6 @@ class NotifyRelay:
         if os.getpid() == 1:
             self._outbox.send(b"EXIT_STATUS=%d" % code)
         self._loop.unwatch(self._socket.fileno())
-        self._socket.close()
+        self._loop.cancel_timer(PAUSE_KEY)
+        discard.close_bound(self._socket.detach())
         self._outbox.close()

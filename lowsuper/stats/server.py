@@ -15,6 +15,7 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns, monotonic_ns, time_ns
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.values import Endpoint
+from lowsuper.linux import discard
 from lowsuper.linux.listener import ConnectionAcceptor, Listener, close_each, is_inherited
 from lowsuper.linux.loop import READ, WRITE
 
@@ -155,7 +156,7 @@ class StatsEndpoint:
     def _drop(self, fd: int) -> None:
         client = self._clients.pop(fd)
         self._loop.unwatch(fd)
-        client.socket.close()
+        discard.close_connection(client.socket)
         if not self._clients:
             self._loop.cancel_timer(self._timer)
 
@@ -171,7 +172,7 @@ class StatsEndpoint:
         """Read an HTTP request up to the end of its headers. The path is ignored."""
         client = self._clients[fd]
         try:
-            data = client.socket.recv(MAX_REQUEST_BYTES)
+            data = discard.receive(client.socket, MAX_REQUEST_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -255,7 +256,7 @@ class StatsEndpoint:
     def _drain(self, fd: int) -> None:
         client = self._clients[fd]
         try:
-            data = client.socket.recv(MAX_REQUEST_BYTES)
+            data = discard.receive(client.socket, MAX_REQUEST_BYTES)
         except BlockingIOError:
             return
         except OSError:
