@@ -36,7 +36,7 @@ _MODULES = {
     "example": "commands.example",
 }
 """The modules of the subcommands that need no master. For the others, see `core.verbs`."""
-_GC_THRESHOLD = 50_000  # more objects than importing the client allocates
+_GC_THRESHOLD = 50_000  # more objects than the start of a client or a master allocates
 _NEWER_SUBCOMMANDS = ("convert", "image", "example", "plot")  # see `_is_shadowed_by_file`
 
 
@@ -199,7 +199,7 @@ def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
 
 
 def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
-    gc.set_threshold(50_000)  # more objects than startup allocates; few of those are garbage
+    gc.set_threshold(_GC_THRESHOLD)
     from lowsuper.master.start import start_master
 
     return start_master(list(args), listener)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.core.spec.publish import PublishedPort
-    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.context import ProcessContext
 
 TIMER = "pasta"
 START_TIMEOUT = 30 * SECOND
@@ -37,14 +37,12 @@ _MAX_OUTPUT = 4096
 class PastaSupervisor:
     """Runs pasta for one jail at a time, and restarts it without disturbing the daemons."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        children: dict[int, Callable[[], None]],
-        log_line: Callable[[str], None],
-    ) -> None:
-        """Start nothing yet. `children` is this process's table of exit callbacks by PID."""
-        self._loop, self._children, self._log_line = loop, children, log_line
+    def __init__(self, context: ProcessContext) -> None:
+        self._loop, self._children, self._log_line = (
+            context.loop,
+            context.children,
+            context.log_line,
+        )
         self._ports: Sequence[PublishedPort] = ()  # empty while pasta should not run
         self._netns_fd = self._pid = self._pidfd = self._reader = -1
         self._output = self._name_server = b""

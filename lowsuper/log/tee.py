@@ -35,9 +35,8 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedTee
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import DrainTimeout
-    from lowsuper.process.spawn import Spawner
+    from lowsuper.process.context import ProcessContext
 
 DIRECT, TERMINAL, PLAIN = "direct", "terminal", "plain"
 F_SETPIPE_SZ = 1031
@@ -144,21 +143,13 @@ _NO_LABELS: Mapping[int, bytes] = {}
 class TeeClient:
     """Owns the daemons' output pipes and manages the tee process that reads them."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        log_line: Callable[[str], None],
-        null_fd: int,
-        saved: SavedTee | None = None,
-    ) -> None:
+    def __init__(self, context: ProcessContext, saved: SavedTee | None = None) -> None:
         """Set up the shared memory. The tee process is started on first use.
 
-        Args:
-            null_fd: A descriptor for /dev/null, owned by the caller.
-            saved: The result of `save_state`, when resuming after a re-exec.
+        `saved` is the result of `save_state`, when resuming after a re-exec.
         """
-        self._loop, self._spawner, self._log_line, self._null_fd = loop, spawner, log_line, null_fd
+        self._loop, self._spawner = context.loop, context.spawner
+        self._log_line, self._null_fd = context.log_line, context.null_fd
         self._message = ffi.new("struct lowsuper_tee_msg *")
         self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
         self._width = 0
@@ -178,7 +169,7 @@ class TeeClient:
         self._has_partial_line = False  # the terminal shows an unterminated line
         self._inspect_outputs()
         # Spawn plans refer to descriptors by number, and a child inherits only the low ones.
-        self._low_fds = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
+        self._low_fds = [fcntl(self._null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
         if saved is None:
             self._memory = move_high(native.memfd_create("lowsuper-output"))
             os.ftruncate(self._memory, SLOT_BYTES * slots)

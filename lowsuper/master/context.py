@@ -93,10 +93,10 @@ class MasterContext(ProcessRuntime):
     def _create_domains(self) -> KillDomainManager:
         cgroup_fd = None if self.jail_channel is None else self.jail_channel.cgroup_fd
         if cgroup_fd is None:
-            return KillDomainManager(self.loop, self.spawner, self.children, self.log_line)
+            return KillDomainManager(self)
         from lowsuper.jail.cgroups import InnerCgroups
 
-        domains = InnerCgroups(self.loop, self.spawner, self.children, self.log_line)
+        domains = InnerCgroups(self)
         domains.attach(cgroup_fd)
         return domains
 

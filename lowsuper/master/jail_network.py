@@ -22,7 +22,7 @@ class JailNetwork:
     def __init__(self, context: ProcessContext, instance: str) -> None:
         """Create nothing yet. `instance` must be stable across restarts."""
         self._links = LinkManager(context, instance)
-        self.pasta = PastaSupervisor(context.loop, context.children, context.log_line)
+        self.pasta = PastaSupervisor(context)
         self._netns_fd = -1
 
     def create(self, process: JailProcess, on_done: Callable[[str], None]) -> None:

@@ -453,10 +453,7 @@ class JailSupervisor:
         if jail_spec.has_cgroups or not any(each.cgroup for each in self._spec.daemons):
             return None
         if self._cgroups is None:
-            runtime = self._runtime
-            self._cgroups = OuterCgroups(
-                self._loop, runtime.spawner, runtime.children, self._log.put
-            )
+            self._cgroups = OuterCgroups(self._runtime)
         self._cgroups.create(self._spec, jail_spec.users[0] if jail_spec.users else os.geteuid())
         return self._cgroups.mount_fd
 

@@ -70,8 +70,7 @@ class LogManager:
             self.tee.configure(buffered, prefix_names=spec.log_prefix)
 
     def _create_tee(self, saved: SavedTee | None = None) -> None:
-        runtime = self._runtime
-        self.tee = TeeClient(runtime.loop, runtime.spawner, self._log.put, runtime.null_fd, saved)
+        self.tee = TeeClient(self._runtime, saved)
         self._log.on_redirect = self.tee.update_outputs
 
     def flush(self) -> None:

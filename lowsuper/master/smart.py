@@ -38,14 +38,11 @@ class SmartDaemons:
     def __init__(self, context: MasterContext, table: RunTable) -> None:
         self._context, self._loop, self._table = context, context.loop, table
         self.manager = SmartDaemonManager(
-            context.loop,
+            context,
             context.domains,
             context.watcher,
-            children=context.children,
             create_run=self._create_run,
             post=context.post_daemon,
-            log_line=context.log_line,
-            helper=context.spawner.identify_helper(),
         )
 
     def find_running(

@@ -187,11 +187,7 @@ class DaemonStarter:
             from lowsuper.process.spare import SpareProcessPool
 
             self.spares = SpareProcessPool(
-                self._loop,
-                self._launcher,
-                self._context.children,
-                self._context.spec,
-                self._prepare_spare,
+                self._context, self._launcher, self._context.spec, self._prepare_spare
             )
         self.spares.schedule(spec, run + 1)
 

@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.inotify import FileSignature, FileWatcher
-    from lowsuper.linux.loop import EventLoop
     from lowsuper.pidfile.manual_adopt import ManualAdoptions
+    from lowsuper.process.context import ProcessContext
     from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.plan import UserIdentity
@@ -67,22 +67,19 @@ class SmartDaemonManager:
 
     def __init__(
         self,
-        loop: EventLoop,
+        context: ProcessContext,
         domains: KillDomainManager,
         watcher: FileWatcher,
         *,
-        children: dict[int, Callable[[], None]],
         create_run: Callable[[DaemonSpec, RunId], SmartDaemonRun],
         post: Callable[[str, DaemonEvent], None],
-        log_line: Callable[[str], None],
-        helper: tuple[int, int],
     ) -> None:
         """Create a manager with no daemons.
 
-        `children` is the master's table of exit callbacks by pid. `create_run` creates an empty run
-        and registers it with the master. `helper` is the device and inode of the helper program.
+        `create_run` creates an empty run and registers it with the master.
         """
-        self._loop, self._watcher, self._children = loop, watcher, children
+        loop, log_line = context.loop, context.log_line
+        self._loop, self._watcher, self._children = loop, watcher, context.children
         self._create_run, self._post, self._log_line = create_run, post, log_line
         self._domain_finder = KillDomainFinder(domains)
         self._entries: dict[str, SmartDaemonEntry] = {}
@@ -91,7 +88,7 @@ class SmartDaemonManager:
         self._identities: Mapping[str, UserIdentity] = {}
         self._search_path: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
-        self._helper = helper
+        self._helper = context.spawner.identify_helper()
         self._stale: dict[
             str, tuple[int, Ns]
         ] = {}  # a pidfile's ctime, and until when to ignore it

@@ -35,9 +35,8 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedKillDomainManager
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import CgroupSetting
-    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.context import ProcessContext
     from lowsuper.process.deadlines import FenceRegistry
-    from lowsuper.process.spawn import Spawner
 
 COMMAND_LINE = "cmdline"
 TIMEOUT_MS = 5000  # for the guard to exit
@@ -63,24 +62,13 @@ def instance_id(spec: MasterSpec) -> str:
 class KillDomainManager:
     """Owns the cgroup tree and the guard of one master."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        spawner: Spawner,
-        children: dict[int, Callable[[], None]],
-        log_line: Callable[[str], None],
-    ) -> None:
+    def __init__(self, context: ProcessContext) -> None:
         """Initialize without probing the host.
 
-        `children` is the master's table of exit callbacks by pid. The attribute `self_write` is set
-        later if children must move themselves into their cgroup.
+        `self_write` is set later if children must move themselves into their cgroup.
         """
-        self._loop, self._spawner, self._children, self._log_line = (
-            loop,
-            spawner,
-            children,
-            log_line,
-        )
+        self._loop, self._spawner = context.loop, context.spawner
+        self._children, self._log_line = context.children, context.log_line
         self._tree: CgroupTree | None = None
         self._tried = self._delegated = self._controlled = False
         self.self_write = False

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.context import ProcessContext
     from lowsuper.process.launch import DaemonLauncher, PreparedStart
     from lowsuper.process.plan import SpawnPlan
 
@@ -58,18 +58,16 @@ class SpareProcessPool:
 
     def __init__(
         self,
-        loop: EventLoop,
+        context: ProcessContext,
         launcher: DaemonLauncher,
-        children: dict[int, Callable[[], None]],
         spec: MasterSpec,
         prepare: Callable[[DaemonSpec], PreparedStart | None],
     ) -> None:
         """Create an empty pool.
 
-        `children` is the master's table of exit callbacks by pid. `prepare` returns a daemon's
-        current start parameters, or None if descriptors are scarce.
+        `prepare` returns a daemon's current start parameters, or None if descriptors are scarce.
         """
-        self._loop, self._launcher, self._children = loop, launcher, children
+        self._loop, self._launcher, self._children = context.loop, launcher, context.children
         self._prepare, self._awaited = prepare, find_dependencies(spec)
         self._scheduled: dict[str, tuple[Ns, DaemonSpec, RunId]] = {}  # the earliest first
         self._waiting: dict[str, SpareProcess] = {}

@@ -29,6 +29,7 @@ from lowsuper.linux.pidfd import (
     signal_non_child,
 )
 from lowsuper.process import spawn
+from lowsuper.process.context import ProcessContext
 from lowsuper.process.killdomain import KillDomainManager
 from lowsuper.process.signals import signal_members
 from lowsuper.process.spawn import ExecOk
@@ -104,6 +105,10 @@ def tree(cgroup_root, name):
         made.close(remove=False)
     with contextlib.suppress(FileNotFoundError):  # any master that starts removes empty ones
         clear(Path(made.path))
+
+
+def create_domains(loop, spawner, log):
+    return KillDomainManager(ProcessContext(loop, spawner, log, log, null_fd=0))
 
 
 def clear(path: Path) -> None:
@@ -422,7 +427,7 @@ class DomainMaster:
             return pid
         try:
             spawner = spawn.Spawner()
-            domains = KillDomainManager(EventLoop(), spawner, {}, print)
+            domains = create_domains(EventLoop(), spawner, print)
             domains.prepare(spec)
             pids = []
             for name, smart in leaves.items():
@@ -463,7 +468,7 @@ def domains(plain_spawner):
         def make(spec):
             loop, lines = EventLoop(), []
             stack.callback(loop.close)
-            made = KillDomainManager(loop, plain_spawner, {}, lines.append)
+            made = create_domains(loop, plain_spawner, lines.append)
             stack.callback(made.close)
             made.prepare(spec)
             return made, [line for line in lines if "CLONE_INTO_CGROUP" not in line]
@@ -536,7 +541,7 @@ def test_smart_daemon_of_an_earlier_configuration_is_reported_and_left_alone(nam
 @needs_cgroups
 def test_domains_without_cgroups_find_nothing(plain_spawner):
     loop = EventLoop()
-    domains = KillDomainManager(loop, plain_spawner, {}, print)
+    domains = create_domains(loop, plain_spawner, print)
     assert domains.find_smart("web") == []
     assert domains.instance == ""
     domains.close()
