@@ -228,7 +228,7 @@ def _pin_module(name: str, path: str) -> None:
         if path.endswith(".so"):
             loader = _OpenedLoader(name, path)
         elif path.endswith(".pyc"):  # installed without its source, as in an appliance
-            loader = _map_bytecode(name, path, path, MAGIC_NUMBER)
+            loader = _map_bytecode(name, path.removesuffix("c"), path, MAGIC_NUMBER)
         else:
             header = importer.expected_header(os.stat(path))
             loader = _map_bytecode(name, path, importer.cache_path(path), header)
