@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import sys
 import warnings
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import lowsuper
+from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

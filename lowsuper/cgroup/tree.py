@@ -13,8 +13,10 @@ each other's daemons as leftovers.
 from __future__ import annotations
 
 import os
+import select
 import time
 from errno import EEXIST
+from time import monotonic
 
 from lowsuper.cgroup.leaf import MAX_DEPTH, LeafCgroup, read_at, remove_cgroup, write_at
 from lowsuper.cgroup.paths import (
@@ -296,9 +298,6 @@ def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
 
 def _wait_until_empty(leaf: LeafCgroup, seconds: float = 5.0) -> None:
     """Wait for killed processes to exit, giving up on any that are stuck in the kernel."""
-    import select
-    from time import monotonic
-
     poll = select.poll()
     poll.register(leaf.events_fd(), select.POLLPRI)
     deadline = monotonic() + seconds

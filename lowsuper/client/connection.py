@@ -13,10 +13,10 @@ from lowsuper.linux import unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import _socket
     from collections.abc import Callable, Iterator
 
     from lowsuper.client.daemon import Fields
+    from lowsuper.linux.primitives import _socket
 
 _RECV_SIZE = 1 << 18
 PROGRESS_INTERVAL = 1.0

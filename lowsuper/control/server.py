@@ -13,7 +13,6 @@ The request handlers are in `control.handlers`.
 
 from __future__ import annotations
 
-import _socket
 import os
 import select
 from time import monotonic_ns, time
@@ -38,6 +37,7 @@ from lowsuper.linux import discard
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -13,11 +13,12 @@ The outer process sends `go`, `log` (a reopened log file), `client` (a connectio
 
 from __future__ import annotations
 
-import _socket
 import os
 
+from lowsuper.control.permissions import ClientIdentity
 from lowsuper.linux import discard, unix
 from lowsuper.linux.native import move_high
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -112,8 +113,6 @@ class InnerChannel:
     def _adopt_client(
         self, pid: int, uid: int, subcommands: str, client_fd: int, data_fd: int
     ) -> None:
-        from lowsuper.control.permissions import ClientIdentity  # deferred to keep startup fast
-
         data = _read(data_fd)
         connection = _socket.socket(
             _socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd)

@@ -45,7 +45,6 @@ from lowsuper.process.listen import list_low_ports
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import _socket
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
@@ -54,6 +53,7 @@ if TYPE_CHECKING:
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.linux.primitives import _socket
 
     class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""

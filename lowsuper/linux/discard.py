@@ -11,7 +11,6 @@ it and exits; see `lowsuper_discard`. To be closed, a socket is sent in such a m
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EBUSY
 from select import POLLIN, poll
@@ -19,6 +18,7 @@ from struct import Struct
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.linux.native import lib
+from lowsuper.linux.primitives import _socket
 from lowsuper.linux.unix import pack_fds
 
 TYPE_CHECKING = False

@@ -7,11 +7,12 @@ in a separate file, and these files are merged into resolv.conf.
 from __future__ import annotations
 
 import os
-from _socket import if_nametoindex
 from errno import EACCES, ENOENT, EROFS
 from fcntl import LOCK_EX, flock
 
+from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -
 def _rank(source: str) -> int:
     """Return a source's sort key: the configuration first, then interfaces by index."""
     try:
-        return 0 if source == CONFIGURED else if_nametoindex(source)
+        return 0 if source == CONFIGURED else _socket.if_nametoindex(source)
     except OSError:
         return 1 << 31  # the interface no longer exists
 
@@ -89,7 +90,6 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
         _write(FALLBACK_PATH, text)
         if not os.path.exists(PATH):
             return f"{FALLBACK_PATH} ({PATH} does not exist)"
-        from lowsuper.core.spec.hook import Mount
         from lowsuper.hooks.file_actions import (
             perform_action,  # imported late; lease renewals do not need it
         )

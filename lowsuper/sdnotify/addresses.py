@@ -9,13 +9,14 @@ next master. Any user can bind an abstract name first, so a random name serves a
 
 from __future__ import annotations
 
-import _socket
 import os
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.protection import hides
 from lowsuper.linux import discard
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,8 +97,6 @@ class NotifySockets:
         if any(self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts):
             return False
         if has_private_mounts(spec):
-            from lowsuper.core.spec.protection import hides
-
             return not hides(spec, self._path)
         return True
 

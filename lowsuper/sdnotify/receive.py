@@ -10,7 +10,6 @@ senders block in the kernel.
 
 from __future__ import annotations
 
-import _socket
 import os
 
 from lowsuper.core.base.errors import KernelError
@@ -20,6 +19,7 @@ from lowsuper.linux import discard, procfs
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
 from lowsuper.sdnotify.addresses import NotifySockets
 from lowsuper.sdnotify.peers import (

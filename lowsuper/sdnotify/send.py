@@ -6,7 +6,6 @@ blocks: messages are queued and retried.
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EAGAIN, EINVAL, ENOBUFS
 
@@ -14,6 +13,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import discard
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

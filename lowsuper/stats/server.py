@@ -7,17 +7,26 @@ connection limit, a new client replaces the oldest.
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EADDRINUSE
 from time import CLOCK_BOOTTIME, clock_gettime_ns, monotonic_ns, time_ns
 
+from lowsuper.control.describe import DaemonRuntimeInfo
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.master import find_waiting
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux import discard
 from lowsuper.linux.listener import ConnectionAcceptor, Listener, close_each, is_inherited
 from lowsuper.linux.loop import READ, WRITE
+from lowsuper.linux.primitives import _socket
+from lowsuper.stats.pages import (
+    DaemonSnapshot,
+    JsonPage,
+    MasterSnapshot,
+    MetricsPage,
+    describe_legion,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -303,8 +312,6 @@ class StatsServer:
 
     def _choose_page(self, option: str, spec: MasterSpec) -> None:
         # This runs before dropping privileges, after which modules may be unreadable.
-        from lowsuper.stats.pages import JsonPage, MetricsPage
-
         port = self._endpoints[option][2]
         if option == "stats":
             port.set_page(JsonPage(minified=spec.stats_minified), http=spec.stats_http)
@@ -362,10 +369,6 @@ class StatsServer:
 
     def _render_page(self, page: StatsPage) -> Iterator[bytes | None]:
         """Render a page, yielding None after each batch of daemons and finally the result."""
-        from lowsuper.control.describe import DaemonRuntimeInfo
-        from lowsuper.core.master import find_waiting
-        from lowsuper.stats.pages import DaemonSnapshot, MasterSnapshot, describe_legion
-
         supervisor, master = self._supervisor(), self._master
         waiting = find_waiting(supervisor.spec, supervisor.master)
         specs = supervisor.specs
