@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 RESTART_DELAY: Ns = SECOND
 MAX_LINE = 16 * 1024  # bytes of a line that are kept for matching
 MAX_BACKLOG = 256 * 1024
+MAX_LARGE_PIPES = 16  # a quarter of the default pipe-user-pages-soft; see pipe(7)
 FINAL_PIPE_SIZE = 1 << 20
 FINAL_TIMEOUT_MS = 5000
 _REOPEN = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
@@ -156,9 +157,7 @@ class OutputRelay:
         match packet[0] if packet else None:
             case None:
                 self._disconnect()
-                self._log(
-                    "the output relay died; restarting it; up to 64 KiB of output may be lost"
-                )
+                self._log("the output relay died; restarting it; output may be lost")
             case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
                 self.partial_line = self.capture.add(self.partial_line + payload)
             case lib.LOWSUPER_RELAY_FAILED:
@@ -274,6 +273,9 @@ class OutputRelays:
             else:
                 read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
                 os.set_blocking(read_fd, False)
+                if path is not None and len(self.active) < MAX_LARGE_PIPES:
+                    with suppress(OSError):  # a full pipe mixes long lines; see relay.c
+                        fcntl(read_fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
             on_error.pop_all()
         opened.append(write_fd)
         relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
