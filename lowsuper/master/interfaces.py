@@ -16,7 +16,6 @@ from lowsuper.core.events import (
     PidfileChanged,
     ReloadFileTouched,
 )
-from lowsuper.linux import discard
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -177,7 +176,6 @@ class MasterInterfaces:
         """Disconnect the clients that the next program cannot serve."""
         if self._server is not None:
             self._server.prepare_exec()
-        discard.flush()
 
     def resume(self, saved: SavedAccess) -> None:
         """Take over the pidfiles, the FIFO and the control socket. Call `configure` next."""
