@@ -31,6 +31,17 @@ UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and 
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 
+class _OwnModule(ModuleType):
+    """A module that does not support a module-level `__getattr__`.
+
+    Each `from` import looks for the attribute `__path__`. In a standard module, Python 3.11 formats
+    two error messages when it is missing, which adds up to 5% of a master's startup.
+    """
+
+    __slots__ = ()
+    __getattribute__ = object.__getattribute__
+
+
 class BytecodeLoader(SourceFileLoader):
     """Loads a module from the contents of a .pyc file that has already been validated."""
 
@@ -38,7 +49,7 @@ class BytecodeLoader(SourceFileLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Create a module with its attributes preset, which is faster than importlib's way."""
-        module = ModuleType(spec.name)
+        module = (_OwnModule if spec.name.startswith(PREFIX) else ModuleType)(spec.name)
         package = spec.submodule_search_locations
         attributes = {
             "__loader__": self,

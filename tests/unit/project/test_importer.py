@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import py_compile
+import re
 import subprocess
 import sys
 from importlib.machinery import PathFinder
@@ -12,6 +13,7 @@ from importlib.util import cache_from_source, module_from_spec
 import pytest
 
 from lowsuper.importer import Finder
+from tests.unit.project.test_layers import MODULES
 
 
 @pytest.fixture
@@ -86,6 +88,13 @@ def test_unusual_cases_fall_back_to_the_standard_importer(package, accident):
     assert find(package, "one") is not None
     accident(package)
     assert find(package, "one") is None
+
+
+def test_no_module_relies_on_a_module_level_getattr():
+    """The importer's module type would ignore the function."""
+    pattern = re.compile("^def __getattr__", re.MULTILINE)
+    users = {name for name, path in MODULES.items() if pattern.search(path.read_text("utf-8"))}
+    assert users == {"__init__"}  # imported before the finder is installed
 
 
 def test_other_packages_are_left_to_python(package):
