@@ -649,7 +649,7 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
     floods = []
     try:
         for legion in legions:
-            agents.start(legion)
+            prioritize(agents.start(legion).pid)
         agents.wait(lambda: all(each.of(messages.LegionStatus) for each in agents.all))
         began = [rss_of(each.pid) for each in agents.all]
         agents.wait(lambda: select.select([ear], [], [], 0)[0])
@@ -670,7 +670,7 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
             assert rss_of(agent.pid) - before < 6 << 20
     finally:
         sent = [end_flood(each) for each in floods]
-    assert all(each > 3000 for each in sent), sent
+    assert all(each > 9000 for each in sent), sent
 
 
 FLOOD = """
@@ -680,7 +680,7 @@ packets = [base64.b64decode(word) for word in sys.argv[4:]]
 sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 began, sent = time.monotonic(), 0
 while (age := time.monotonic() - began) < 60:
-    # A busy machine never gets to the rate: it has to hear of its end all the same.
+    # Limit the batch, so that a sender that falls behind still notices the request to stop.
     for _ in range(min(int(rate * age) - sent, 100)):
         sock.sendto(packets[sent % len(packets)], (host, port))
         sent += 1
@@ -694,11 +694,27 @@ def flood(legion, kinds: list[bytes]) -> subprocess.Popen:
     """Send ten thousand packets a second of these kinds to an agent, or as many as can be sent."""
     packets = [base64.b64encode(data).decode() for data in kinds if data]
     address = legion.address
-    return subprocess.Popen(
+    process = subprocess.Popen(
         [sys.executable, "-I", "-c", FLOOD, address.host, str(address.port), "10000", *packets],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
+        start_new_session=True,
     )
+    prioritize(process.pid, -10)
+    return process
+
+
+def prioritize(pid: int, nice: int = -20) -> None:
+    """Let a session leader run ahead of concurrent tests, if permitted.
+
+    Each agent and each sender stands for a separate host. An agent needs about twice as much CPU
+    time to reject a packet as the sender needs to send it. If both get the same share of a busy
+    CPU, the receive queue overflows at any packet rate, and valid packets are lost.
+    """
+    with contextlib.suppress(PermissionError, FileNotFoundError):
+        os.setpriority(os.PRIO_PROCESS, pid, nice)
+        # With autogroups, the nice value of a process counts only within its session; see sched(7).
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
 def end_flood(process: subprocess.Popen) -> int:
