@@ -15,7 +15,6 @@ import contextlib
 import os
 import random
 import re
-import select
 import signal
 import subprocess
 import sys
@@ -25,6 +24,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+
+from tests.support.polling import attempts, wait_until
 
 if not __package__:  # run as a script
     sys.path[0] = str(Path(__file__).resolve().parents[2])
@@ -139,14 +140,6 @@ class Trace:
         return self._path.read_text(errors="replace")
 
 
-def wait_until(condition: Callable[[], object], what: str, timeout: float = DEADLINE) -> None:
-    """Poll until the condition holds."""
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, what
-        select.select([], [], [], 0.01)
-
-
 class LifecycleScenario:
     """Drive a master through daemon crashes, apply, reload and shutdown."""
 
@@ -159,16 +152,14 @@ class LifecycleScenario:
 
     def ask(self, verb: str, *names: str) -> dict:
         """Send a request, retrying until it succeeds, and return the response."""
-        deadline = time.monotonic() + DEADLINE
-        while True:
+        for _ in attempts(f"no response to {verb}", interval=0.05):
             with contextlib.suppress(OSError, ValueError, AssertionError):
                 with Client(socket_of(self.masters)) as client:
                     answer = client.ask(verb, *names)
                 if answer["ok"]:
-                    return answer
-            assert time.monotonic() < deadline, f"no response to {verb}"
+                    break
             assert self.master._process.poll() is None, "the master has died"
-            select.select([], [], [], 0.05)
+        return answer
 
     def find_pids(self) -> dict[str, int]:
         """Return the pids of the daemons that run."""
@@ -176,19 +167,17 @@ class LifecycleScenario:
 
     def wait_new(self, what: str, *names: str, again: Callable[[], object] | None = None) -> None:
         """Wait until the named daemons have restarted and all daemons are running."""
-        deadline = time.monotonic() + DEADLINE
         retry_time = time.monotonic() + 3
-        while True:
+        for _ in attempts(
+            lambda: f"unexpected PIDs after {what}: {self.find_pids()}, previously {self.pids}",
+            interval=0.05,
+        ):
             now = self.find_pids()
             if now.keys() == {*NAMES} and all(now[name] != self.pids[name] for name in names):
                 break
-            assert time.monotonic() < deadline, (
-                f"unexpected PIDs after {what}: {now}, previously {self.pids}"
-            )
             if again is not None and time.monotonic() > retry_time:
                 again()  # a rejected operation must succeed when retried
                 retry_time += 3
-            select.select([], [], [], 0.05)
         self.pids = now
 
     def play(self) -> None:

@@ -21,7 +21,6 @@ import contextlib
 import os
 import random
 import re
-import select
 import signal
 import subprocess
 import sys
@@ -317,7 +316,7 @@ class Life:
                 os.waitpid(pid, os.WNOHANG)
         while (left := end - time.monotonic()) > 0:
             if not self.master._read(min(left, 0.05)):
-                select.select([], [], [], min(left, 0.05))
+                time.sleep(min(left, 0.05))  # the master has exited, so the read did not wait
 
     # The judge.
 

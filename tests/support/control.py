@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
-import select
 import socket
-import time
 from pathlib import Path
 
 from lowsuper.control.discovery import connect
 from tests.support.masters import DEADLINE
+from tests.support.polling import attempts
 from tests.support.schema import validate
 
 
@@ -21,13 +20,10 @@ def socket_of(masters, name: str = "test") -> str:
 
 def wait_listening(path: str | Path) -> None:
     """Wait until a Unix socket accepts connections. Its file exists slightly earlier."""
-    deadline = time.monotonic() + DEADLINE
-    while True:
+    for _ in attempts(f"no process listens on {path}"):
         with contextlib.suppress(FileNotFoundError, ConnectionRefusedError):
             connect(str(path)).close()
             return
-        assert time.monotonic() < deadline, f"no process listens on {path}"
-        select.select([], [], [], 0.01)
 
 
 RESPONSE_SCHEMAS = {

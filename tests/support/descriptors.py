@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import time
 from collections.abc import Callable
 
-from tests.support.masters import DEADLINE, children_of, status_of
+from tests.support.masters import children_of, status_of
+from tests.support.polling import attempts
 
-POLL_INTERVAL = 0.01
 IDLE_INTERVAL = 0.1
 
 
@@ -29,10 +28,9 @@ def read_fds(pid: int) -> dict[int, str]:
 
 def wait_fds(pid: int, accept: Callable[[dict[int, str]], object]) -> dict[int, str]:
     """Poll `read_fds` until `accept` is true for the result, and return that result."""
-    deadline = time.monotonic() + DEADLINE
-    while not accept(targets := read_fds(pid)):
-        assert time.monotonic() < deadline, f"unexpected descriptors in {pid}: {targets}"
-        select.select([], [], [], POLL_INTERVAL)
+    for _ in attempts(lambda: f"unexpected descriptors in {pid}: {targets}"):
+        if accept(targets := read_fds(pid)):
+            break
     return targets
 
 
@@ -48,7 +46,7 @@ def read_idle_fds(pid: int) -> dict[int, str]:
         if targets == previous:
             return True
         previous = targets
-        select.select([], [], [], IDLE_INTERVAL)
+        time.sleep(IDLE_INTERVAL)  # they must stay the same for this long
         return False
 
     return wait_fds(pid, is_idle)

@@ -28,6 +28,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from tests.support.polling import attempts
+
 DEADLINE = 20.0
 STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
 SECOND = 1_000_000_000
@@ -165,7 +167,7 @@ class Cluster:
                 return False
             if self.find_leader() is not None and self._has_all():
                 return True
-            select.select([], [], [], 0.02)
+            time.sleep(0.02)  # poll; a timeout is not an error, because the caller retries
         return False
 
     def _has_all(self) -> bool:
@@ -428,15 +430,13 @@ class ContenderGroup:
 
     def wait(self, number: int, timeout: float = DEADLINE) -> dict:
         """Wait for the nth daemon start and return its journal entry."""
-        deadline = time.monotonic() + timeout
-        while len(found := self.of("up")) < number:
-            assert time.monotonic() < deadline, (
-                self.entries,
-                "\n\n".join(contender.brief() for contender in self.contenders),
-            )
+        for _ in attempts(
+            lambda: (self.entries, "\n\n".join(each.brief() for each in self.contenders)), timeout
+        ):
+            if len(found := self.of("up")) >= number:
+                break
             for contender in self.contenders:
                 contender.read(0.0)
-            select.select([], [], [], 0.01)
         return found[number - 1]
 
     def check(self) -> None:
@@ -451,16 +451,12 @@ class ContenderGroup:
         for contender in self.contenders:
             contender.close()
         # A daemon may outlive its contender, but exits when the lifeline pipe closes.
-        deadline = time.monotonic() + DEADLINE
         if self.journal.exists():
             lock = os.open(f"{self.journal}.lock", os.O_RDWR)
-            while True:
-                try:
+            for _ in attempts("timed out waiting for a daemon to exit"):
+                with contextlib.suppress(BlockingIOError):
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
-                except BlockingIOError:
-                    assert time.monotonic() < deadline, "timed out waiting for a daemon to exit"
-                    select.select([], [], [], 0.01)
             os.close(lock)
 
 

@@ -9,9 +9,9 @@ import socket
 import struct
 import subprocess
 import sys
-import time
 
 from tests.support.masters import DEADLINE, children_of
+from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 
 ALIVE, CONFIGURE, WATCHDOG, BUTTON, DOWN, SHELL = range(1, 7)
@@ -119,11 +119,7 @@ class Init:
 
     @property
     def pid(self):
-        deadline = time.monotonic() + DEADLINE
-        while not (found := children_of(self.process.pid)):
-            assert time.monotonic() < deadline, "unshare has no child"
-            select.select([], [], [], 0.01)
-        return found[0]
+        return wait_until(lambda: children_of(self.process.pid), "unshare has no child")[0]
 
     def next_master(self):
         """Return the next master that is started."""

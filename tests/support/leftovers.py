@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import select
 import time
 from pathlib import Path
 
@@ -89,7 +88,7 @@ def stays_abandoned(path: Path, deadline: float) -> bool:
             return False
         if time.monotonic() >= deadline:
             return True
-        select.select([], [], [], 0.02)
+        time.sleep(0.02)  # poll; all cgroups share one deadline
     return False
 
 

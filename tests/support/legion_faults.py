@@ -9,7 +9,6 @@ import contextlib
 import heapq
 import itertools
 import random
-import select
 import signal
 import sys
 import time
@@ -22,6 +21,7 @@ from tests.support.clocks import ClockedNamespace
 from tests.support.etcd import EtcdMember, list_arguments
 from tests.support.legions import TOLERANCE, Legion
 from tests.support.masters import Masters, is_alive, send
+from tests.support.polling import attempts
 from tests.support.tracing import suspended
 from tests.support.virtual_network import VirtualNetwork
 
@@ -416,14 +416,11 @@ def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object
 
 def wait_for_starts(legion: Legion, count: int, timeout: float) -> float:
     """Wait for `count` daemon starts, including clashes, and return the current time."""
-    end = time.monotonic() + timeout
-    while sum(words[1] in ("up", "clash") for words in legion.journal.lines) < count:
-        assert time.monotonic() < end, (
-            f"timed out waiting for daemon start {count}: {legion.journal.lines}"
-        )
+    for _ in attempts(lambda: f"no daemon start {count} in {legion.journal.lines}", timeout):
+        if sum(words[1] in ("up", "clash") for words in legion.journal.lines) >= count:
+            break
         for node in legion.nodes.values():
             node.drain()
-        select.select([], [], [], 0.01)
     return time.monotonic()
 
 
@@ -444,7 +441,7 @@ def measure_failover(directory: Path, seed: int, *, uwsgi: bool = False) -> dict
         for number, fault in ((1, "stop"), (2, "kill"), (3, "cut off")):
             # Let membership settle, and pick a random point in the announcement interval.
             pause = (4 + rng.random()) * freq
-            select.select([], [], [], pause)
+            time.sleep(pause)
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
             node, at = legion.nodes[number], time.monotonic()
             if fault == "stop":
@@ -475,8 +472,8 @@ def measure_stalls(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[s
             wait_for_starts(legion, 1, 90)
             if fault == "restart":
                 legion.nodes[3].kill()
-                select.select([], [], [], 20)
-            select.select([], [], [], (4 + rng.random()) * 3)
+                time.sleep(20)  # until the other nodes have dropped it
+            time.sleep((4 + rng.random()) * 3)  # a random point in the announcement interval
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
             node, at = legion.nodes[1], time.monotonic()
             if fault == "SIGSTOP":
@@ -516,7 +513,7 @@ def measure_outages(directory: Path, seed: int, *, etcd: bool = False) -> dict[s
             legion.start(number, valor=10, **options)
         wait_for_starts(legion, 1, 90)
         for seconds in OUTAGES:
-            select.select([], [], [], (4 + rng.random()) * 3)
+            time.sleep((4 + rng.random()) * 3)  # a random point in the announcement interval
             legion.wire.isolate(legion.lord())
             missed = watch_daemons(legion, seconds)
             legion.wire.heal()
@@ -533,7 +530,7 @@ def watch_daemons(legion: Legion, seconds: float) -> float:
     missed, last = 0.0, time.monotonic()
     end = last + seconds
     while last < end:
-        select.select([], [], [], 0.05)
+        time.sleep(0.05)  # the sampling interval
         for node in legion.nodes.values():
             node.drain()
         now = time.monotonic()

@@ -7,7 +7,6 @@ held. Tests rely on that journal rather than on the masters' logs.
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import signal
 import sys
@@ -15,6 +14,7 @@ import time
 from pathlib import Path
 
 from tests.support.masters import DEADLINE, Master, Masters, children_of, cmdline_of, kill_all, need
+from tests.support.polling import attempts
 from tests.support.virtual_network import MULTICAST, VirtualNetwork
 
 SOLE = Path(__file__).with_name("sole.py")
@@ -63,12 +63,9 @@ class Journal:
 
     def wait(self, count: int, timeout: float = DEADLINE) -> int:
         """Wait for the nth daemon to start and return its PID."""
-        deadline = time.monotonic() + timeout
-        while len(self.pids) < count:
-            assert time.monotonic() < deadline, (
-                f"timed out waiting for daemon start {count}: {self.lines}"
-            )
-            select.select([], [], [], 0.01)
+        for _ in attempts(lambda: f"no daemon start {count} in {self.lines}", timeout):
+            if len(self.pids) >= count:
+                break
         return self.pids[count - 1]
 
     def check(self) -> None:
@@ -170,7 +167,7 @@ class Legion:
         while (left := deadline - time.monotonic()) > 0:
             for node in self.nodes.values():
                 node.drain()
-            select.select([], [], [], min(left, 0.05))
+            time.sleep(min(left, 0.05))  # short, so that no pipe fills up
 
     def agent_of(self, number: int) -> int:
         """Return the pid of a node's agent."""

@@ -25,8 +25,7 @@ from zlib import crc32
 
 import pytest
 
-DEADLINE = 20.0
-"""Default timeout in seconds; generous because test hosts may be busy."""
+from tests.support.polling import DEADLINE, attempts
 
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "tests" / "support"
@@ -197,6 +196,17 @@ class Master:
             assert time.monotonic() < end, f"left over: {describe(pids)}\n{self.text}"
             for pid in pids:
                 wait_gone(pid, max(0.1, end - time.monotonic()))
+
+    def wait_idle(self, pause: float = 0.2) -> None:
+        """Wait until the master sleeps, and has done so for `pause` seconds."""
+        before = None
+        for _ in attempts(lambda: f"the master is still busy:\n{self.text}", interval=pause):
+            status = status_of(self.pid)
+            switches = status["voluntary_ctxt_switches"], status["nonvoluntary_ctxt_switches"]
+            if status["State"].startswith("S") and switches == before:
+                return
+            before = switches
+            self.drain()
 
     def guard(self) -> int:
         """Return the PID of the master's guard process."""
@@ -464,7 +474,7 @@ def read_environ(pid: str) -> bytes:
         if begin == end != "0":
             return b""
         # The environment is briefly empty during execve(2).
-        select.select([], [], [], 0.001)
+        time.sleep(0.001)
     return b""
 
 
@@ -681,7 +691,7 @@ def remove_cgroup(path: Path, timeout: float = 0.0) -> None:
                 os.rmdir(directory)
         if not path.is_dir() or time.monotonic() >= end:
             return
-        select.select([], [], [], 0.01)
+        time.sleep(0.01)  # rmdir fails with EBUSY until the last process has been reaped
 
 
 def has_cgroups() -> bool:

@@ -7,11 +7,11 @@ import os
 import select
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, kill_all, need
+from tests.support.polling import attempts
 
 
 class Host:
@@ -64,10 +64,9 @@ class Host:
 
     def wait_links(self, wanted: set[str]) -> None:
         """Poll until the namespace has exactly these links."""
-        deadline = time.monotonic() + DEADLINE
-        while (found := self.links()) != wanted:
-            assert time.monotonic() < deadline, f"expected links {wanted}, got {found}"
-            select.select([], [], [], 0.01)
+        for _ in attempts(lambda: f"expected links {wanted}, got {self.links()}"):
+            if self.links() == wanted:
+                return
 
     def close(self) -> None:
         with contextlib.suppress(OSError):

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import shutil
 import signal
 import stat
 import subprocess
 import sys
-import time
 from pathlib import Path
 
-from tests.support.masters import DAEMONS, DEADLINE, Master, describe, is_alive, wait_text
+from tests.support.masters import DAEMONS, Master, describe, is_alive, wait_text
+from tests.support.polling import wait_until  # noqa: F401
 
 
 def find_python() -> str:
@@ -33,8 +32,6 @@ PYTHON = f"{find_python()} -I -S"
 SOLE = f"{PYTHON} {Path(__file__).with_name('sole.py')}"
 SELFD = f"{PYTHON} {DAEMONS}/selfd.py"
 SAY_SIGNALS = f"{PYTHON} {DAEMONS}/say_signals.py"
-POLL_INTERVAL = 0.02
-"""Polling interval in seconds."""
 
 
 class MarkedDaemon:
@@ -149,17 +146,6 @@ class Bystanders:
         for bystander in self.all:
             bystander.close()
         assert not problems, "\n".join(problems)
-
-
-def wait_until(check, what: str, timeout: float = DEADLINE, master: Master | None = None):
-    """Poll `check`, also after each output of `master`, and return its first true result."""
-    deadline = time.monotonic() + timeout
-    while not (result := check()):
-        text = "" if master is None else f"\n{master.text}"
-        assert time.monotonic() < deadline, f"{what}{text}"
-        if master is None or not master._read(POLL_INTERVAL):
-            select.select([], [], [], POLL_INTERVAL)
-    return result
 
 
 def show(pids) -> str:

@@ -12,13 +12,14 @@ import select
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import pytest
 from once import find_shared, make_once
+
+from tests.support.polling import attempts
 
 HELPERS = {
     "installed": (),
@@ -177,14 +178,12 @@ def cgroup(cgroup_root: Path, request: pytest.FixtureRequest):
 
 def remove_cgroup(path: Path) -> None:
     """Remove an empty cgroup, retrying on the EBUSY that can follow the last exit."""
-    deadline = time.monotonic() + 20
-    while True:
+    for _ in attempts(f"cgroup {path} is still busy"):
         try:
             path.rmdir()
         except OSError as error:
-            if error.errno != errno.EBUSY or time.monotonic() > deadline:
+            if error.errno != errno.EBUSY:
                 raise
-            select.select([], [], [], 0.01)
         else:
             return
 

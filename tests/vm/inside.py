@@ -137,7 +137,7 @@ def wait_until(condition, what: str, timeout: float = DEADLINE) -> None:
     deadline = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        select.select([], [], [], 0.02)
+        time.sleep(0.02)  # tests/support/polling.py is not available in the guest
 
 
 def is_alive(pid: int) -> bool:

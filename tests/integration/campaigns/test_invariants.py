@@ -32,7 +32,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 WAIT = "until test -e go; do sleep 0.05; done"
 ROTATED = "log = {T}/log\nlog_maxsize = 10M"
@@ -80,7 +80,7 @@ def test_stale_pidfile_in_a_pid_namespace_is_ignored_until_freq(masters, is_rewr
     master = masters.begin(web(f"touch began; {WAIT}; echo $$ >pid", *keys))
     if is_rewritten:
         wait_file(masters.directory / "began")
-        time.sleep(0.5)
+        time.sleep(0.5)  # allow time for the master to accept the stale pidfile
         assert status(masters).state == "starting"
         (masters.directory / "go").touch()
     master.wait_ready()
@@ -110,7 +110,7 @@ def test_on_give_up_exit_waits_for_the_covering_process(masters):
     old = master.pid_of("web")
     with Client(socket_of(masters)) as client, pytest.raises(ClientError):
         client.restart("web", timeout=DEADLINE)
-    time.sleep(0.5)
+    time.sleep(0.5)  # allow time for a premature shutdown
     assert is_alive(old)
     assert status(masters).state == "failed"
     send(old, signal.SIGKILL)
@@ -148,7 +148,7 @@ def test_on_demand_starts_are_limited_only_without_progress(masters, family, cli
 def test_start_timeout_waits_until_the_probe_can_be_run(masters):
     master = masters.begin(web(":", "ready = exec:{T}/check", "start_timeout = 2s"))
     pid = master.wait_started("web")
-    time.sleep(3)
+    time.sleep(3)  # longer than start_timeout
     assert is_alive(pid)
     (masters.directory / "check").symlink_to("/bin/false")
     wait_gone(pid)

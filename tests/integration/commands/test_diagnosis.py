@@ -9,7 +9,7 @@ from lowsuper.client import Client, Reasons
 from lowsuper.commands import plot, show, table
 from tests.support.control import socket_of
 from tests.support.masters import wait_text
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 
 def test_failing_health_check(masters):

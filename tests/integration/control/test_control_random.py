@@ -12,7 +12,6 @@ import contextlib
 import os
 import random
 import re
-import select
 import signal
 import threading
 import time
@@ -21,7 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import lowsuper
-from tests.integration.pidfile.test_smart_idle import settle
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import read_idle_fds
 from tests.support.effort import times
@@ -262,7 +260,7 @@ class Troublemaker:
 
     def pause(self) -> None:
         """Sleep to vary the timing, not to wait for an event."""
-        select.select([], [], [], self.dice.choice((0.001, 0.01, 0.1)))
+        time.sleep(self.dice.choice((0.001, 0.01, 0.1)))
 
 
 TEE = Counter(
@@ -297,7 +295,7 @@ def make_noise(site: Site, seed: str) -> None:
 
 def play(site: Site, seed: int) -> None:
     site.restart()
-    settle(site.master)
+    site.master.wait_idle()
     fds = list_fds(site.master.pid)
     for number in range(ROUNDS):
         make_noise(site, f"{seed} {number}")
@@ -307,7 +305,7 @@ def play(site: Site, seed: int) -> None:
             client.done("start", "*")
         site.expect_order()
         site.restart()
-        settle(site.master, 1.2)  # longer than it takes to start another log process
+        site.master.wait_idle(1.2)  # longer than it takes to start another log process
         more = list_fds(site.master.pid) - fds - TEE
         assert not more
         site.master.expect_silence("Traceback")

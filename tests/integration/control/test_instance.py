@@ -21,7 +21,7 @@ from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
 from tests.support.hostile_clients import mount
 from tests.support.masters import DEADLINE, NOBODY, needs_root, wait_gone
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 SLEEP = "attach-daemon2 = name=web,cmd=sleep 1000\n"
 

@@ -20,6 +20,7 @@ import pytest
 
 from tests.support.control import wait_listening
 from tests.support.masters import DEADLINE, NOBODY, needs_root
+from tests.support.polling import wait_until
 from tests.support.terminals import read_until
 
 UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi")
@@ -68,14 +69,6 @@ def ask(path, request=b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"):
     made = connect(path)
     made.sendall(request)
     return read_all(made)
-
-
-def wait_until(condition):
-    end = time.monotonic() + DEADLINE
-    while not (found := condition()):
-        assert time.monotonic() < end, "it does not come about"
-        os.sched_yield()
-    return found
 
 
 def free_port(family=socket.AF_INET, host="127.0.0.1"):

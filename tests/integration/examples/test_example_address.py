@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import select
 import subprocess
-import time
 
 import pytest
 
 from tests.integration.examples.test_examples import read_example
 from tests.support.masters import find_program, needs_root
 from tests.support.networks import Host
+from tests.support.polling import retry
 
 pytestmark = needs_root
 
@@ -59,12 +58,8 @@ def ask(client: Host) -> str:
 
     The response must arrive before the client would refresh its ARP entry.
     """
-    end = time.monotonic() + 15
-    while True:
-        with contextlib.suppress(subprocess.CalledProcessError):
-            return client.run("curl", "--silent", "--max-time", "1", URL)
-        assert time.monotonic() < end, "nobody has the address"
-        select.select([], [], [], 0.01)
+    command = ("curl", "--silent", "--max-time", "1", URL)
+    return retry(lambda: client.run(*command), subprocess.CalledProcessError, timeout=15)
 
 
 def test_address_fails_over_when_its_node_stops(masters, switch):

@@ -7,14 +7,13 @@ configuration. Each has a private /tmp, and the highest UUID wins the election.
 from __future__ import annotations
 
 import os
-import select
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.masters import needs_root
+from tests.support.polling import attempts
 from tests.support.virtual_network import VirtualNetwork
 
 pytestmark = needs_root
@@ -75,8 +74,8 @@ class Machines:
 
     def wait_beat(self, *others):
         """Wait until one instance runs, with its pidfile, on a node that is not in `others`."""
-        end = time.monotonic() + TAKEOVER
-        while True:
+
+        def find_new():
             found = self.find_beats()
             assert len(found) < 2, found
             for number, pid in found.items():
@@ -84,9 +83,14 @@ class Machines:
                 if number not in others and pidfile.exists() and pidfile.read_text():
                     assert int(pidfile.read_text()) == pid
                     return number
-            texts = "\n".join(node.text for node in self.nodes.values())
-            assert time.monotonic() < end, texts
-            select.select([], [], [], 0.1)
+            return None
+
+        for _ in attempts(
+            lambda: "\n".join(each.text for each in self.nodes.values()), TAKEOVER, 0.1
+        ):
+            if (number := find_new()) is not None:
+                break
+        return number
 
 
 def read_line(pid):

@@ -6,7 +6,6 @@ import select
 import signal
 import socket
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -26,6 +25,7 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
+from tests.support.polling import attempts
 from tests.support.real_programs import (
     QUICK,
     count_starts,
@@ -84,18 +84,15 @@ class Client:
 
 def connect(address, timeout=20):
     """Connect as soon as the server, which was started a moment ago, listens."""
-    end = time.monotonic() + timeout
-    while True:
+    for _ in attempts(f"no process listens on {address}", timeout):
         family = socket.AF_UNIX if isinstance(address, str) else socket.AF_INET
         client = socket.socket(family)
         try:
             client.connect(address)
+            break
         except (ConnectionRefusedError, FileNotFoundError):
             client.close()
-            assert time.monotonic() < end, f"nobody listens on {address}"
-            select.select([], [], [], 0.01)
-        else:
-            return client
+    return client
 
 
 @pytest.fixture

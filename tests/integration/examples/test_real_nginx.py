@@ -1,15 +1,12 @@
 """Test nginx as a smart daemon, including a binary upgrade that replaces the pidfile."""
 
-import select
 import signal
-import time
 import urllib.request
 
 import pytest
 
 from tests.integration.examples.test_real_memcached import connect
 from tests.support.masters import (
-    DEADLINE,
     children_of,
     find_program,
     free_port,
@@ -21,6 +18,7 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
+from tests.support.polling import wait_until
 from tests.support.real_programs import (
     check_smart_lifecycle,
     count_starts,
@@ -91,10 +89,7 @@ class Site:
 
 def wait_workers(pid):
     """Wait until nginx has started its workers; it may miss earlier signals."""
-    end = time.monotonic() + DEADLINE
-    while not children_of(pid):
-        assert time.monotonic() < end, f"nginx {pid} has no workers"
-        select.select([], [], [], 0.005)
+    wait_until(lambda: children_of(pid), f"nginx {pid} has no workers")
 
 
 @pytest.fixture

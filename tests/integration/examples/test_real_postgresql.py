@@ -3,10 +3,8 @@
 import glob
 import grp
 import pwd
-import select
 import signal
 import subprocess
-import time
 
 import pytest
 
@@ -19,6 +17,7 @@ from tests.support.masters import (
     status_of,
     wait_text,
 )
+from tests.support.polling import retry
 from tests.support.real_programs import (
     check_smart_lifecycle,
     kill_and_reap,
@@ -74,14 +73,14 @@ class Cluster:
 
     def query(self, text):
         """Run a query, retrying until the newly started server responds."""
-        end = time.monotonic() + 20
         words = ["-h", self.directory, "-d", "postgres", "-Atq", "-v", "ON_ERROR_STOP=1"]
-        while True:
+
+        def run():
             done = self._run("psql", *words, "-c", text)
-            if done.returncode == 0:
-                return done.stdout.strip()
-            assert time.monotonic() < end, done.stderr
-            select.select([], [], [], 0.02)
+            assert done.returncode == 0, done.stderr
+            return done.stdout.strip()
+
+        return retry(run, AssertionError)
 
     def work(self):
         """Add a row to a table and check that the earlier rows exist."""

@@ -20,7 +20,7 @@ from tests.support.masters import (
     own_cgroup,
     wait_gone,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 from tests.support.spawn_fixtures import remove_cgroup
 
 pytestmark = pytest.mark.usefixtures("root")

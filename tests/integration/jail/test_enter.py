@@ -6,7 +6,6 @@ import contextlib
 import fcntl
 import os
 import re
-import select
 import signal
 import struct
 import subprocess
@@ -31,6 +30,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 from tests.support.terminals import Terminal, read_until
 
 pytestmark = needs_root
@@ -520,10 +520,7 @@ def test_background_command_stops_on_read_and_resumes_in_foreground(master, term
     terminal.type(enter_line(master, "cat").replace("\n", " &\n"))
     terminal.expect("OUTER\\$ ")
     (enter_pid,) = children_of(terminal.shell.pid)
-    end = time.monotonic() + DEADLINE
-    while status_of(enter_pid)["State"][0] != "T":
-        assert time.monotonic() < end
-        select.select([], [], [], 0.01)
+    wait_until(lambda: status_of(enter_pid)["State"][0] == "T", "the command was not stopped")
     terminal.type("fg\n")
     terminal.expect("enter .*cat")
     terminal.type("some line\n\x04")

@@ -19,6 +19,7 @@ import pytest
 
 from tests.support.jails import find_jail_init, make_root, read_mounts
 from tests.support.masters import DEADLINE, ROOT, need, needs_root
+from tests.support.polling import attempts
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -154,13 +155,10 @@ def master(masters, root, port, more):
 
 
 def wait_listening(port):
-    end = time.monotonic() + DEADLINE
-    while True:
+    for _ in attempts("dropbear does not listen"):
         with contextlib.suppress(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", port)).close()
             return
-        assert time.monotonic() < end, "dropbear does not listen"
-        select.select([], [], [], 0.01)
 
 
 def list_jailed(first):

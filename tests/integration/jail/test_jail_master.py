@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +14,7 @@ import pytest
 from tests.support.descriptors import read_idle_fds
 from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
 from tests.support.masters import children_of, needs_root, wait_gone
+from tests.support.polling import wait_until
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -357,13 +356,6 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
 
 def wait_text(path, text):
     wait_until(lambda: path.exists() and text in path.read_text())
-
-
-def wait_until(condition, deadline=20.0):
-    end = time.monotonic() + deadline
-    while not condition():
-        assert time.monotonic() < end, "it did not come to that"
-        select.select([], [], [], 0.01)
 
 
 def test_touch_reload_is_a_file_outside(masters, root, tmp_path):

@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import socket
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -27,6 +26,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.networks import Host
+from tests.support.polling import retry
 
 pytestmark = needs_root
 
@@ -104,16 +104,6 @@ def find_pasta(master):
     return pid
 
 
-def retry(function):
-    deadline = time.monotonic() + DEADLINE
-    while True:
-        try:
-            return function()
-        except OSError:
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
-
-
 @pytest.mark.parametrize("extra", ["", "namespace-user = true"])
 def test_ports_are_published_on_their_addresses(site, extra):
     site.add_uplink()
@@ -171,13 +161,13 @@ def test_pasta_is_restarted_and_never_outlives_its_jail(site):
     web = site.listen(jail, "", 80)
     send(pasta, signal.SIGKILL)
     wait_gone(pasta)
-    exchange(retry(lambda: site.connect(host, "127.0.0.1", 8080)), web)
+    exchange(retry(lambda: site.connect(host, "127.0.0.1", 8080), OSError), web)
     assert find_jail_init(master) == jail
 
     pasta = find_pasta(master)
     send(master.pid, signal.SIGHUP)
     wait_gone(pasta)
-    retry(lambda: site.connect(host, "127.0.0.1", 8080))
+    retry(lambda: site.connect(host, "127.0.0.1", 8080), OSError)
 
     children = children_of(master.pid)
     send(master.pid, signal.SIGKILL)

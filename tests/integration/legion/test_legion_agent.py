@@ -289,11 +289,8 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), quorum=0), buffer=4608)
     agents.wait(lambda: agent.leads)
-    time_up = time.monotonic() + 3 * TOLERANCE / SECOND
-    while time.monotonic() < time_up:
-        # The agent's output is not read; check only that it is alive.
-        assert agent.process.poll() is None
-        select.select([], [], [], 0.1)
+    time.sleep(3 * TOLERANCE / SECOND)  # do not read the agent's messages meanwhile
+    assert agent.process.poll() is None
     before = now()
     agents.wait(lambda: agent.of(messages.Resign))
     assert agent.last(messages.Resign).why == "the master is not responding"

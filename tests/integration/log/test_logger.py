@@ -4,28 +4,18 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.support.masters import DEADLINE, name_of, needs_root, wait_gone
+from tests.support.masters import name_of, needs_root, wait_gone
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
 PYTHON = sys.executable
-
-
-def wait_until(condition, what: str, timeout: float = DEADLINE):
-    """Poll `condition` and return its first true result."""
-    end = time.monotonic() + timeout
-    while not (found := condition()):
-        assert time.monotonic() < end, what
-        select.select([], [], [], 0.01)
-    return found
 
 
 def find_logger(directory: Path) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import select
 import signal
 import tempfile
 import time
@@ -27,7 +26,8 @@ from lowsuper.log.master import MasterLog
 from lowsuper.log.tail import LogFollower, NoOutputError, tail
 from lowsuper.process.plan import UserIdentity
 from tests.support.effort import times
-from tests.support.masters import children_of, name_of
+from tests.support.masters import children_of, name_of, wait_gone
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("root")
 
@@ -105,23 +105,17 @@ def bench(spawner, place):
         yield made
     finally:
         made.close()
-        end = time.monotonic() + DEADLINE
-        while list((place / "state").glob("log-*")):
-            assert time.monotonic() < end, "the logger did not go"
-            select.select([], [], [], 0.01)
+        wait_until(lambda: not list((place / "state").glob("log-*")), "the logger did not exit")
         native.set_child_subreaper(False)
-        wait_for_children(before, end)
+        wait_for_children(before)
 
 
-def wait_for_children(before: Collection[int], end: float) -> None:
+def wait_for_children(before: Collection[int]) -> None:
     """Reap the logger, a child of the test, to check that it exited successfully."""
-    while others := [pid for pid in children_of(os.getpid()) if pid not in before]:
-        pid, status = os.waitpid(others[0], os.WNOHANG)
-        if pid:
-            assert status in (0, 9), f"a logger ended with {status}"
-        else:
-            assert time.monotonic() < end
-            select.select([], [], [], 0.01)
+    for pid in set(children_of(os.getpid())) - {*before}:
+        wait_gone(pid)
+        _, status = os.waitpid(pid, 0)
+        assert status in (0, 9), f"a logger exited with status {status}"
 
 
 def daemon(name: str, output: OutputTarget, **fields) -> DaemonSpec:

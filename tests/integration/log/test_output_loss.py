@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.log import drain
-from tests.integration.log.test_tee import find_tee, wait_until
+from tests.integration.log.test_tee import find_tee
 from tests.support.control import Client, socket_of
 from tests.support.installed import install
 from tests.support.masters import (
@@ -26,6 +26,7 @@ from tests.support.masters import (
     send,
     wait_gone,
 )
+from tests.support.polling import wait_until
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 from tests.support.spawning import poll_fd, read_all
 

@@ -6,7 +6,6 @@ import fcntl
 import json
 import os
 import re
-import select
 import signal
 import socket
 import sys
@@ -25,6 +24,7 @@ from tests.support.masters import (
     needs_root,
     wait_gone,
 )
+from tests.support.polling import wait_until
 from tests.support.shell import PROGRAM, Shell, Terminal
 
 pytestmark = needs_root
@@ -49,14 +49,6 @@ def begin(masters, out: Path, text: str) -> Master:
     """Start a master that writes to a file."""
     with out.open("ab") as file:
         return masters.begin(text, wrap_output=False, stdout=file, stderr=file)
-
-
-def wait_until(condition, what: str):
-    end = time.monotonic() + DEADLINE
-    while not (found := condition()):
-        assert time.monotonic() < end, what
-        select.select([], [], [], 0.01)
-    return found
 
 
 def find_tee(master: Master) -> int:

@@ -18,7 +18,7 @@ from tests.support.masters import (
     status_of,
     wait_gone,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 ROLES = {"cgroup": ("guard", "spare"), "shim": ("shim",), "pidns": ("nsinit",)}
 

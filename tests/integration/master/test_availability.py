@@ -11,7 +11,7 @@ import pytest
 from lowsuper import Client, ClientError
 from tests.support.control import socket_of
 from tests.support.masters import DEADLINE, is_alive, send, wait_gone, wait_text
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 WEB = "[daemon:web]\ncommand = sleep 1000\n"
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.masters import RUNTIME, replace_file, send, wait_gone
+from tests.support.polling import wait_until
 from tests.support.shell import Shell
-from tests.support.smart_daemons import wait_until
 
 
 @pytest.fixture

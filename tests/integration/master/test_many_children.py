@@ -6,7 +6,7 @@ import signal
 
 from lowsuper.master.runtime import MANY_CHILDREN
 from tests.support.masters import children_of, has_cgroups, name_of, need, send
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 
 def test_orphans_that_exit_in_quick_succession_are_reaped(masters):

@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from tests.support.masters import is_alive, wait_file, wait_match, wait_text
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 
 def start(masters, extra=""):

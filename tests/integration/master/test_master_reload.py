@@ -14,7 +14,7 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 TWO = "attach-daemon2 = cmd=sleep 1000,name=two\n"

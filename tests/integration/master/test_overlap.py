@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import is_alive, send
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 from tests.support.tracing import suspended
 
 RESTARTS = int(os.environ.get("RESTARTS", "12"))

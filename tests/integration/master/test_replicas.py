@@ -14,7 +14,7 @@ import pytest
 from lowsuper.client import Client, ClientError
 from tests.support import control
 from tests.support.masters import DEADLINE, needs_root, wait_text
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 SERVER = """
 import os, select, signal, socket, sys

@@ -322,7 +322,7 @@ def test_killed_at_any_moment_leaves_the_old_or_the_new(store):
         kills += 1
         assert kills < 2000, "no kill came in the middle: make it save more"
         with other(save):
-            select.select([], [], [], rng.uniform(0, 0.003))
+            time.sleep(rng.uniform(0, 0.003))  # kill the writer at a random moment
         recorded, problem = store.load(PIDFILE)
         assert problem == ""
         assert recorded in both

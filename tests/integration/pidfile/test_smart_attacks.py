@@ -35,13 +35,13 @@ from tests.support.masters import (
     send,
     wait_text,
 )
+from tests.support.polling import wait_until
 from tests.support.smart_daemons import (
     SOLE,
     Bystanders,
     MarkedDaemon,
     cpu_of,
     read_number,
-    wait_until,
 )
 
 pytestmark = needs_root

@@ -2,36 +2,20 @@
 
 from __future__ import annotations
 
-import select
 import time
 
 import pytest
 
-from tests.support.masters import DEADLINE, DOMAIN_TYPES, domain_type_options, status_of
+from tests.support.masters import DOMAIN_TYPES, domain_type_options, status_of
 from tests.support.smart_daemons import SELFD, SOLE
 
 SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
 
 
-def settle(master, pause=0.2):
-    """Wait until the master sleeps, and has done so for `pause` seconds."""
-    end = time.monotonic() + DEADLINE
-    seen = None
-    while time.monotonic() < end:
-        status = status_of(master.pid)
-        now = [status[kind] for kind in SWITCHES]
-        if status["State"].startswith("S") and now == seen:
-            return
-        seen = now
-        master.drain()
-        select.select([], [], [], pause)
-    raise AssertionError(f"it does not come to rest:\n{master.text}")
-
-
 def expect_rest(master):
-    settle(master)
+    master.wait_idle()
     before = status_of(master.pid)
-    select.select([], [], [], 1.0)  # this wait is the measurement
+    time.sleep(1.0)  # this wait is the measurement
     after = status_of(master.pid)
     assert [after[kind] for kind in SWITCHES] == [before[kind] for kind in SWITCHES]
 

@@ -29,6 +29,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 from tests.support.smart_daemons import (
     PYTHON,
     SELFD,
@@ -39,7 +40,6 @@ from tests.support.smart_daemons import (
     pid_up,
     query_states,
     show,
-    wait_until,
 )
 
 KINDS = ("background", "foreground", "smart2")

@@ -17,7 +17,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 
 LEAVES = "for i in {children}; do sleep 1001 & done; echo settled; exec sleep 1000"
 WAYS = {

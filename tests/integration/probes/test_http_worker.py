@@ -114,7 +114,7 @@ def test_delay_in_the_worker_is_not_a_timeout(probes):
     server = probes.submit(2 * SECOND)
     os.kill(worker_pid(), signal.SIGSTOP)
     server.sendall(OK)
-    time.sleep(2.1)
+    time.sleep(2.1)  # longer than the timeout of the probe
     os.kill(worker_pid(), signal.SIGCONT)
     assert probes.result(server) == "pass"
 

@@ -23,6 +23,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 
 STRICT = "health_every = 500ms\nhealth_grace = 0\nhealth_fails = 1\n"
 SLEEPER = "[daemon:web]\ncommand = sleep 1000\n"
@@ -173,11 +174,9 @@ def test_waiting_daemons_share_a_matcher_that_may_be_signalled(masters, number):
         "".join(f"[daemon:{name}]\ncommand = {command}\nready = log:up\n" for name in "abc")
     )
     master.wait_started("c")
-    for _ in range(300):
-        if matchers := [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-match"]:
-            break
-        time.sleep(0.1)
-    (matcher,) = matchers
+    (matcher,) = wait_until(
+        lambda: [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-match"]
+    )
     os.kill(matcher, number)
     (masters.directory / "go").touch()
     master.wait_ready()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import select
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -45,7 +45,7 @@ def test_line_of_each_kind_of_log(masters, puppet, log):
 
 
 def expect_unready(master, pid):
-    select.select([], [], [], 0.3)  # the output is polled at least every 250 ms
+    time.sleep(0.3)  # the output is polled at least every 250 ms
     master.expect_silence(f"pid {pid} is ready after")
 
 

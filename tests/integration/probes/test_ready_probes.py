@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -54,7 +54,7 @@ def expect_ready(master, name="puppet"):
 
 def expect_unready(master):
     """Assert that the daemon is not ready, after allowing time for a false positive."""
-    select.select([], [], [], 0.1)  # the initial probe interval is 20 ms
+    time.sleep(0.1)  # the initial probe interval is 20 ms
     master.expect_silence("is ready after|lowsuper: ready")
 
 

@@ -5,6 +5,7 @@ import random
 import resource
 import select
 import signal
+import time
 
 import pytest
 
@@ -20,7 +21,7 @@ from tests.support.masters import (
     send,
     wait_gone,
 )
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 from tests.support.tracing import suspended
 
 BEHAVIOURS = {
@@ -356,7 +357,7 @@ def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, 
     )
     master = masters.begin(text)
     # Choose a random moment between interpreter startup and the last daemon's start.
-    select.select([], [], [], 0.07 + moment.random() * 0.12)
+    time.sleep(0.07 + moment.random() * 0.12)
     master.kill()
     master.wait_family_gone()
     master.wait_end_of_output()

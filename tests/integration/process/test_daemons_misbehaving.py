@@ -4,7 +4,6 @@ import fcntl
 import os
 import re
 import resource
-import select
 import signal
 import time
 from pathlib import Path
@@ -24,6 +23,7 @@ from tests.support.masters import (
     status_of,
     wait_text,
 )
+from tests.support.polling import attempts, wait_until
 
 FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 
@@ -248,14 +248,13 @@ def wait_full(read_fd, minimum=2048):
     from termios import FIONREAD
 
     seen, same = -1, 0
-    end = time.monotonic() + 20
-    while same < 5:
-        assert time.monotonic() < end
-        select.select([], [], [], 0.05)
+    for _ in attempts("the pipe did not fill", interval=0.05):
         size = array("i", [0])
         fcntl.ioctl(read_fd, FIONREAD, size)
         same = same + 1 if size[0] == seen and size[0] > minimum else 0
         seen = size[0]
+        if same == 5:
+            return
 
 
 def test_dropped_lines_are_counted(masters):
@@ -274,7 +273,7 @@ def test_dropped_lines_are_counted(masters):
     fifo = os.open(masters.directory / "fifo", os.O_WRONLY)
     for _ in range(120):
         os.write(fifo, b"s")
-        select.select([], [], [], 0.005)  # each in a separate loop iteration
+        time.sleep(0.005)  # each in a separate loop iteration
     os.close(fifo)
     text = b""
     while b"did not keep up" not in text:
@@ -349,27 +348,13 @@ def test_idle_master_does_not_wake_up(masters):
         f"attach-daemon2 = cmd=sleep 1000,name=d{number}\n" for number in range(100)
     )
     master = masters.start(text)
-    settle(master)
+    master.wait_idle()
     before = status_of(master.pid)
-    select.select([], [], [], 1.5)  # this wait is the measurement
+    time.sleep(1.5)  # this wait is the measurement
     after = status_of(master.pid)
     for kind in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"):
         assert after[kind] == before[kind], kind
     assert master.stop() == 0
-
-
-def settle(master):
-    """Wait until the master sleeps in epoll_wait and has nothing left to do."""
-    end = time.monotonic() + 10
-    seen = None
-    while time.monotonic() < end:
-        status = status_of(master.pid)
-        switches = status["voluntary_ctxt_switches"], status["nonvoluntary_ctxt_switches"]
-        if status["State"].startswith("S") and switches == seen:
-            return
-        seen = switches
-        master.drain()
-        select.select([], [], [], 0.1)
 
 
 def test_guard_and_roles_do_not_wake_up_either(masters):
@@ -377,11 +362,11 @@ def test_guard_and_roles_do_not_wake_up_either(masters):
     master = masters.start(
         "attach-daemon2 = cmd=sleep 1000,name=one\nattach-daemon2 = cmd=sleep 1000,name=two,ns_pid"
     )
-    settle(master)
+    master.wait_idle()
     children = children_of(master.pid)
     before = {pid: status_of(pid)["voluntary_ctxt_switches"] for pid in children}
     assert len(before) == 4
-    select.select([], [], [], 0.5)  # this wait is the measurement
+    time.sleep(0.5)  # this wait is the measurement
     assert {pid: status_of(pid)["voluntary_ctxt_switches"] for pid in children} == before
     assert master.stop() == 0
 
@@ -460,10 +445,10 @@ def test_full_disk_of_the_log_does_not_matter(masters):
         prefix=in_mounts(f"mount -t tmpfs -o size=64k tmpfs {disk}"),
     )
     inside = f"/proc/{master.pid}/root{disk}"
-    end = time.monotonic() + 20
-    while not os.path.exists(f"{inside}/log") or os.statvfs(inside).f_bavail:
-        assert time.monotonic() < end, "the disk did not fill"
-        select.select([], [], [], 0.02)
+    wait_until(
+        lambda: os.path.exists(f"{inside}/log") and not os.statvfs(inside).f_bavail,
+        "the disk did not fill",
+    )
     master.signal(signal.SIGUSR1)
     master.signal(signal.SIGHUP)
     assert master.stop() == 0

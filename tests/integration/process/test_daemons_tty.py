@@ -30,7 +30,7 @@ class Terminal:
             try:
                 self.text += os.read(self.fd, 4096).decode()
             except OSError:  # no process has the terminal open
-                select.select([], [], [], 0.01)
+                time.sleep(0.01)  # select() reports the hangup until a process opens it again
         self.text = self.text.partition(text)[2]
 
     def type(self, text):

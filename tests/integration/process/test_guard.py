@@ -27,7 +27,7 @@ from lowsuper.process.guard import (
 )
 from lowsuper.process.spawn import ChannelClosed, ExecOk
 from tests.support.descriptors import wait_fds
-from tests.support.smart_daemons import wait_until
+from tests.support.polling import wait_until
 from tests.support.spawn_fixtures import wait_until_empty
 from tests.support.spawn_masters import SpawnMaster
 from tests.support.spawning import SpawnedChild, make_plan, poll_fd, wait_for

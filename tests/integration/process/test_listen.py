@@ -23,7 +23,8 @@ from tests.support.masters import (
     read_environ,
     wait_text,
 )
-from tests.support.smart_daemons import PYTHON, wait_until
+from tests.support.polling import wait_until
+from tests.support.smart_daemons import PYTHON
 
 SERVE = f"{PYTHON} {SUPPORT / 'serve.py'}"
 """Says what it found, and answers each client with its pid."""

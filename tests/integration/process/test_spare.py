@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
-    DEADLINE,
     children_of,
     cmdline_of,
     has_cgroups,
@@ -22,6 +19,7 @@ from tests.support.masters import (
     shown,
     wait_gone,
 )
+from tests.support.polling import attempts
 
 
 @pytest.fixture(autouse=True)
@@ -50,13 +48,11 @@ def cgroup_of(pid):
 
 def wait_spares(master, *names, besides=()):
     """Wait for the spare processes of these daemons; return their pids in the same order."""
-    end = time.monotonic() + DEADLINE
-    while time.monotonic() < end:
+    for _ in attempts(lambda: f"{find_spares(master)}\n{master.text}", interval=0.05):
         found = find_spares(master)
         if found.keys() >= {*names} and not {*besides} & {*found.values()}:
-            return [found[name] for name in names]
-        select.select([], [], [], 0.05)  # poll: there is no event for another process's children
-    raise AssertionError(f"{find_spares(master)}\n{master.text}")
+            break
+    return [found[name] for name in names]
 
 
 def crash(masters, master, name):

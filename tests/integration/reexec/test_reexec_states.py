@@ -7,7 +7,6 @@ import os
 import shutil
 import socket
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -26,6 +25,7 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
+from tests.support.polling import retry
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
 pytestmark = needs_root
@@ -62,14 +62,7 @@ def start(request, masters, tmp_path, tmp_path_factory):
 
 def connect(masters):
     """Connect as soon as the master listens; it may never become ready."""
-    deadline = time.monotonic() + DEADLINE
-    while True:
-        try:
-            return Client(socket_of(masters))
-        except OSError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.02)
+    return retry(lambda: Client(socket_of(masters)), OSError)
 
 
 def list_runs(client):

@@ -12,8 +12,9 @@ import pytest
 
 from tests.integration.log.test_logger import find_logger, read_all
 from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone
+from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release
-from tests.support.smart_daemons import SOLE, wait_until
+from tests.support.smart_daemons import SOLE
 
 pytestmark = needs_root
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import signal
 import socket
 import subprocess
@@ -282,7 +281,7 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
     master = begin(open_masters, puppet, "watchdog=1500ms,stopsignal=TERM")
     for _ in range(8):
         puppet.do(master, "notify", "WATCHDOG=1")
-        select.select([], [], [], 0.25)  # the watchdog ping interval
+        time.sleep(0.25)  # the watchdog ping interval
     master.expect_silence("watchdog")
     master.wait_line("puppet: pid .* sent no watchdog ping for ")
     master.wait_line(r"puppet: watchdog: sending SIGABRT \(6\) to pid")
@@ -292,7 +291,7 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
 
 def test_watchdog_begins_when_the_daemon_is_ready(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,watchdog=100ms")
-    select.select([], [], [], 0.3)  # three times as long
+    time.sleep(0.3)  # three watchdog intervals
     master.expect_silence("watchdog")
     puppet.tell("notify READY=1")
     master.wait_line("puppet: pid .* sent no watchdog ping for ")
@@ -313,7 +312,7 @@ def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
 def test_disabled_watchdog_does_not_expire(open_masters, puppet, text):
     master = begin(open_masters, puppet, "watchdog=1500ms")
     puppet.do(master, "notify", text)
-    select.select([], [], [], 2)  # longer than that
+    time.sleep(2)  # longer than the configured interval
     master.expect_silence("watchdog")
 
 
@@ -391,7 +390,7 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
             for _ in range(10):
                 other.tell("notify WATCHDOG=1")
                 master.wait_output("^done notify ", timeout=2)
-                select.select([], [], [], 0.1)  # the watchdog ping interval
+                time.sleep(0.1)  # the watchdog ping interval
             share = (processor_time(master.pid) - used) / (time.monotonic() - began)
             assert share < 0.4, f"{share:.0%} of a processor"
             master.expect_silence("watchdog")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import select
 import signal
+import time
 
 import pytest
 
@@ -55,7 +55,7 @@ def test_shorter_watchdog_does_not_start_before_the_next_ping(masters, puppet):
     master = start(masters, puppet, "1h")
     masters.write(puppet.line(f"{SMART},watchdog=100ms"))
     pid = reload(master)
-    select.select([], [], [], 0.5)  # nothing may happen during this time
+    time.sleep(0.5)  # nothing may happen during this time
     assert is_alive(pid)
     puppet.tell("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid
@@ -67,7 +67,7 @@ def test_watchdog_does_not_start_if_the_sender_may_no_longer_be_accepted(masters
     puppet.do(master, "barrier", "WATCHDOG_USEC=1500000")
     masters.write(puppet.line(f"{SMART},watchdog=1h"))
     pid = reload(master)
-    select.select([], [], [], 2.5)  # the interval must pass without an effect
+    time.sleep(2.5)  # the interval must pass without an effect
     assert is_alive(pid)
     puppet.tell("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid

@@ -62,7 +62,7 @@ def puppet(masters):
 def test_ready_is_sent_when_all_daemons_are_ready(masters, manager, puppet):
     master = masters.begin(puppet.line("ready=fd:3"), env=manager.env)
     master.wait_output("puppet at work")
-    select.select([], [], [], 0.1)
+    time.sleep(0.1)  # allow time for a premature notification
     assert manager.is_empty()
     puppet.do(master, "line", 3)
     fields = manager.get("READY")
@@ -118,7 +118,7 @@ def test_watchdog_meant_for_another_process_is_not_fed(masters):
     try:
         masters.begin("attach-daemon = sleep 1000\n", env=manager.env)
         manager.get("READY")
-        select.select([], [], [], 0.1)  # ten times as long
+        time.sleep(0.1)  # ten watchdog intervals
         assert manager.is_empty()
     finally:
         manager.close()
