@@ -218,7 +218,7 @@ def find_leftovers(master: Master, directory: Path, injection: Injection | None 
     left = [
         name
         for name in names
-        if (directory / name).exists() and not master.has_said(re.escape(name))
+        if (directory / name).exists() and not master.has_line(re.escape(name))
     ]
     assert not left, f"files left behind: {left}"
 
@@ -255,7 +255,7 @@ def play_start(masters: Masters, injection: Injection | None) -> Master:
 
     def is_settled() -> bool:
         master.drain()
-        if master.has_said("ready:") or not is_alive(master.pid):
+        if master.has_event("StartupCompleted") or not is_alive(master.pid):
             return True
         # The injected error may have dropped the "ready" line.
         return time.monotonic() > retry_time and find_running(masters).keys() == {*NAMES}
@@ -288,7 +288,7 @@ def try_one(directory: Path, injection: Injection, *, at_start: bool = False) ->
     except AssertionError as error:
         # A leftover cgroup is acceptable if the master reported it.
         found = re.fullmatch(r"cgroup .*/(\S+) is left", str(error))
-        was_reported = found and master.has_said(re.escape(found[1]))
+        was_reported = found and master.has_line(re.escape(found[1]))
         problem = problem or ("" if was_reported else str(error))
     return problem and "\n".join((f"{injection}: {problem}", *master.lines[-15:]))
 

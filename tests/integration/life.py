@@ -234,7 +234,7 @@ class Life:
 
     def hang_up(self) -> None:
         # Before it has a handler a SIGHUP ends it, as any program.
-        if self.has_master() and self.master.has_said("ready: "):
+        if self.has_master() and self.master.has_event("StartupCompleted"):
             self.master.signal(signal.SIGHUP)
 
     def kill_master(self) -> None:
@@ -438,7 +438,7 @@ class Life:
         for name in LOGGED:
             self.judge_log(name)
         for master in self.all:
-            assert not master.has_said("Traceback"), master.text[-4000:]
+            assert not master.has_line("Traceback"), master.text[-4000:]
         left = [file.name for file in (self.place / ".run").iterdir()]
         assert not [name for name in left if not name.endswith(".lock")], f"left in .run: {left}"
 

@@ -19,12 +19,13 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
+from tests.support.events import PREFIX, Event
 from tests.support.polling import DEADLINE, attempts
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -46,6 +47,14 @@ def need(condition: bool, what: str) -> None:
 
 
 needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
+
+Pattern = Event | str
+
+
+def _search(patterns: Sequence[Pattern], line: str) -> re.Match[str] | None:
+    """Return the first match of an event or a regular expression in a line."""
+    matchers = (re.compile(each) if isinstance(each, str) else each for each in patterns)
+    return next(filter(None, (each.search(line) for each in matchers)), None)
 
 
 class Master:
@@ -98,40 +107,66 @@ class Master:
         self.lines += [line.decode("utf-8", "replace") for line in lines]
         return True
 
+    def wait_event(self, kind: str, /, within: float = DEADLINE, **fields: object) -> re.Match[str]:
+        """Wait until the master logs an event, consuming earlier lines; see `Event`."""
+        return self._wait(self._patterns_of(kind, **fields), True, within)
+
+    def wait_any(self, *patterns: Pattern) -> re.Match[str]:
+        """Wait for the first log line that matches one of the events or patterns."""
+        return self._wait(patterns, True, DEADLINE)
+
+    def wait_all(self, *patterns: Pattern) -> list[re.Match[str]]:
+        """Wait for a log line for each event or pattern, in any order, and return the matches."""
+        first = last = self._seen[True]
+        found = []
+        for pattern in patterns:
+            self._seen[True] = first
+            found.append(self.wait_any(pattern))
+            last = max(last, self._seen[True])
+        self._seen[True] = last
+        return found
+
     def wait_line(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
-        """Wait for a master log line that matches `pattern`, consuming earlier lines."""
-        return self._wait(pattern, True, timeout)
+        """Wait for a log line that has no event, such as a diagnostic, consuming earlier lines."""
+        return self._wait([pattern], True, timeout)
 
     def wait_output(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
         """Wait for a matching line from a daemon or hook, independently of the master's log."""
-        return self._wait(pattern, False, timeout)
+        return self._wait([pattern], False, timeout)
 
-    def _wait(self, pattern: str, own: bool, timeout: float) -> re.Match[str]:
+    def _wait(self, patterns: Sequence[Pattern], own: bool, timeout: float) -> re.Match[str]:
         end = time.monotonic() + timeout
         while True:
             while self._seen[own] < len(self.lines):
                 line = self.lines[self._seen[own]]
                 self._seen[own] += 1
-                if own == ("lowsuper: " in line) and (match := re.search(pattern, line)):
+                if own == (PREFIX in line) and (match := _search(patterns, line)):
                     return match
             if time.monotonic() >= end or not self._read(end - time.monotonic()):
-                raise AssertionError(f"no line with {pattern!r} in:\n{self.text}")
+                wanted = " or ".join(map(repr, patterns))
+                raise AssertionError(f"no line with {wanted} in:\n{self.text}")
 
-    def wait_lines(self, *patterns: str) -> list[re.Match[str]]:
-        """Wait for a log line for each pattern, in any order, and return the matches."""
-        first = last = self._seen[True]
-        found = []
-        for pattern in patterns:
-            self._seen[True] = first
-            found.append(self.wait_line(pattern))
-            last = max(last, self._seen[True])
-        self._seen[True] = last
-        return found
+    def _patterns_of(self, kind: str, /, **fields: object) -> list[Pattern]:
+        """Return the patterns for the lines with which this master reports an event."""
+        return [Event(kind, **fields)]
 
-    def has_said(self, pattern: str) -> bool:
-        """Return whether any output line so far matches `pattern`."""
+    def _find(self, patterns: Sequence[Pattern]) -> list[re.Match[str]]:
         self.drain()
-        return any(re.search(pattern, line) for line in self.lines)
+        return [match for line in self.lines if (match := _search(patterns, line))]
+
+    def find_events(self, kind: str, /, **fields: object) -> list[re.Match[str]]:
+        """Return the occurrences of an event that the master has logged so far."""
+        return self._find(self._patterns_of(kind, **fields))
+
+    def has_event(self, kind: str, /, **fields: object) -> bool:
+        """Return whether the master has logged an event so far."""
+        return bool(self.find_events(kind, **fields))
+
+    def has_line(self, pattern: str) -> bool:
+        """Return whether any output line so far matches `pattern`."""
+        return bool(self._find([pattern]))
+
+    has_said, wait_lines = has_line, wait_all
 
     def drain(self) -> None:
         """Read all pending output without blocking."""
@@ -141,9 +176,13 @@ class Master:
             if not self._read(0.0):
                 return
 
+    def expect_no_event(self, kind: str, /, **fields: object) -> None:
+        """Assert that the master has not logged an event."""
+        assert not self.has_event(kind, **fields), self.text
+
     def expect_silence(self, pattern: str) -> None:
         """Assert that no line with `pattern` was written."""
-        assert not self.has_said(pattern), self.text
+        assert not self.has_line(pattern), self.text
 
     @property
     def text(self) -> str:
@@ -151,37 +190,27 @@ class Master:
 
     def wait_started(self, name: str) -> int:
         """Wait for the daemon to start and return its PID."""
-        return int(self.wait_line(rf"lowsuper: {re.escape(name)}: started, pid (\d+)")[1])
+        return int(self.wait_event("DaemonStarted", name=name)["pid"])
 
     def wait_found(self, name: str) -> int:
         """Wait for the master to adopt a running smart daemon and return its PID."""
-        return int(
-            self.wait_line(
-                rf"lowsuper: {re.escape(name)}: (?:adopted,|found) running for .*?, pid (\d+)"
-            )[1]
-        )
+        return int(self.wait_event("DaemonAdopted", name=name)["pid"])
 
     def wait_moved(self, name: str) -> int:
         """Wait for the daemon's main PID to change and return the new PID."""
-        return int(
-            self.wait_line(rf"lowsuper: {re.escape(name)}: main pid changed from \d+ to (\d+):")[1]
-        )
+        return int(self.wait_event("MainPidChanged", name=name)["new_pid"])
 
     def wait_ready(self) -> Master:
-        self.wait_line(r"lowsuper: ready: ")
+        self.wait_event("StartupCompleted")
         return self
 
     def pid_of(self, name: str) -> int:
         """Return the most recently logged PID of a daemon."""
-        self.drain()
-        found = re.findall(
-            rf"lowsuper: {re.escape(name)}: "
-            r"(?:started, pid|(?:adopted,|found) running for .*?, pid|main pid changed from \d+ to)"
-            r" (\d+)\b",
-            self.text,
-        )
+        kinds = ("DaemonStarted", "DaemonAdopted", "MainPidChanged")
+        found = self._find([each for kind in kinds for each in self._patterns_of(kind, name=name)])
         assert found, self.text
-        return int(found[-1])
+        fields = found[-1].groupdict()
+        return int(fields.get("new_pid") or fields["pid"])
 
     # Process inspection.
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.support.events import Event, any_of
 from tests.support.masters import DEADLINE, Master, Masters, is_alive
 
 QUICK = 3.0
@@ -25,25 +26,23 @@ def read_pid(path: Path | str) -> int:
 def start_smart(masters: Masters, text: str, name: str, **keywords) -> tuple[Master, int]:
     """Start a master and its smart daemon; return the master and the daemon's PID."""
     master = masters.begin(text, **keywords)
-    started, _ = master.wait_lines(rf"lowsuper: {name}: started, pid (\d+)", "lowsuper: ready: ")
-    return master, int(started[1])
+    started, _ = master.wait_all(Event("DaemonStarted", name=name), Event("StartupCompleted"))
+    return master, int(started["pid"])
 
 
 def start_adopting(masters: Masters, text: str, name: str, pid: int, **keywords) -> Master:
     """Start a master and assert that it adopts the running daemon."""
     master = masters.begin(text, **keywords)
-    found, _ = master.wait_lines(
-        rf"lowsuper: {name}: (?:adopted,|found) running for .*?, pid (\d+)", "lowsuper: ready: "
-    )
-    assert int(found[1]) == pid, master.text
-    master.expect_silence(rf"lowsuper: {name}: started,")
+    found, _ = master.wait_all(Event("DaemonAdopted", name=name), Event("StartupCompleted"))
+    assert int(found["pid"]) == pid, master.text
+    master.expect_no_event("DaemonStarted", name=name)
     return master
 
 
 def stop_master_only(master: Master, name: str, pid: int) -> None:
     """Stop the master and assert that the daemon keeps running."""
     assert master.stop() == 0, master.text
-    assert master.has_said(rf"lowsuper: {name}: stop: left running, pid {pid}\b"), master.text
+    assert master.has_event("DaemonLeftRunning", name=name, reason="stop", pid=pid), master.text
     assert is_alive(pid)
 
 
@@ -52,18 +51,18 @@ def reload_master_only(master: Master, name: str, pid: int) -> None:
     master.drain()
     before = count_starts(master, name)
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"lowsuper: {name}: reload: left running, pid {pid}\b")
-    master.wait_line("lowsuper: reloaded")
+    master.wait_event("DaemonLeftRunning", name=name, reason="reload", pid=pid)
+    master.wait_event("ReloadCompleted")
     assert is_alive(pid)
     assert master.pid_of(name) == pid, master.text
     assert count_starts(master, name) == before, master.text
-    master.expect_silence(rf"lowsuper: {name}: pid {pid} (was|exited|ended)")
+    for kind in ("DaemonDied", "DaemonStopped"):
+        master.expect_no_event(kind, name=name, pid=pid)
 
 
 def count_starts(master: Master, name: str) -> int:
     """Return the number of starts that the master has logged for a daemon."""
-    master.drain()
-    return sum(f"lowsuper: {name}: started," in line for line in master.lines)
+    return len(master.find_events("DaemonStarted", name=name))
 
 
 def kill_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
@@ -121,7 +120,7 @@ def wait_for_uptime(pid: int, seconds: float) -> None:
 def replace_killed(master: Master, name: str, pid: int) -> int:
     """Kill the daemon and return the PID of its replacement."""
     kill_and_reap(pid)
-    master.wait_line(rf"lowsuper: {name}: pid {pid} (was killed by SIGKILL \(9\)|ended) after")
+    master.wait_event("DaemonDied", name=name, pid=pid, status=any_of(signal.SIGKILL, None))
     new = master.wait_started(name)
     assert new != pid
     return new

@@ -17,11 +17,13 @@ import tomllib
 import zipfile
 from importlib import metadata
 from pathlib import Path
+from typing import ClassVar
 
 from packaging.requirements import Requirement
 
 import lowsuper
-from tests.support.masters import ROOT, Master, need
+from tests.support.events import PREFIX
+from tests.support.masters import ROOT, Master, Pattern, need
 
 RELEASES = ("d3a341e", "22378cb", "e581b87")
 """The commits of all supported releases, oldest first."""
@@ -42,6 +44,21 @@ if __name__ == "__main__":
 """The `lowsuper` command of every release, without its #! line."""
 
 
+class EarlierMaster(Master):
+    """A master of an earlier release, whose messages stay the same when today's are reworded."""
+
+    MESSAGES: ClassVar = {
+        "DaemonStarted": r"{name}: started, pid (?P<pid>\d+)",
+        "StartupCompleted": "ready: ",
+    }
+
+    def _patterns_of(self, kind: str, /, **fields: object) -> list[Pattern]:
+        patterns = super()._patterns_of(kind, **fields)  # for the lines after a re-exec
+        if kind in self.MESSAGES:
+            patterns.append(PREFIX + self.MESSAGES[kind].format(**fields))
+        return patterns
+
+
 class Release:
     """A release installed in a separate virtual environment."""
 
@@ -55,7 +72,7 @@ class Release:
     @property
     def master(self) -> type[Master]:
         """The `Master` subclass that runs this release."""
-        return type("ReleasedMaster", (Master,), {"program": (str(self.program),)})
+        return type("ReleasedMaster", (EarlierMaster,), {"program": (str(self.program),)})
 
 
 def read_release(commit: str, directory: Path) -> Path:

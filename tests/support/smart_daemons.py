@@ -76,7 +76,7 @@ def read_number(path: Path) -> int:
 def query_states(master: Master, names) -> dict[str, str]:
     """Send SIGUSR1 to a ready master and return the states it logs for these daemons."""
     master.signal(signal.SIGUSR1)
-    found = master.wait_lines(*(rf"lowsuper: ({name}): {STATE}" for name in names))
+    found = master.wait_all(*(rf"lowsuper: ({name}): {STATE}" for name in names))
     return {match[1]: match[2] for match in found}
 
 

@@ -9,6 +9,7 @@ import signal
 import pytest
 
 from tests.integration.injection import ERRORS, TEXT, Injection, Trace, find_leftovers, try_one
+from tests.support.events import REEXECUTED
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -65,11 +66,11 @@ def test_failed_event_loop_causes_a_reexec(masters):
     master.signal(signal.SIGUSR1)
     for _ in range(3):
         master.wait_line("the event loop has failed: OSError")
-        master.wait_line("reexec: now running lowsuper")
+        master.wait_line(REEXECUTED)
     master.wait_line("failed 3 times")
-    master.wait_line("stopping 3 daemons")
+    master.wait_event("ShutdownStarted", count=3)
     assert master.wait() == 125
-    assert master.has_said("shutdown complete")
+    assert master.has_event("ShutdownCompleted")
     assert master.text.count(": started, pid ") == 3
     tracer.read()
     find_leftovers(master, masters.directory)

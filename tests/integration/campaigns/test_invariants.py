@@ -19,6 +19,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.process import killdomain
 from tests.support.control import socket_of
+from tests.support.events import killed
 from tests.support.masters import (
     DEADLINE,
     children_of,
@@ -138,7 +139,7 @@ def test_on_demand_starts_are_limited_only_without_progress(masters, family, cli
     with ThreadPoolExecutor(clients) as pool:
         assert b"".join(pool.map(request, range(25))) == b"x" * 25
         master.drain()
-        assert not master.has_said("on-demand start of web")
+        assert not master.has_line("on-demand start of web")
         (masters.directory / "quit").touch()
         pool.submit(request, 0)
         master.wait_line("on-demand start of web")
@@ -190,7 +191,7 @@ def test_crash_at_the_descriptor_limit_keeps_the_old_process(masters):
         try:
             send(new, signal.SIGKILL)
             # An unnoticed exit would count as uptime.
-            master.wait_line(f"web: pid {new} .*SIGKILL")
+            master.wait_event("DaemonDied", name="web", pid=new, status=killed(signal.SIGKILL))
         finally:
             resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
         wait_until(lambda: client.status()["web"].state == "failed", "the run does not finish")

@@ -311,8 +311,8 @@ def test_signal_during_startup_lists_unready_daemons(begin):
     front = begin(text + "[daemon:db]\ncommand = sleep 1000\n", "echo", "hi")
     front.wait_line("run: waiting for web")  # so the other one is known to be ready
     assert front.stop() == 143
-    assert front.has_said("run: web is not ready")
-    assert not front.has_said("run: db is not ready")
+    assert front.has_line("run: web is not ready")
+    assert not front.has_line("run: db is not ready")
     assert front.family() == set()
 
 

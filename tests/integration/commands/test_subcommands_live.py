@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import lowsuper
+from tests.support.events import killed
 from tests.support.jails import make_root
 from tests.support.masters import (
     NOBODY,
@@ -189,7 +190,7 @@ def test_signal_reaches_the_daemon(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1000"))
     assert shell.pipe("stop", "db").returncode == 0
     assert shell.pipe("signal", "KILL", "web").returncode == 0
-    master.wait_line("web: pid .* was killed by SIGKILL")
+    master.wait_event("DaemonDied", name="web", status=killed(signal.SIGKILL))
     assert shell.pipe("wait", "web", "--running").returncode == 0
     done = shell.pipe("signal", "HUP", "db")
     assert (done.returncode, done.stderr) == (7, "lowsuper: db is not running: down\n")
@@ -204,7 +205,7 @@ def test_wait_exited_ends_with_the_daemon(masters, shell):
             process.wait(0.5)
         client.signal("web", "TERM")
     assert process.wait(DEADLINE) == 0
-    master.wait_line("web: pid .* was killed by SIGTERM")
+    master.wait_event("DaemonDied", name="web", status=killed(signal.SIGTERM))
 
 
 def test_reload_and_apply_bring_in_a_changed_file(masters, shell):

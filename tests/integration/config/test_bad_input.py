@@ -11,6 +11,7 @@ import signal
 import pytest
 
 from tests.integration.process.test_daemons_misbehaving import unprivileged
+from tests.support.events import RELOAD_REFUSED
 from tests.support.masters import IS_ROOT, Masters, is_alive, need
 
 FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
@@ -140,7 +141,7 @@ def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     pid = master.pid_of("fine")
     masters.write("[uwsgi]\n" + FINE + text)
     master.signal(signal.SIGHUP)
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert is_one_line(master, "lowsuper: .*" + pattern), master.text
     assert is_alive(pid)
     assert master.pid_of("fine") == pid
@@ -165,8 +166,8 @@ def test_all_problems_are_reported_together(masters):
         "attach-daemon2 = cmd=sleep 9,name=a,stopsignal=X\nattach-daemon2 = cmd=sleep 9,foo=1\n"
     )
     assert master.wait() == 78
-    assert master.has_said("stopsignal=X")
-    assert master.has_said("foo=1")
+    assert master.has_line("stopsignal=X")
+    assert master.has_line("foo=1")
 
 
 # Paths that are not configuration files.
@@ -175,13 +176,13 @@ def test_all_problems_are_reported_together(masters):
 def test_missing_file_on_the_command_line(masters):
     master = masters.launch("missing.ini")
     assert master.wait() == 78
-    assert master.has_said(r"lowsuper: .*missing\.ini: No such file or directory")
+    assert master.has_line(r"lowsuper: .*missing\.ini: No such file or directory")
 
 
 def test_directory_on_the_command_line(masters):
     master = masters.launch(str(masters.directory))
     assert master.wait() == 78
-    assert master.has_said("must be a file, not a directory")
+    assert master.has_line("must be a file, not a directory")
 
 
 def test_line_of_10_mb(masters):
@@ -189,7 +190,7 @@ def test_line_of_10_mb(masters):
     path.write_text("[uwsgi]\n" + "x" * 10_000_000 + "\n")
     master = masters.launch("big.ini")
     assert master.wait() == 78
-    assert master.has_said(r"big\.ini: .*(line 2 is longer than 1 MiB|is larger than 4 MiB)")
+    assert master.has_line(r"big\.ini: .*(line 2 is longer than 1 MiB|is larger than 4 MiB)")
     assert len(master.text) < 500
 
 
@@ -198,7 +199,7 @@ def test_line_of_2_mb(masters):
     path.write_text("[uwsgi]\n" + "x" * 2_000_000 + "\n")
     master = masters.launch("big.ini")
     assert master.wait() == 78
-    assert master.has_said(r"big\.ini: .*line 2 is longer than 1 MiB")
+    assert master.has_line(r"big\.ini: .*line 2 is longer than 1 MiB")
 
 
 def test_file_that_may_not_be_read(open_masters):
@@ -213,7 +214,7 @@ def test_file_that_may_not_be_read(open_masters):
     if "No module named" in master.text or "can't open" in master.text:
         pytest.skip("needs: sources that nobody may read")
     assert code == 78
-    assert master.has_said(r"secret\.ini: Permission denied")
+    assert master.has_line(r"secret\.ini: Permission denied")
 
 
 @pytest.mark.parametrize("key", ["uid=www-data", "gid=daemon"])
@@ -223,7 +224,7 @@ def test_identity_without_root(open_masters, key):
     )
     assert master.wait() == 78
     name = key.partition("=")[0]
-    assert master.has_said(
+    assert master.has_line(
         rf"test\.ini:2: error: bad: {key}: "
         "cannot switch user: lowsuper is running as uid 65534; "
         rf"start lowsuper as root, or remove {name}"
@@ -242,7 +243,7 @@ def test_identity_without_root(open_masters, key):
 def test_bad_command_line(masters, words, reason):
     master = masters.launch(*words)
     assert master.wait() == 78
-    assert master.has_said("command line: error: .*" + reason.partition(": ")[2])
+    assert master.has_line("command line: error: .*" + reason.partition(": ")[2])
 
 
 def test_garbage_never_gives_a_traceback(masters):

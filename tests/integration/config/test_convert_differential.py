@@ -182,7 +182,7 @@ def test_programs_end_and_restart_as_under_supervisord(masters):
     assert wanted["signals"] == "settled say_signals\ngot SIGINT\n"
     master = masters.start(convert(str(directory / "all.conf")))
     wait_all()
-    master.wait_line("hopeless: marked as failed")
+    master.wait_event("DaemonFailed", name="hopeless")
     assert master.stop() == 0
     assert take_all() == wanted
 

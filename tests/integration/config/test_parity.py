@@ -4,13 +4,17 @@ Each table row checks lowsuper's behaviour; `DIFFERENT` rows state why it differ
 installed, additional tests verify the behaviour that the table attributes to it.
 """
 
+import errno
 import os
+import re
 import shutil
 import signal
 import time
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
+from tests.support.events import NONZERO, RELOAD_REFUSED, exited, killed
 from tests.support.masters import (
     IS_ROOT,
     Master,
@@ -36,13 +40,13 @@ def expect_restart(masters):
 
 def expect_restart_after_0(masters):
     master = masters.begin("attach-daemon = {D}/exits.sh 0")
-    master.wait_line(r"exits\.sh: .*exited with 0 .*retrying in 1 s")
+    master.wait_event("DaemonDied", name="exits.sh", status=exited(0), retry_delay=SECOND)
     master.wait_started("exits.sh")
 
 
 def expect_one_line_of_reason(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 4,name=one")
-    master.wait_line(r"one: pid \d+ exited with 4 after \d+ ms; retrying in 1 s")
+    master.wait_event("DaemonDied", name="one", status=exited(4), retry_delay=SECOND)
 
 
 def expect_own_session_and_null(masters):
@@ -73,13 +77,13 @@ def expect_control_status(masters):
 
 def expect_flag_false(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 7,control=0,name=one")
-    master.wait_line("one: .*exited with 7.*retrying")
+    master.wait_event("DaemonDied", name="one", status=exited(7), retry_delay=NONZERO)
 
 
 def expect_unknown_key(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 9,pidflie=/x")
     assert master.wait() == 78
-    assert master.has_said("pidflie=/x: unknown daemon key; did you mean pidfile")
+    assert master.has_line("pidflie=/x: unknown daemon key; did you mean pidfile")
 
 
 def expect_quotes(masters):
@@ -95,7 +99,7 @@ def expect_escape(masters):
 def expect_trimmed(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 999 , name=one , stopsignal=INT")
     assert master.stop() == 0
-    assert master.has_said("one: stop: sending SIGINT")
+    assert master.has_event("DaemonStopping", name="one", reason="stop", signal=signal.SIGINT)
 
 
 def expect_last_command(masters):
@@ -107,7 +111,7 @@ def expect_last_command(masters):
 def expect_signal_names(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 999,name=one,stopsignal=QUIT")
     assert master.stop() == 0
-    assert master.has_said(r"one: pid \d+ was killed by SIGQUIT \(3\)")
+    assert master.has_event("DaemonStopped", name="one", status=killed(signal.SIGQUIT))
 
 
 def expect_user_name(masters):
@@ -136,7 +140,7 @@ def expect_throttle(masters):
 
 def expect_stop_in_the_pause(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
-    master.wait_line("one: .*retrying in 1 s")
+    master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
     assert master.stop() == 0
     assert sum("one: started" in line for line in master.lines) == 1
 
@@ -179,7 +183,7 @@ def expect_touch_backwards(masters):
     file.write_text("x")
     master = masters.start(f"attach-daemon2 = cmd=sleep 999,name=one,touch={file}")
     os.utime(file, (1, 1))
-    master.wait_line("one: touch")
+    master.wait_event("DaemonStopping", name="one", reason=re.compile("touch .*"))
     master.wait_started("one")
 
 
@@ -187,7 +191,7 @@ def expect_touch_of_creation(masters):
     file = masters.directory / "file"
     master = masters.start(f"attach-daemon2 = cmd=sleep 999,name=one,touch={file}")
     replace_file(file, "x")
-    master.wait_line("one: touch")
+    master.wait_event("DaemonStopping", name="one", reason=re.compile("touch .*"))
     master.wait_started("one")
 
 
@@ -196,7 +200,7 @@ def expect_namespace_stop(masters):
     master = masters.start("attach-daemon2 = cmd={D}/say_signals.py TERM,name=one,ns_pid")
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said("^got SIGTERM$")
+    assert master.has_line("^got SIGTERM$")
 
 
 def expect_term_stops(masters):
@@ -208,7 +212,7 @@ def expect_term_reloads(masters):
     master = masters.start("die-on-term = false\nattach-daemon = sleep 999")
     pid = master.pid_of("sleep")
     master.signal(signal.SIGTERM)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.pid_of("sleep") != pid
 
 
@@ -216,7 +220,7 @@ def expect_reload_in_place(masters):
     master = masters.start("attach-daemon = sleep 999")
     pid = master.pid_of("sleep")
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert not is_alive(pid)
     assert is_alive(master.pid)
 
@@ -226,7 +230,7 @@ def expect_bad_reload_refused(masters):
     pid = master.pid_of("sleep")
     masters.write("chdir = /no/such/dir\nattach-daemon = sleep 999")
     master.signal(signal.SIGHUP)
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert is_alive(pid)
 
 
@@ -250,7 +254,7 @@ def expect_order_of_forms(masters):
         "hook-as-root:",
         "mount-as-root:",
     ]
-    assert not master.has_said("exec-as-root: true|umount-as-root")
+    assert not master.has_line("exec-as-root: true|umount-as-root")
 
 
 def expect_no_jail(masters):
@@ -289,7 +293,7 @@ def expect_whole_mode(masters):
 def expect_exit_hooks_at_a_reload(masters):
     master = masters.start("exec-as-user-atexit = echo x >> {T}/hooks\nattach-daemon = sleep 999")
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadCompleted")
     assert (masters.directory / "hooks").read_text() == "x\n"
     assert master.stop() == 0
     assert (masters.directory / "hooks").read_text() == "x\nx\n"
@@ -303,7 +307,14 @@ def expect_env_anywhere(masters):
 def expect_missing_chdir_retried(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 9,name=one,chdir=/no/such,max_throttle=1")
     for _ in range(2):
-        master.wait_line("one: chdir /no/such: No such file or directory; retrying in 1 s")
+        master.wait_event(
+            "StartFailed",
+            name="one",
+            step="chdir",
+            subject="/no/such",
+            retry_delay=SECOND,
+            errno=errno.ENOENT,
+        )
 
 
 def expect_garbage_on_the_fifo_ignored(masters):
@@ -317,7 +328,7 @@ def expect_garbage_on_the_fifo_ignored(masters):
 def refuse(masters, text, reason):
     master = masters.begin(text)
     assert master.wait() == 78
-    assert master.has_said(reason)
+    assert master.has_line(reason)
     master.expect_silence("started")
 
 
@@ -336,7 +347,7 @@ def expect_forgotten_pidfile(masters):
 def run_without_pidfile(masters, key):
     master = masters.begin(f"attach-daemon2 = cmd=sleep 999,{key}")
     master.wait_line(rf"warning: {key}: has no effect without a pidfile")
-    master.wait_line("sleep: started")
+    master.wait_event("DaemonStarted", name="sleep")
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
 
@@ -631,7 +642,7 @@ def test_uwsgi_takes_itself_for_a_daemon(uwsgi):
     assert int(found[1]) == master.pid
     master.signal(signal.SIGINT)
     assert master.wait() == 0
-    assert not master.has_said("^started$")
+    assert not master.has_line("^started$")
 
 
 def test_uwsgi_starts_both_daemons_of_one_pidfile(uwsgi):

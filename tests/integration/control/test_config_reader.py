@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import RELOAD_REFUSED
 from tests.support.masters import DEADLINE, wait_gone
 
 WEB = "attach-daemon2 = name=web,cmd=sleep {}\n"
@@ -83,7 +84,7 @@ def test_reload_during_read_sees_corrected_file(masters, part):
         find_reader(master, part)
         masters.write(text.format(1001))
         other.send(b'{"do":"apply"}\n')
-        master.expect_silence("changed web")
+        master.expect_no_event("ApplyStarted", changed=("web",))
         part.end()
         assert client.next()["changes"]["changed"] == {}
         assert other.next()["changes"]["changed"] == {"web": ["command"]}
@@ -96,7 +97,7 @@ def test_reader_that_is_killed_changes_nothing(masters, part):
     master.signal(signal.SIGHUP)
     os.kill(find_reader(master, part), signal.SIGKILL)
     master.wait_line("the worker exited unexpectedly")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     part.end()
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadCompleted")

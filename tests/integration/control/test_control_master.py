@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import wait_fds
+from tests.support.events import JAIL_RELOADING, killed
 from tests.support.jails import PatchedMaster, make_root
 from tests.support.masters import NOBODY, has_cgroups, is_alive, members_of, need, needs_root
 
@@ -83,7 +84,7 @@ def test_stop_start_restart_and_wait(pair):
     found = client.wait("ready", "*", past=runs)
     assert [each["restarts"] for each in found] == [0, 0]  # counts only automatic restarts
     assert {each["run"] for each in found} == {2, 3}
-    master.expect_silence("died|exited")
+    master.expect_no_event("DaemonDied")
 
 
 def test_request_effect_is_visible_to_next_request(pair):
@@ -240,7 +241,7 @@ def test_reload_answers_when_the_files_are_read(masters):
         client.done("reload")
         client.wait("running", "db")
         assert [each["name"] for each in client.done("status")["daemons"]][:1] == ["db"]
-    master.wait_line("reload \\(uid 0\\)|reload")
+    master.wait_event("ReloadStarted")
 
 
 def test_daemon_that_was_found_running_has_its_cgroup(masters):
@@ -250,7 +251,7 @@ def test_daemon_that_was_found_running_has_its_cgroup(masters):
     with Client(socket_of(masters)) as client:
         before = client.daemon("web")
         client.done("reload")
-        master.wait_line("reloaded")
+        master.wait_event("ReloadCompleted")
         web = client.daemon("web")
     assert (web["pid"], web["run"]) == (before["pid"], before["run"] + 1)
     assert web["leaf"] == before["leaf"]
@@ -289,7 +290,7 @@ def test_changed_daemon_restarts_with_old_identity_until_replaced(open_masters, 
         open_masters.write(sleeper("db") + web)  # root's, and without such a log
         client.done("reload")
         count = len(uids.read_text().split())
-        master.wait_line("web: .*was killed by SIGKILL")
+        master.wait_event("DaemonStopped", name="web", status=killed(signal.SIGKILL))
     found = uids.read_text().split()
     assert len(found) > count + 1, master.text
     assert set(found) == {str(NOBODY)}
@@ -332,7 +333,7 @@ def test_idle_master_imports_nothing_and_never_wakes(masters):
     master = masters.adopt(PatchedMaster(PRINT_IMPORTS, str(path), cwd=masters.directory))
     master.wait_ready()
     wait_asleep(master.pid)
-    assert not master.has_said("IMPORT _json")
+    assert not master.has_line("IMPORT _json")
     with Client(socket_of(masters)) as client:
         client.done("status")
         master.wait_output("IMPORT _json")
@@ -444,7 +445,7 @@ def test_jail_is_reloaded_and_shut_down_from_outside(masters, jailed):
         assert found["problems"]
         masters.write(text.replace("1000", "1001"))
         client.done("reload")
-        jailed.wait_line("reload")
+        jailed.wait_line(JAIL_RELOADING)
     jailed.wait_started("web")
     with Client(path) as client:
         assert client.daemon("web")["command"] == "/bin/sleep 1001"

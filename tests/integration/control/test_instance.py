@@ -19,6 +19,7 @@ from lowsuper.control import discovery
 from lowsuper.control import instance_lock as instance
 from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
+from tests.support.events import FILE_RECREATED, Event
 from tests.support.hostile_clients import mount
 from tests.support.masters import DEADLINE, NOBODY, needs_root, wait_gone
 from tests.support.polling import wait_until
@@ -94,7 +95,7 @@ def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
     assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == first.pid
     second = masters.launch(word.format("current/web.ini")).wait_ready()
     said = rf"\(pid {first.pid}\) was also started with \S+/current/web\.ini,"
-    assert second.has_said(rf"{said} which then resolved to \S+/one/web\.ini; stop it")
+    assert second.has_line(rf"{said} which then resolved to \S+/one/web\.ini; stop it")
     assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == second.pid
     assert first.stop() == 0
     assert second.stop() == 0
@@ -111,8 +112,8 @@ def test_only_one_concurrent_master_starts(masters):
 
 def is_refused(master) -> bool:
     """Wait until a master has either started or been refused."""
-    found = master.wait_line("already in use by another|ready: ")[0]
-    if found == "ready: ":
+    refusal = "already in use by another"
+    if master.wait_any(refusal, Event("StartupCompleted"))[0] != refusal:
         return False
     assert master.wait() == 125
     return True
@@ -173,7 +174,7 @@ def test_removed_socket_is_recreated(masters):
     path = Path(socket_of(masters))
     for _ in range(3):
         path.unlink()
-        master.wait_line("removed or replaced; recreated it")
+        master.wait_line(FILE_RECREATED)
         with Client(str(path)) as client:
             client.done("hello")
 
@@ -181,7 +182,7 @@ def test_removed_socket_is_recreated(masters):
 def test_removed_lock_is_recreated(masters):
     master = masters.start(SLEEP)
     (runtime(masters) / "test.lock").unlink()
-    master.wait_line("recreated it")
+    master.wait_line(FILE_RECREATED)
     second = masters.launch("test.ini")
     assert second.wait() == 125
     assert find(masters)["test"].pid == master.pid
@@ -192,7 +193,7 @@ def test_removed_directory_is_recreated(masters):
     other = runtime(masters).with_name("moved")
     runtime(masters).rename(other)
     (other / "test.sock").unlink()
-    master.wait_line("recreated it")
+    master.wait_line(FILE_RECREATED)
     with Client(socket_of(masters)) as client:
         client.done("hello")
     assert masters.launch("test.ini").wait() == 125
@@ -226,7 +227,7 @@ def test_full_runtime_directory_is_tolerated(masters, own_mounts):
             while True:
                 file.write(b"x" * 4096)
         master = masters.start(SLEEP)
-        assert not master.has_said("no control socket"), master.text
+        assert not master.has_line("no control socket"), master.text
         assert find(masters)["test"].pid == master.pid
         second = masters.launch("test.ini")
         assert second.wait() == 125
@@ -256,7 +257,7 @@ def test_connections_survive_socket_recreation(masters):
     with Client(socket_of(masters)) as client:
         client.done("hello")
         Path(socket_of(masters)).unlink()
-        master.wait_line("recreated it")
+        master.wait_line(FILE_RECREATED)
         client.done("status")
 
 
@@ -382,7 +383,7 @@ def test_name_stays_over_a_reload(masters):
     master = masters.start(SLEEP)
     masters.write("instance = other\n" + SLEEP)
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadCompleted")
     assert set(find(masters)) == {"test"}
     with Client(socket_of(masters)) as client:
         assert client.done("hello")["instance"]["name"] == "test"
@@ -429,7 +430,7 @@ def test_foreign_socket_is_not_removed(masters):
         other.listen()
         status = path.lstat()
         master = masters.start(f"control-socket = {path}\n" + SLEEP)
-        assert master.has_said("no control socket: .*another process is listening")
+        assert master.has_line("no control socket: .*another process is listening")
         assert master.stop() == 0
         assert path.lstat().st_ino == status.st_ino
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import wait_listening
+from tests.support.events import FILE_RECREATED, killed
 from tests.support.masters import DEADLINE, NOBODY, needs_root
 from tests.support.polling import wait_until
 from tests.support.terminals import read_until
@@ -409,7 +410,7 @@ def test_usr1_logs_restarts_and_last_exit(masters):
     master.signal(signal.SIGUSR1)
     master.wait_line(rf"a: up, pid {pid}, for .*; no restarts$")
     os.kill(pid, signal.SIGKILL)
-    master.wait_line("a: pid .* was killed")
+    master.wait_event("DaemonDied", name="a", status=killed(signal.SIGKILL))
     again = master.wait_started("a")
     master.signal(signal.SIGUSR1)
     master.wait_line(
@@ -444,7 +445,7 @@ def test_waiting_client_survives_socket_recreation(masters, tmp_path):
     made.sendall(b"GET / HTTP/1.0\r\n")
     wait_until(lambda: b"web" in ask(path))  # the first client has been accepted by then
     path.unlink()
-    master.wait_line("recreated it")
+    master.wait_line(FILE_RECREATED)
     made.sendall(b"\r\n")
     assert b"200 OK" in read_all(made)
 

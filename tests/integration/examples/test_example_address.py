@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from tests.integration.examples.test_examples import read_example
+from tests.support.events import BECAME_LORD
 from tests.support.masters import find_program, needs_root
 from tests.support.networks import Host
 from tests.support.polling import retry
@@ -77,9 +78,9 @@ def test_address_fails_over_when_its_node_stops(masters, switch):
             valor=f":9191 {100 - node} ",
         )
         nodes[node] = masters.begin(text, name=f"node{node}.ini", prefix=host.prefix)
-    nodes[1].wait_line("this node is now the lord")
+    nodes[1].wait_line(BECAME_LORD)
     assert ask(client) == "1"
     assert nodes[1].stop() == 0, nodes[1].text
-    nodes[2].wait_line("this node is now the lord")
+    nodes[2].wait_line(BECAME_LORD)
     assert ask(client) == "2"
     assert "10.0.0.9" not in hosts[1].run("ip", "address", "show", "dev", "eth0")

@@ -144,7 +144,7 @@ def test_gunicorn_restarts_without_downtime(open_masters):
     try:
         (directory / "app" / "restart").touch()
         new = master.wait_started("app")
-        master.wait_line(rf"lowsuper: app~1: pid {old} .*stop completed")
+        master.wait_event("DaemonStopped", name="app~1", pid=old)
         assert get(url) == str(new)
         (directory / "app" / "app.py").write_text("import no_such_module\n")
         with Client(socket_of(open_masters)) as client:
@@ -178,7 +178,7 @@ def test_tool_runs_only_while_in_use(open_masters):
     first = int(get(url))
     assert master.wait_started("tool") == first
     master.wait_line("tool: no connections for")
-    master.wait_line(f"tool: pid {first} ")
+    master.wait_event("DaemonStopped", name="tool", pid=first)
     assert int(get(url)) == master.wait_started("tool")
     with Client(socket_of(open_masters)) as client:
         client.done("start", "migrate")
@@ -223,7 +223,7 @@ def test_celery_runs_scheduled_tasks_and_flower_shows_them(open_masters):
         user=OWN_USER,
     )
     master = open_masters.begin(text)
-    master.wait_line("lowsuper: ready: ", 60)  # each needs seconds of CPU time to start
+    master.wait_event("StartupCompleted", within=60)  # each needs seconds of CPU time to start
     wait_file(directory / "ticked", 60)
     assert "Flower" in get(f"http://127.0.0.1:{port}/")
 
@@ -251,7 +251,7 @@ def test_node_service_restarts_after_failure(open_masters):
     with pytest.raises(OSError, match=r"closed|reset"):
         get(f"http://127.0.0.1:{port}/fail")
     master.wait_started("site")
-    master.wait_line(r"lowsuper: site: pid \d+ is ready")
+    master.wait_event("DaemonReady", name="site")
     assert get(f"http://127.0.0.1:{port}/") == "production a b"
     wait_text(directory / "site.log", "failed as asked")
 
@@ -284,8 +284,8 @@ def test_services_of_a_test_suite(open_masters):
     )
     master = open_masters.launch("run", str(path), "--timeout", "60", "--", "sh", "-c", tests)
     assert master.wait(60) == 5, master.text
-    assert master.has_said("^x$"), master.text
-    assert master.has_said("^PONG$")
+    assert master.has_line("^x$"), master.text
+    assert master.has_line("^PONG$")
     assert not data.exists()
 
 

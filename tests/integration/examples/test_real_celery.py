@@ -6,6 +6,7 @@ soon as it appears, so the client writes it elsewhere first.
 
 import itertools
 import os
+import signal
 import sys
 from signal import SIGTERM
 
@@ -78,7 +79,7 @@ def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery)
         put(result)
         wait_file(directory / "result.begun", 60)  # startup needs seconds of CPU time
     master.signal(SIGTERM)
-    master.wait_line("celery: stop: sending SIGTERM")
+    master.wait_event("DaemonStopping", name="celery", reason="stop", signal=signal.SIGTERM)
     hold.unlink()
     assert master.wait(60) == 0
     assert result.exists()

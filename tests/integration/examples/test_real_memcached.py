@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
     IS_ROOT,
@@ -118,7 +119,7 @@ def test_memcached_lives_and_dies_with_its_master(masters, memcached):
         # After a kill, a new instance starts with an empty cache.
         send(first, signal.SIGKILL)
         assert client.is_closed()
-    master.wait_line(rf"memcached: pid {first} was killed by SIGKILL \(9\) after")
+    master.wait_event("DaemonDied", name="memcached", pid=first, status=killed(signal.SIGKILL))
     second = master.wait_started("memcached")
     assert second != first
     with Client(address) as client:
@@ -128,7 +129,7 @@ def test_memcached_lives_and_dies_with_its_master(masters, memcached):
         # A reload destroys it.
         master.signal(signal.SIGHUP)
         assert client.is_closed()
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     third = master.pid_of("memcached")
     assert third not in (first, second)
     assert not is_alive(second)
@@ -160,9 +161,7 @@ def test_memcached_that_goes_to_the_background_gets_a_hint(open_masters, memcach
     """
     path = str(open_masters.directory / "memcached.sock")
     master = open_masters.begin(f"attach-daemon2 = cmd={memcached} -d -s {path},name=cache\n")
-    master.wait_line(
-        r"cache: pid \d+ exited with 0 after .* forked into the background.*smart-attach-daemon"
-    )
+    master.wait_event("DaemonInBackground", name="cache")
     with Client(path) as client:
         assert client.set("a", "1") == "STORED"
         assert master.stop() == 0
@@ -225,8 +224,8 @@ def test_smart_memcached_full_lifecycle(smart):
     kill_and_reap(pid)
     memory.forget()
     memory.work()
-    died = rf"memcached: pid {pid} (was killed by SIGKILL \(9\)|ended) after .*restarting"
-    master.wait_line(died)
+    status = any_of(signal.SIGKILL, None)
+    master.wait_event("DaemonDied", name="memcached", pid=pid, status=status, retry_delay=0)
     new = master.wait_started("memcached")
     assert new == read_pid(pidfile) != pid
     memory.work()
@@ -306,7 +305,9 @@ def test_notified_memcached_exits_on_stop_but_survives_a_killed_master(smart):
     memory.work()
     master = start_adopting(masters, text, "cache", pid)
     assert master.stop() == 0
-    assert master.has_said(rf"cache: stop: left running, pid {pid}, notified with SIGTERM \(15\)")
+    assert master.has_event(
+        "DaemonLeftRunning", name="cache", reason="stop", pid=pid, signal=signal.SIGTERM
+    )
     wait_gone(pid)
 
 

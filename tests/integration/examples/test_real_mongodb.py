@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.examples.test_real_memcached import connect
+from tests.support.events import Event
 from tests.support.masters import DAEMONS, ROOT, free_port, needs_root
 from tests.support.real_programs import (
     check_smart_lifecycle,
@@ -60,8 +61,8 @@ def test_two_servers_in_the_foreground(masters, mongod):
     )
     names = ["mongod", "mongod-2"]
     master = masters.begin(text)
-    started = master.wait_lines(*(rf"{name}: started, pid (\d+)" for name in names))
-    pids = [int(match[1]) for match in started]
+    started = master.wait_all(*(Event("DaemonStarted", name=name) for name in names))
+    pids = [int(match["pid"]) for match in started]
     assert pids == pids_of(directory)
     for port in ports:
         ping(port)
@@ -70,8 +71,8 @@ def test_two_servers_in_the_foreground(masters, mongod):
         ping(port)
 
     master = masters.begin(text)
-    found = master.wait_lines(*(rf"{name}: adopted, running .*, pid (\d+)" for name in names))
-    assert [int(match[1]) for match in found] == pids
+    found = master.wait_all(*(Event("DaemonAdopted", name=name) for name in names))
+    assert [int(match["pid"]) for match in found] == pids
     assert master.stop() == 0
     for port in ports:
         ping(port)
@@ -113,7 +114,7 @@ def test_server_shuts_down_cleanly_when_notified(masters, mongod):
     assert os.path.exists(pidfile)
 
     master, new = start_smart(masters, text, "db")
-    assert master.has_said(rf"db: the pidfile {pidfile} refers to pid {pid}, which is not running")
+    assert master.has_line(rf"db: the pidfile {pidfile} refers to pid {pid}, which is not running")
     ping(port)
     newest = replace_killed(master, "db", new)
     ping(port)

@@ -145,7 +145,7 @@ def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
     newest = site.upgrade(new)
     assert master.wait_moved("nginx") == newest
     site.work()
-    master.expect_silence("nginx: started,")
+    master.expect_no_event("DaemonStarted", name="nginx")
 
 
 @needs_root

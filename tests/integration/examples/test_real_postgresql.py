@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from tests.support.events import exited
 from tests.support.masters import (
     find_program,
     is_alive,
@@ -158,7 +159,7 @@ def test_postgresql_notifies_when_it_takes_queries(open_masters, cluster):
     text = f"[daemon:db]\ncommand = {cluster.command}\nuid = postgres\nstop-signal = INT\n"
     master = open_masters.begin(text + "ready = notify\nstart-timeout = 20s\n")
     pid = master.wait_started("db")
-    master.wait_line(f"db: pid {pid} is ready after ")
+    master.wait_event("DaemonReady", name="db", pid=pid)
     assert cluster.query("select 1") == "1"
     assert master.stop() == 0
 
@@ -200,11 +201,15 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
     cluster.work()
     # At a reload it reads its settings again.
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"db: reload: left running, pid {pid}, notified with SIGHUP \(1\)")
+    master.wait_event(
+        "DaemonLeftRunning", name="db", reason="reload", pid=pid, signal=signal.SIGHUP
+    )
     cluster.wait_log("received SIGHUP, reloading configuration files")
     cluster.work()
     assert master.stop() == 0
-    assert master.has_said(rf"db: stop: left running, pid {pid}, notified with SIGINT \(2\)")
+    assert master.has_event(
+        "DaemonLeftRunning", name="db", reason="stop", pid=pid, signal=signal.SIGINT
+    )
     # The master did not wait for the shutdown.
     cluster.wait_log("received fast shutdown request")
     cluster.wait_log("database system is shut down")
@@ -222,7 +227,7 @@ def test_shut_down_postgresql_is_started_again(open_masters, cluster):
     master, pid = start_smart(open_masters, text, "db")
     cluster.work()
     send(pid, signal.SIGINT)
-    master.wait_line(rf"db: pid {pid} exited with 0 after")
+    master.wait_event("DaemonDied", name="db", pid=pid, status=exited(0))
     new = master.wait_started("db")
     assert new == read_pid(cluster.pidfile) != pid
     cluster.work()

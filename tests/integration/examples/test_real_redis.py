@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.integration.examples.test_real_memcached import connect
+from tests.support.events import exited
 from tests.support.masters import find_program, is_alive, needs_root, send, status_of
 from tests.support.real_programs import check_smart_lifecycle
 
@@ -68,7 +69,7 @@ def test_redis_lives_and_dies_with_its_master(masters, redis):
         assert client.ask("SET", "colour", "blue") == "+OK"
         master.signal(signal.SIGHUP)
         assert client.is_closed()
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     third = master.pid_of("redis-server")
     assert not is_alive(second)
     with Client(path) as client:
@@ -77,7 +78,7 @@ def test_redis_lives_and_dies_with_its_master(masters, redis):
         assert client.is_closed()
     assert not is_alive(third)
     # The redis log confirms a graceful shutdown.
-    assert master.has_said("ready to exit, bye bye")
+    assert master.has_line("ready to exit, bye bye")
 
 
 def test_redis_dies_with_a_killed_master(masters, redis):
@@ -99,7 +100,7 @@ def test_redis_with_keys_in_a_section(masters, redis):
         assert client.ask("PING") == "+PONG"
         client.ask("SHUTDOWN", "NOSAVE")
     assert master.wait() == 0
-    assert master.has_said("store: pid .* exited with 0 .*is a control daemon")
+    assert master.has_event("DaemonDied", name="store", status=exited(0), control=True)
 
 
 @needs_root

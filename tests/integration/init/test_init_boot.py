@@ -15,6 +15,7 @@ from lowsuper.init import channel, steps
 from lowsuper.init.boot import parse_hostname
 from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
+from tests.support.events import exited
 from tests.support.machines import Machine
 from tests.support.masters import needs_root, wait_text
 
@@ -99,9 +100,11 @@ def test_shutdown_stops_plain_and_smart_daemons_and_notifies_init(start):
     )
     machine.wait_ready()
     machine.say(channel.SHUTDOWN, REBOOT, 20_000)
-    machine.wait_line("plain: pid .*stop completed")
-    machine.wait_line("smart: pid .*stop completed")
-    machine.wait_line(r"shutdown \(lowsuper-init: reboot\): stopping 0 daemons$")
+    machine.wait_event("DaemonStopped", name="plain")
+    machine.wait_event("DaemonStopped", name="smart")
+    machine.wait_event(
+        "ShutdownStarted", reason="shutdown (lowsuper-init: reboot)", count=0, smart=0
+    )
     assert machine.hear(channel.DOWN) == (REBOOT, 0)
     assert machine.wait() == 0
 
@@ -162,7 +165,7 @@ def test_section_machine_is_done_before_the_first_daemon(start, tmp_path):
         env={"TEST_LINK": "eth0"},
     )
     machine.wait_output("looked at disks")
-    machine.wait_line("exit 4.*: exited with 4")
+    machine.wait_event("HookFailed", text=re.compile(".*exit 4.*"), status=exited(4))
     machine.wait_line("boot: nosuchprogram -a: execute nosuchprogram: No such file or directory")
     machine.wait_line("mount /nowhere: mount /nowhere: No such device")
     machine.wait_output("and then the hooks")

@@ -63,7 +63,7 @@ def test_failed_mount_is_reported_and_refuses_writes(start):
     assert "mount:/data" in ctl(machine, "status")
     assert not is_writable(machine)
     machine.run("mount", "-t", "tmpfs", "none", "/data")
-    machine.wait_line("mount:/data/tmp: mounted")
+    machine.wait_event("DeviceStateChanged", device="mount:/data/tmp", state="mounted")
     assert is_writable(machine)
 
 

@@ -158,7 +158,11 @@ def test_command_cannot_have_more_than_the_process_that_it_joins(masters):
         "attach-daemon2 = name=a,cmd=sleep 1000,ns_pid=true,caps=kill,no_new_privs=true,"
         "seccomp=default"
     )
-    pid = master.wait_started("a") if not master.has_said("a: started") else master.pid_of("a")
+    pid = (
+        master.wait_started("a")
+        if not master.has_event("DaemonStarted", name="a")
+        else master.pid_of("a")
+    )
     (inner,) = children_of(pid) or [pid]
     assert int(status_of(inner)["CapBnd"], 16) == 1 << 5
     shown = enter(inner, "grep", "-E", "Cap|NoNew", "/proc/self/status").stdout

@@ -12,6 +12,7 @@ import pytest
 import lowsuper
 from tests.support.control import Client
 from tests.support.descriptors import read_idle_fds
+from tests.support.events import JAIL_RELOADING
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
@@ -163,7 +164,7 @@ def test_limited_daemon_has_its_own_cgroup(masters, jail, tmp_path, extra):
         assert not (fd / ("../" * 20)).samefile("/")
 
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP")
+    master.wait_line(JAIL_RELOADING)
     master.wait_ready()
     if extra:
         assert master.stop() == 0

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import JAIL_RECREATING
 from tests.support.jails import find_jail_init, make_root, read_mounts
 from tests.support.masters import DEADLINE, ROOT, need, needs_root
 from tests.support.polling import attempts
@@ -214,7 +215,7 @@ def test_master_exit_terminates_sessions_and_their_children(master, connect, end
 def test_reload_closes_sessions_and_accepts_new_logins(master, connect, port):
     session = connect()
     master.signal(signal.SIGHUP)
-    master.wait_line("stopping the jail to recreate it")
+    master.wait_line(JAIL_RECREATING)
     session.client.wait(DEADLINE)
     master.wait_ready()
     wait_listening(port)

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from tests.support.events import JAIL_RELOADING
 from tests.support.jails import make_root, read_mounts
 from tests.support.masters import needs_root, wait_text
 
@@ -77,7 +78,7 @@ def test_hook_actions_run_in_the_jail(masters, root):
 def test_failed_hook_action_in_the_jail_is_explained(masters, root, deed, said):
     master = masters.begin(f"namespace = {root}\nhook-as-root = {deed}\n{ONE}")
     assert master.wait() == 1
-    assert master.has_said(f"hook-as-root: {deed}: {said}.*; giving up")
+    assert master.has_line(f"hook-as-root: {deed}: {said}.*; giving up")
 
 
 def test_touch_hook_watches_in_the_jail(masters, root):
@@ -93,7 +94,7 @@ def test_touch_hook_watches_in_the_jail(masters, root):
 def test_blocked_hook_action_dies_with_the_jail(masters, root):
     os.mkfifo(root / "fifo")
     master = masters.begin(f"namespace = {root}\nhook-as-root = write:/fifo x\n{ONE}")
-    master.wait_line("hook-as-root: ")
+    master.wait_event("HookStarted", option="hook-as-root")
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
     assert not master.family()
@@ -105,7 +106,7 @@ def test_directory_of_a_hook_outside_is_left_with_the_jail(masters, root):
         f"namespace = {root}\nhook-pre-jail = cd:sub\nexec-pre-jail = echo in $PWD\n{ONE}"
     )
     master.signal(signal.SIGHUP)
-    master.wait_lines("reloading", "ready|started")
+    master.wait_all(JAIL_RELOADING, "ready|started")
     assert master.text.count(f"in {masters.directory}/sub\n") == 2
     assert master.stop() == 0
 

@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.effort import times
+from tests.support.events import JAIL_DIED, JAIL_RECREATING
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
 
@@ -73,11 +74,11 @@ def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay)
     assert host.read() == before
     assert "passwd" in master.lines
     master.signal(signal.SIGHUP)
-    master.wait_line("stopping the jail to recreate it")
+    master.wait_line(JAIL_RECREATING)
     master.wait_ready()
     assert host.read() == before
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line("jail died")
+    master.wait_line(JAIL_DIED)
     assert host.read() == before
     master.wait_ready()
     assert master.stop() == 0

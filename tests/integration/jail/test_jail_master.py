@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.descriptors import read_idle_fds
+from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED
 from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
 from tests.support.masters import children_of, needs_root, wait_gone
 from tests.support.polling import wait_until
@@ -177,7 +178,7 @@ def test_stop_signal_stops(masters, root, number):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     master.signal(number)
     assert master.wait() == 0
-    master.wait_line(f"{number.name}: stopping 1 daemon")
+    master.wait_event("ShutdownStarted", reason=number.name, count=1)
 
 
 def test_second_stop_kills(masters, root):
@@ -185,7 +186,7 @@ def test_second_stop_kills(masters, root):
     master = masters.start(jail(root, f"attach-daemon2 = cmd={stubborn},stop_timeout=60s"))
     master.wait_output("^up$")
     master.signal(signal.SIGTERM)
-    master.wait_line("stopping 1 daemon")
+    master.wait_event("ShutdownStarted", count=1)
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
 
@@ -208,7 +209,7 @@ def test_reload_makes_a_new_jail_from_the_new_file(masters, root):
     first = find_jail_init(master)
     masters.write(text.replace("testns", "other") + "exec-as-root = hostname\n")
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP: reloading")
+    master.wait_line(JAIL_RELOADING)
     master.wait_output("^other$")
     master.wait_ready()
     assert find_jail_init(master) != first
@@ -231,7 +232,7 @@ def test_reload_of_a_bad_file_changes_nothing(masters, root, bad, reason):
     masters.write(text + bad)
     master.signal(signal.SIGHUP)
     master.wait_line(reason)
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert find_jail_init(master) == first
     assert master.stop() == 0
 
@@ -241,7 +242,7 @@ def test_reload_cannot_leave_the_jail(masters, root):
     masters.write("attach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)
     master.wait_line("cannot add or remove a jail")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert master.stop() == 0
 
 
@@ -250,15 +251,15 @@ def test_reload_cannot_make_a_jail(masters, root):
     masters.write(jail(root, "attach-daemon = sleep 1000"))
     master.signal(signal.SIGHUP)
     master.wait_line("cannot add or remove a jail")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert master.stop() == 0
 
 
 def test_hangup_of_process_1_in_the_jail_reloads(masters, root):
     once = "test -e /tmp/told || { touch /tmp/told; kill -HUP 1; }"
     master = masters.begin(jail(root, f"attach-daemon = sh -c '{once}; exec sleep 1000'"))
-    master.wait_line("SIGHUP in the jail: reloading")
-    master.wait_line("stopping the jail to recreate it")
+    master.wait_line("SIGHUP in the jail" + JAIL_RELOADING)
+    master.wait_line(JAIL_RECREATING)
     master.wait_ready()
     assert master.stop() == 0
 
@@ -268,7 +269,7 @@ def test_stop_during_a_reload_stops(masters, root):
     master = masters.start(jail(root, slow))
     master.wait_output("^up$")
     master.signal(signal.SIGHUP)
-    master.wait_line("stopping 1 daemon")
+    master.wait_event("ShutdownStarted", count=1)
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
     master.wait_line("SIGKILL")
@@ -310,7 +311,9 @@ def test_daemon_with_a_pidfile_in_the_jail_gets_its_own_signal(masters, root):
     master.signal(signal.SIGTERM)
     master.wait_output("^told$")
     assert master.wait() == 0
-    assert master.has_said(r"db: stop: sending SIGINT \(2\)"), master.text
+    assert master.has_event("DaemonStopping", name="db", reason="stop", signal=signal.SIGINT), (
+        master.text
+    )
     assert "left running" not in master.text
 
 
@@ -363,7 +366,7 @@ def test_touch_reload_is_a_file_outside(masters, root, tmp_path):
     touched.touch()
     master = masters.start(jail(root, f"touch-reload = {touched}", "attach-daemon = sleep 1000"))
     os.utime(touched, (1, 1))
-    master.wait_line("touch-reload .*: reloading")
+    master.wait_line("touch-reload .*" + JAIL_RELOADING)
     master.wait_ready()
     assert master.stop() == 0
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import JAIL_RELOADING
 from tests.support.jails import RECORD, PatchedMaster, make_root
 from tests.support.masters import children_of, needs_root, wait_gone
 
@@ -294,7 +295,7 @@ def test_reload_may_change_the_jail_mode(masters, root):
     master = masters.start(text_of(f"chroot = {root}", SLEEP))
     masters.write(text_of("unshare = net", SLEEP))
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP: reloading")
+    master.wait_line(JAIL_RELOADING)
     master.wait_ready()
     inner = find_inner(master)
     assert os.readlink(f"/proc/{inner}/root") == "/"
@@ -304,9 +305,9 @@ def test_reload_may_change_the_jail_mode(masters, root):
 
 def test_daemons_have_cgroups_where_they_are_seen(masters):
     master = masters.start(text_of("unshare = net", SLEEP))
-    if master.has_said("one shim process per daemon"):
+    if master.has_line("one shim process per daemon"):
         pytest.skip("needs: cgroup v2")
-    assert master.has_said(r"sleep: started, pid \d+$")
+    assert master.has_event("DaemonStarted", name="sleep", uid=0, gid=0, domain_type="cgroup")
     assert master.stop() == 0
 
 
@@ -321,7 +322,7 @@ def test_smart_daemon_survives_where_there_is_no_pid_namespace(masters):
     master = masters.start(text_of("unshare = net", "kill-domain = shim", smart))
     pid = master.pid_of("sleep")
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP: reloading")
+    master.wait_line(JAIL_RELOADING)
     assert master.wait_found("sleep") == pid
     assert master.stop() == 0
     assert Path(f"/proc/{pid}").exists()

@@ -13,6 +13,7 @@ import sys
 
 import pytest
 
+from tests.support.events import JAIL_DIED
 from tests.support.jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
 from tests.support.masters import DEADLINE, needs_root, send, wait_gone
 from tests.support.networks import Host, links_of
@@ -191,11 +192,11 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         for number in range(4):
             if number % 2:
                 send(find_jail_init(master), signal.SIGKILL)  # recreated after a delay of 1 s
-                master.wait_line("jail died")
+                master.wait_line(JAIL_DIED)
                 master.signal(signal.SIGHUP)
             else:
                 master.signal(signal.SIGHUP)
-            master.wait_line("sleep: started, pid")
+            master.wait_event("DaemonStarted", name="sleep")
             assert host.links() - before == names
         assert master.stop() == 0
         assert host.links() == before
@@ -268,7 +269,7 @@ def test_stale_link_of_a_killed_master_is_replaced(masters, host, root):
         wait_gone(first)
         assert name in host.links()
         again = masters.start(text, prefix=host.prefix)
-        assert again.has_said(f"eth0: removed stale link {name} ")
+        assert again.has_line(f"eth0: removed stale link {name} ")
         host.busybox("ping", "-c", "1", "-W", "5", "10.9.0.2")
         assert again.stop() == 0
     finally:
@@ -325,7 +326,7 @@ def test_hung_helper_is_killed_and_its_links_are_removed(masters, host, root, ha
     master = tamper(masters, host, hang, 5_000_000_000, jail(root, ON_BRIDGE, DAEMON))
     master.wait_line("jail: namespace-net-link: the link helper timed out after 5 s")
     assert master.wait() == 125
-    assert master.has_said("HANGS")
+    assert master.has_line("HANGS")
     assert host.links() == before
 
 

@@ -15,6 +15,7 @@ import pytest
 from lowsuper.client import Client, ClientError
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.linux import mount
+from tests.support.events import Event
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
@@ -182,7 +183,7 @@ def test_pasta_is_restarted_and_never_outlives_its_jail(site):
 
 def test_lower_udp_port_works_or_is_refused(site):
     master = site.begin("5300:54/udp")
-    if master.wait_line("ready: |(port 5300)")[1]:
+    if master.wait_any(Event("StartupCompleted"), "port 5300")[0] == "port 5300":
         assert master.wait() == 125
     else:
         server = site.listen(find_jail_init(master), "", 54, UDP)

@@ -61,7 +61,7 @@ def test_logs_readiness_and_policies(masters, root, way):
             "attach-daemon2 = name=h,cmd=sh -c 'echo h; exec sleep 1000',log=null",
         ],
     )
-    master.wait_lines(" d: .*", " e: .*", " g: .*")
+    master.wait_all(" d: .*", " e: .*", " g: .*")
     master.signal(signal.SIGUSR1)
     master.wait_line(" a: .*")
     for words in (
@@ -69,7 +69,7 @@ def test_logs_readiness_and_policies(masters, root, way):
         ("signal", "USR1", "b"), ("stop", "b"), ("start", "b"), ("apply",),
     ):  # fmt: skip
         ask(masters, *words)
-    master.wait_line(" a: restart: ")
+    master.wait_event("DaemonStopping", name="a", reason="restart")
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")
 

@@ -148,7 +148,7 @@ def test_unjailed_master_shares_its_namespaces(masters, path):
     assert names >= {namespace_of("self", kind) for kind in ("mnt", "pid", "net")}
     masters.write(text_of(SLEEP))
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert not path.exists()
     assert master.stop() == 0
 

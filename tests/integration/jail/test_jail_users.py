@@ -16,6 +16,7 @@ from lowsuper.check.users import check_idmapped_mount
 from lowsuper.core.base.errors import KernelError
 from lowsuper.jail import ids, users
 from lowsuper.linux import mount
+from tests.support.events import JAIL_RECREATING
 from tests.support.jails import find_jail_init, make_root, own_mounts
 from tests.support.masters import RUNTIME, children_of, needs_root, wait_gone
 
@@ -70,7 +71,7 @@ def test_jail_root_is_unprivileged_on_the_host(masters, root):
     assert count == 65536
     assert base >= ids.FIRST
     assert read_uids(first) == {base}
-    assert master.has_said(rf"UIDs 0 to 65535 map to host UIDs {base} to {base + 65535}")
+    assert master.has_line(rf"UIDs 0 to 65535 map to host UIDs {base} to {base + 65535}")
     env = {**os.environ, RUNTIME: f"{masters.directory}/.run"}
     tree = subprocess.run(
         [*master.program, "tree"], check=True, capture_output=True, text=True, env=env
@@ -134,7 +135,7 @@ def test_ids_are_the_same_at_every_start_and_no_other_jails(masters, root):
     master = masters.start(text)
     found = read_ids(find_jail_init(master))
     master.signal(signal.SIGHUP)
-    master.wait_line("stopping the jail to recreate it")
+    master.wait_line(JAIL_RECREATING)
     master.wait_ready()
     assert read_ids(find_jail_init(master)) == found
     other = masters.begin(jail(root, users=f"{found[0] + found[1] - 1}:2"), name="other.ini")
@@ -206,7 +207,7 @@ def test_low_port_of_the_host_is_had_by_listen(masters, root):
     master.wait_output("^1$")
     master.wait_output(r"00000000:0050 00000000:0000 0A ")
     master.signal(signal.SIGHUP)
-    master.wait_line("stopping the jail to recreate it")
+    master.wait_line(JAIL_RECREATING)
     master.wait_ready()
     master.wait_output(r"00000000:0050 00000000:0000 0A ")
     masters.write(jail(root, f"attach-daemon2 = {daemon}", "attach-daemon2 = cmd=true,listen=:81"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import BECAME_LORD, exited
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
 from tests.support.masters import (
     RUNTIME,
@@ -81,12 +83,16 @@ def test_lord_that_is_killed_is_followed(legion):
 def test_isolated_lord_stops_its_daemon_before_another_starts(legion):
     begin(legion)
     legion.wire.isolate(1)
-    legion.nodes[1].wait_line("legion l: too few nodes are reachable: stopping 1 daemon")
+    legion.nodes[1].wait_event(
+        "LeadershipLost", legion="l", reason="too few nodes are reachable", count=1
+    )
     expect_takeover(legion, 1)
     assert legion.lord() == 2
     legion.wire.heal()
     # The new node has the higher valor, so the current lord steps down gracefully.
-    legion.nodes[2].wait_line("has a higher valor: stopping 1 daemon")
+    legion.nodes[2].wait_event(
+        "LeadershipLost", count=1, reason=re.compile(".* has a higher valor")
+    )
     expect_takeover(legion, 2)
     assert legion.lord() == 1
 
@@ -191,7 +197,9 @@ def test_smart_daemon_is_ended_when_its_node_comes_back(legion):
     pid = begin(legion, smart=True, tolerance=30)
     legion.nodes[1].kill()
     node = legion.start(1, valor=30, smart=True, tolerance=30)
-    node.wait_line("this node is not the lord of legion l.*SIGTERM")
+    node.wait_event(
+        "DaemonStopping", reason=re.compile(".*not the lord of legion l.*"), signal=signal.SIGTERM
+    )
     wait_gone(pid)
     legion.journal.check()
 
@@ -200,7 +208,7 @@ def test_reload_starts_the_daemon_again_on_the_lord_only(legion):
     begin(legion)
     for node in legion.nodes.values():
         node.signal(signal.SIGHUP)
-        node.wait_line("reloaded in")
+        node.wait_event("ReloadCompleted")
     legion.journal.wait(2)
     assert legion.lord() == 1
     legion.journal.check()
@@ -212,9 +220,9 @@ def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
     text = legion.configure(1, valor=30, words="end=INT", before="env ")
     legion.masters.write(text, "node1.ini")
     legion.nodes[1].signal(signal.SIGHUP)
-    legion.nodes[1].wait_line("reloaded in")
+    legion.nodes[1].wait_event("ReloadCompleted")
     legion.journal.wait(2)
-    assert legion.nodes[1].has_said("env: started")
+    assert legion.nodes[1].has_event("DaemonStarted", name="env")
     legion.journal.check()
 
 
@@ -223,7 +231,7 @@ def test_reload_with_another_quorum_makes_a_new_agent(legion):
     before = legion.agent_of(1)
     legion.masters.write(legion.configure(1, valor=30, quorum=3), "node1.ini")
     legion.nodes[1].signal(signal.SIGHUP)
-    legion.nodes[1].wait_line("the legion configuration changed: stopping 1 daemon")
+    legion.nodes[1].wait_event("LeadershipLost", reason="the legion configuration changed", count=1)
     legion.journal.wait(2, TAKEOVER)
     wait_gone(before)
     legion.journal.check()
@@ -232,8 +240,10 @@ def test_reload_with_another_quorum_makes_a_new_agent(legion):
 def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     begin(legion, quorum=0)
     legion.wire.isolate(1)
-    legion.nodes[2].wait_line("this node is now the lord")
-    legion.nodes[2].wait_line(rf"{DAEMON}: pid .* exited with 9")  # `sole.py` detected a duplicate
+    legion.nodes[2].wait_line(BECAME_LORD)
+    legion.nodes[2].wait_event(
+        "DaemonDied", name=DAEMON, status=exited(9)
+    )  # `sole.py` detected a duplicate
     assert legion.journal.pids
 
 
@@ -253,7 +263,7 @@ def test_hook_that_hangs_does_not_cost_leadership(legion):
     more = "legion-lord = l exec:sleep 1000"
     for number in legion.wire.places:
         legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
-    legion.nodes[1].wait_line("this node is now the lord")
+    legion.nodes[1].wait_line(BECAME_LORD)
     assert not legion.journal.pids
     assert legion.nodes[1].stop() == 0
     expect_takeover(legion, 0)

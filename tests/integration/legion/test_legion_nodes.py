@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import BECAME_LORD
 from tests.support.legion_faults import start_etcd
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, Legion
 from tests.support.masters import needs_root, send, wait_gone
@@ -107,7 +108,7 @@ def test_leadership_survives_a_lord_hook_longer_than_the_tolerance(legion):
     more = f"legion-lord = l exec:cat {go_on}"
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
-    legion.nodes[1].wait_line("this node is now the lord")
+    legion.nodes[1].wait_line(BECAME_LORD)
     legion.pass_time(TOLERANCE + 2 * FREQ)
     assert not legion.journal.pids
     Path(go_on).write_text("")
@@ -130,7 +131,7 @@ def begin_with_etcd(legion, servers, **options):
     urls = ",".join(server.url for server in servers.values())
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, etcd=urls, **options)
-    legion.nodes[1].wait_line("this node is now the lord", 60)
+    legion.nodes[1].wait_line(BECAME_LORD, 60)
     # The first node to start may briefly have been the lord.
     end = time.monotonic() + 60
     while not set(legion.journal.pids[-1:]) & set(legion.nodes[1].family()):

@@ -125,9 +125,9 @@ def test_hooks_of_both(legion):
     one = legion.start(1, valor=30, more=hooks)
     two = legion.start_uwsgi(2, valor=20, more=hooks)
     legion.journal.wait(1, 30)
-    one.wait_lines("HOOK setup", "HOOK join", "HOOK lord", "HOOK node-joined")
+    one.wait_all("HOOK setup", "HOOK join", "HOOK lord", "HOOK node-joined")
     assert one.stop() == 0
     for event in ("HOOK unlord", "HOOK death"):
-        assert one.has_said(event), one.text
+        assert one.has_line(event), one.text
     for event in ("setup", "join", "node-joined"):
-        assert two.has_said(f"HOOK {event}"), two.text
+        assert two.has_line(f"HOOK {event}"), two.text

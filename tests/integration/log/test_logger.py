@@ -286,5 +286,5 @@ def test_touch_rotates_and_uwsgi_names_are_kept(masters, tmp_path, done):
 def test_log_that_is_unavailable_fails_the_start(masters, tmp_path):
     text = writer("web", 0, 1, log=f"{tmp_path}/no/web.log", log_maxsize="1M")
     master = start(masters, text)
-    assert master.has_said(r"web: log .*/no/web.log: No such file or directory; retrying")
+    assert master.has_line(r"web: log .*/no/web.log: No such file or directory; retrying")
     assert master.stop() == 0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.support.events import exited, killed
 from tests.support.masters import RUNTIME, replace_file, send, wait_gone
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
@@ -43,17 +45,17 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     send(db, signal.SIGKILL)
     master.wait_started("db")
     send(app, signal.SIGKILL)
-    master.wait_line("app: pid .* was killed by SIGKILL")
+    master.wait_event("DaemonDied", name="app", status=killed(signal.SIGKILL))
     wait_until(lambda: "waiting for db" in shell.pipe("status").stdout, "it waits", 20, master)
     assert "waiting" in shell.pipe("status", "app").stdout
     assert "starts when db is ready" in shell.pipe("why", "app").stdout
     up.touch()
-    master.wait_line("db: pid .* is ready")
+    master.wait_event("DaemonReady", name="db")
     master.wait_started("app")
 
     # A daemon stopped along with a required dependency starts again with it.
     assert shell.pipe("stop", "db").returncode == 0
-    master.wait_line("app: not starting until required daemon db is ready")
+    master.wait_event("DependencyUnavailable", name="app", dependency="db", started=False)
     assert "waiting for db" in shell.pipe("status", "app").stdout
     assert shell.pipe("start", "db").returncode == 0
     master.wait_started("app")
@@ -62,7 +64,12 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     assert shell.pipe("wait", "--all").returncode == 0
     for name in ("release", "settings"):
         (masters.directory / name).touch()
-    master.wait_line("db: touch .*/(release|settings): sending SIGTERM")
+    master.wait_event(
+        "DaemonStopping",
+        name="db",
+        reason=re.compile("touch .*/(release|settings)"),
+        signal=signal.SIGTERM,
+    )
     master.wait_started("db")
     master.wait_started("app")
     assert shell.pipe("wait", "--all").returncode == 0
@@ -75,7 +82,7 @@ def test_apply_fixes_unready_daemon_and_waits(masters, shell):
     master.wait_started("web")
     masters.write(text + "test.ini\n")
     assert shell.pipe("apply", "--timeout", "15").returncode == 0
-    master.wait_line("ready: 1 daemon up")
+    master.wait_event("StartupCompleted", count=1, failed=0)
     assert shell.pipe("is-ready", "web").returncode == 0
     masters.write(text + "never\n")
     done = shell.pipe("apply", "--timeout", "0.5")
@@ -94,7 +101,7 @@ def test_restart_of_unready_daemon(masters, shell):
     old = master.wait_started("web")
     assert shell.pipe("restart", "--timeout", "0.5", "web").returncode == 124
     wait_gone(old)
-    master.wait_line(rf"web: started, pid (?!{old}\b)")
+    master.wait_event("DaemonStarted", name="web", pid=re.compile(rf"(?!{old}\b)\d+"))
 
 
 def test_reload_reports_restart_count(masters, shell):
@@ -122,18 +129,18 @@ def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
         processes = 4
         """
     )
-    assert master.has_said("exec-as-user-atexit=kill.*: this hook also runs on every reload")
+    assert master.has_line("exec-as-user-atexit=kill.*: this hook also runs on every reload")
     old = master.pid_of("sh")
     master.signal(signal.SIGHUP)
     wait_gone(old)
-    master.wait_line(rf"sh: started, pid (?!{old}\b)")
+    master.wait_event("DaemonStarted", name="sh", pid=re.compile(rf"(?!{old}\b)\d+"))
 
 
 def test_start_waits_for_daemon_launched_by_another_service(masters):
     masters.allow_survivors()
     # The launcher exits with 0 and leaves no process: another program starts the daemon.
     master = masters.begin("attach-daemon2 = name=web,pidfile={T}/w.pid,freq=20,cmd=sleep 0\n")
-    master.wait_line("web: pid .* exited with 0; .* waiting up to .* s in case another service")
+    master.wait_event("WaitingForPidfile", name="web", status=exited(0), has_processes=False)
     with subprocess.Popen(["sleep", "1000"]) as other:
         try:
             replace_file(masters.directory / "w.pid", f"{other.pid}\n")

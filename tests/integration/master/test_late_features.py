@@ -72,11 +72,11 @@ def add_features(masters, master, options, tmp, visible_tmp):
     masters.write(text).chmod(0o644)
     done = ask(masters, "apply", "--no-block")
     assert done.returncode == 0, done.stderr
-    master.wait_lines(*(f" {name}: .*{word}" for name, (_, word) in FEATURES.items()))
+    master.wait_all(*(f" {name}: .*{word}" for name, (_, word) in FEATURES.items()))
     (job,) = json.loads(ask(masters, "status", "--json", "at").stdout)["daemons"]
     assert job["next_run"] is not None
     assert ask(masters, "stop", "pidfile").returncode == 0
-    assert not master.has_said("first: stop")
+    assert not master.has_line("first: stop")
     assert master.stop() == 0
     master.expect_silence("ASKED FOR|internal error|No module named")
 

@@ -13,6 +13,7 @@ import pytest
 from lowsuper.linux import loop as loops
 from lowsuper.linux.loop import HANGUP, READ, EventLoop
 from tests.support.control import Client, socket_of
+from tests.support.events import killed
 from tests.support.masters import DEADLINE, RUNTIME, SUPPORT, Master, needs_root
 
 
@@ -215,9 +216,9 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
         master.wait_started("d0")
         client.done("signal", "*", signal="KILL")
         for _ in range(count):
-            master.wait_line("was killed by SIGKILL", timeout=60)
+            master.wait_event("DaemonDied", status=killed(signal.SIGKILL), within=60)
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded in", timeout=60)
+    master.wait_event("ReloadCompleted", within=60)
     assert master.stop(60) == 0
     turns = [json.loads(line) for line in report.read_text().splitlines()]
     assert len(turns) > 10

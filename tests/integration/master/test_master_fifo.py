@@ -58,7 +58,7 @@ def test_q_stops(masters, fifo):
     master = start(masters)
     write(fifo, b"q")
     assert master.wait() == 0
-    assert master.has_said("master-fifo q: stopping 1 daemon")
+    assert master.has_event("ShutdownStarted", reason="master-fifo q", count=1)
 
 
 def test_capital_q_kills(masters, fifo):
@@ -68,7 +68,7 @@ def test_capital_q_kills(masters, fifo):
     master.wait_output("settled")
     write(fifo, b"Q")
     assert master.wait() == 0
-    assert master.has_said("sending SIGKILL to all")
+    assert master.has_line("sending SIGKILL to all")
 
 
 @pytest.mark.parametrize(("byte", "words"), [(b"r", ""), (b"R", " without a graceful stop")])
@@ -76,8 +76,8 @@ def test_r_reloads(masters, fifo, byte, words):
     master = start(masters)
     old = master.pid_of("one")
     write(fifo, byte)
-    master.wait_line(rf"master-fifo {byte.decode()}: reloading{words};")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadStarted", reason=f"master-fifo {byte.decode()}", brutal=bool(words))
+    master.wait_event("ReloadCompleted")
     assert master.pid_of("one") != old
     assert master.stop() == 0
 
@@ -129,7 +129,7 @@ def test_capital_p_writes_the_pidfile_again(masters, fifo):
 def test_p_is_ignored_in_words(masters, fifo):
     master = start(masters)
     write(fifo, b"p")
-    master.wait_line("master-fifo p: ignored, there are no workers to pause")
+    master.wait_event("RequestIgnored", request="master-fifo p")
     assert master.stop() == 0
 
 
@@ -137,7 +137,7 @@ def test_several_commands_in_one_write_are_all_obeyed(masters, fifo):
     master = start(masters)
     write(fifo, b"sps")
     master.wait_line("one: up")
-    master.wait_line("master-fifo p: ignored")
+    master.wait_event("RequestIgnored", request="master-fifo p")
     master.wait_line("one: up")
     assert master.stop() == 0
 
@@ -182,7 +182,7 @@ def test_file_in_its_place_is_not_removed(masters, fifo):
     fifo.write_text("precious")
     master = masters.begin("master-fifo = {T}/fifo0\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 125
-    assert master.has_said(rf"master-fifo {fifo}: File exists; the file is not a FIFO; remove it")
+    assert master.has_line(rf"master-fifo {fifo}: File exists; the file is not a FIFO; remove it")
     assert fifo.read_text() == "precious"
 
 
@@ -202,7 +202,7 @@ def test_start_that_is_refused_leaves_no_pipe(masters, fifo):
         master = masters.begin(f"{text}attach-daemon = sleep 1000\n")
         master.wait_line("stats .* Address already in use")
         assert master.wait() == 125
-    assert not master.has_said("(internal|unexpected) error")
+    assert not master.has_line("(internal|unexpected) error")
     assert not fifo.exists()
 
 
@@ -210,6 +210,6 @@ def test_reload_switches_to_new_fifo(masters, fifo):
     master = start(masters)
     masters.write("master-fifo = {T}/other\nattach-daemon2 = cmd=sleep 1000,name=one\n")
     write(fifo, b"r")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     write_when_open(masters.directory / "other", b"q")
     assert master.wait() == 0

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from tests.support.events import RELOAD_REFUSED
 from tests.support.masters import is_alive, name_of, send, wait_file, wait_gone, wait_text
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -59,7 +60,7 @@ def test_vacuum_removes_the_pidfiles(masters):
 
 def test_unwritable_pidfile_is_reported(masters):
     master = masters.start("pidfile = {T}/no/such/pid\n" + ONE)
-    assert master.has_said(r"pidfile .*/no/such/pid: No such file or directory")
+    assert master.has_line(r"pidfile .*/no/such/pid: No such file or directory")
     assert is_alive(master.pid_of("one"))
     assert master.stop() == 0
 
@@ -68,7 +69,7 @@ def test_reload_keeps_the_pidfile(masters):
     path = masters.directory / "pid"
     master = masters.start(f"pidfile = {path}\n" + ONE)
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert path.read_text() == f"{master.pid}\n"
     assert master.stop() == 0
 
@@ -103,7 +104,7 @@ def test_log_file_is_appended_to(masters):
 def test_log_open_failure_is_reported(masters):
     master = masters.begin("logto = {T}/no/such/log\n" + ONE)
     assert master.wait() == 125
-    assert master.has_said(r"logto .*/no/such/log: No such file or directory")
+    assert master.has_line(r"logto .*/no/such/log: No such file or directory")
 
 
 def test_reload_takes_another_log_file(masters):
@@ -145,7 +146,7 @@ def test_reload_with_a_log_file_that_cannot_be_opened_changes_nothing(masters):
     masters.write("logto = {T}/no/such/log\n" + ONE)
     master.signal(signal.SIGHUP)
     master.wait_line(r"logto .*/no/such/log: No such file or directory")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert is_alive(old)
     assert master.stop() == 0
 
@@ -206,7 +207,7 @@ def test_background_master_reloads_and_dies_like_any_other(masters):
 def test_bad_configuration_is_reported_before_daemonizing(masters, key):
     caller = masters.begin(f"{key} = {{T}}/log\nattach-daemon2 = cmd=sleep 9,stopsignal=NOPE")
     assert caller.wait() == 78
-    assert caller.has_said("stopsignal=NOPE")
+    assert caller.has_line("stopsignal=NOPE")
     assert not (masters.directory / "log").exists()
 
 
@@ -214,7 +215,7 @@ def test_failure_in_the_background_is_the_callers_status(masters):
     log = masters.directory / "log"
     caller = masters.begin(f"daemonize2 = {log}\nexec-asap = exit 3\n" + ONE)
     assert caller.wait() == 125
-    assert caller.has_said(f"exited during startup; see {log}")
+    assert caller.has_line(f"exited during startup; see {log}")
     assert "exec-asap: exit 3: exited with 3; giving up" in log.read_text()
     caller.wait_family_gone()
 
@@ -266,4 +267,4 @@ def test_file_may_be_named_by_the_environment_only(masters):
     assert master.stop() == 0
     master = masters.launch()
     assert master.wait() == 2
-    assert master.has_said("^usage: lowsuper")
+    assert master.has_line("^usage: lowsuper")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import exited, killed
 from tests.support.masters import (
     children_of,
     is_alive,
@@ -85,7 +86,7 @@ def test_failed_action_is_fatal_and_logged(masters, deed, said):
     where = str(masters.directory)
     (line,) = [line for line in master.lines if "giving up" in line]
     assert line.startswith(f"lowsuper: hook-as-root: {deed}: {said}".replace("{T}", where))
-    master.expect_silence("one: started")
+    master.expect_no_event("DaemonStarted", name="one")
 
 
 def test_failed_atexit_action_is_not_fatal(masters):
@@ -93,20 +94,22 @@ def test_failed_atexit_action_is_not_fatal(masters):
         "hook-as-user-atexit = unlink:{T}/no\nhook-as-user-atexit = create:{T}/yes\n" + ONE
     )
     assert master.stop() == 0
-    assert master.has_said("hook-as-user-atexit: unlink:.*/no: No such file or directory$")
+    assert master.has_line("hook-as-user-atexit: unlink:.*/no: No such file or directory$")
     assert (masters.directory / "yes").exists()
 
 
 def test_failed_safeexec_is_logged_and_not_fatal(masters):
     master = masters.start("hook-as-root = safeexec:exit 3\n" + ONE)
-    assert master.has_said("hook-as-root: safeexec:exit 3: exited with 3$")
+    assert master.has_event(
+        "HookFailed", option="hook-as-root", text="safeexec:exit 3", status=exited(3), fatal=False
+    )
     assert master.stop() == 0
 
 
 def test_fifo_without_reader_is_not_an_error(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.start("hook-as-root = writefifo:{T}/fifo x\n" + ONE)
-    assert master.has_said("/fifo has no reader; nothing was written")
+    assert master.has_line("/fifo has no reader; nothing was written")
     assert master.stop() == 0
 
 
@@ -130,10 +133,10 @@ def test_blocking_action_does_not_block_master(masters):
     (masters.directory / "touched").touch()
     master = masters.start("hook-touch = {T}/touched write:{T}/fifo x\n" + ONE)
     (masters.directory / "touched").touch()
-    master.wait_line("hook-touch: ")
+    master.wait_event("HookStarted", option="hook-touch")
     (one,) = [pid for pid in [master.pid_of("one")] if is_alive(pid)]
     send(one, signal.SIGKILL)
-    master.wait_line("one: .*was killed by SIGKILL")
+    master.wait_event("DaemonDied", name="one", status=killed(signal.SIGKILL))
     assert master.wait_started("one") != one
     assert master.stop() == 0
     assert not master.family()
@@ -142,15 +145,15 @@ def test_blocking_action_does_not_block_master(masters):
 def test_stop_kills_blocking_action(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n" + ONE)
-    master.wait_line("hook-as-root: ")
+    master.wait_event("HookStarted", option="hook-as-root")
     assert master.stop() == 0
-    master.expect_silence("one: started")
+    master.expect_no_event("DaemonStarted", name="one")
 
 
 def test_action_dies_with_killed_master(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n")
-    master.wait_line("hook-as-root: ")
+    master.wait_event("HookStarted", option="hook-as-root")
     while not children_of(master.pid):
         pass
     master.kill()
@@ -160,7 +163,7 @@ def test_action_dies_with_killed_master(masters):
 def test_action_inherits_no_descriptors(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n" + ONE)
-    master.wait_line("hook-as-root: ")
+    master.wait_event("HookStarted", option="hook-as-root")
     while not (children := children_of(master.pid)):
         pass
     place = Path(f"/proc/{children[0]}/fd")
@@ -213,7 +216,7 @@ def test_variables_of_the_user_last_over_a_reload_and_a_hook_can_change_them(ope
     master.wait_output("^/var/www www-data other$")
     master.signal(signal.SIGHUP)
     master.wait_output("^/var/www www-data other$")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 
@@ -227,7 +230,7 @@ def test_missing_directory_is_not_fatal(masters):
     (masters.directory / "old").rmdir()
     master.signal(signal.SIGHUP)
     master.wait_line("chdir .*/old: No such file or directory")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 
@@ -242,7 +245,7 @@ def test_directory_is_changed_for_later_hooks_and_daemons(masters):
     master.wait_output(f"^daemon {sub}$")
     master.signal(signal.SIGHUP)  # the hook changes to the same directory once more
     master.wait_output(f"^daemon {sub}$")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 
@@ -251,7 +254,7 @@ def test_directory_is_changed_for_later_hooks_and_daemons(masters):
 def test_exit_action_aborts_startup(masters, phase, code):
     master = masters.begin(f"hook-{phase} = exit:{code}\nexec-{phase} = echo no\n{ONE}")
     assert master.wait() == code
-    master.expect_silence("one: started")
+    master.expect_no_event("DaemonStarted", name="one")
     assert "no" not in master.lines
 
 
@@ -265,7 +268,7 @@ def test_post_jail_hook_without_a_jail_does_not_run(masters):
     master = masters.start(
         "exec-post-jail = touch {T}/outside\nexec-in-jail = touch {T}/inside\n" + ONE
     )
-    assert master.has_said("exec-post-jail=.*no effect without a jail")
+    assert master.has_line("exec-post-jail=.*no effect without a jail")
     assert not (masters.directory / "outside").exists()
     assert (masters.directory / "inside").exists()
     assert master.stop() == 0
@@ -283,11 +286,11 @@ def test_touched_file_runs_its_hooks_once_for_each_change(masters):
     assert not (masters.directory / "log").exists()
     path.touch()
     wait_text(masters.directory / "log", "hook\n")
-    master.wait_line("touch-exec: .*exited with 3$")
+    master.wait_event("HookFailed", option="touch-exec", status=exited(3), fatal=False)
     assert (masters.directory / "log").read_text() == "hook\n"
     path.unlink()
     wait_text(masters.directory / "log", "hook\nhook\n")
-    master.wait_line("touch-exec: .*exited with 3$")
+    master.wait_event("HookFailed", option="touch-exec", status=exited(3), fatal=False)
     assert is_alive(master.pid_of("one"))
     assert master.stop() == 0
 
@@ -297,7 +300,7 @@ def test_touched_file_is_another_after_a_reload(masters):
     master = masters.start(first + ONE)
     masters.write("hook-touch = {T}/second appendn:{T}/log second\n" + ONE)
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     (masters.directory / "first").touch()
     (masters.directory / "second").touch()
     wait_text(masters.directory / "log", "second\n")
@@ -311,15 +314,15 @@ def test_touch_hook_that_runs_may_see_a_reload(masters):
     path.touch()
     master = masters.start("touch-exec = {T}/touched cat {T}/fifo\n" + ONE)
     path.touch()
-    master.wait_line("touch-exec: ")
+    master.wait_event("HookStarted", option="touch-exec")
     masters.write(ONE)
     before = master.pid_of("one")
     master.signal(signal.SIGHUP)
-    master.wait_line("reloading")
+    master.wait_event("ReloadStarted")
     assert master.wait_started("one") != before
     (masters.directory / "fifo").write_text("end of it\n")
     master.wait_output("end of it")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 
@@ -355,7 +358,7 @@ def test_mounts_are_made_and_unmounted(masters):
     assert "file" in master.lines
     assert master.stop() == 0
     assert str(place) not in (place / "after").read_text()
-    assert not master.has_said("umount.*: umount")
+    assert not master.has_line("umount.*: umount")
 
 
 @needs_root
@@ -382,7 +385,7 @@ def test_mount_that_fails_half_way_leaves_nothing(masters):
         prefix=PRIVATE_MOUNTS,
     )
     assert master.wait() == 1
-    assert master.has_said("mount .*/a: Invalid argument; giving up")
+    assert master.has_line("mount .*/a: Invalid argument; giving up")
     assert str(masters.directory) not in (masters.directory / "after").read_text()
 
 
@@ -423,7 +426,7 @@ def test_child_that_a_hook_leaves_running_lives_on(masters):
         + " </dev/null >/dev/null 2>&1 &\n"
         + ONE
     )
-    assert master.has_said("exec-as-root: .*: left background processes")
+    assert master.has_line("exec-as-root: .*: left background processes")
     pid = int(wait_text(pid_file, r"(\d+)\n")[1])
     assert master.stop() == 0
     assert is_alive(pid)

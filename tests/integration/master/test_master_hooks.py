@@ -1,9 +1,11 @@
 """Hook order, environment and failure handling."""
 
+import re
 import signal
 
 import pytest
 
+from tests.support.events import exited, killed
 from tests.support.masters import is_alive, needs_root
 
 PHASES = ("asap", "pre-jail", "in-jail", "as-root", "as-user")
@@ -43,7 +45,9 @@ def test_atexit_hooks_run_when_nothing_of_the_daemons_is_left(masters):
     master.wait_output("settled")
     (masters.directory / "pid").write_text(str(master.pid_of("one")))
     assert master.stop() == 0
-    assert master.has_said(r"exec-as-user-atexit: .*: exited with 1$")
+    assert master.has_event(
+        "HookFailed", option="exec-as-user-atexit", status=exited(1), fatal=False
+    )
 
 
 @pytest.mark.parametrize("phase", PHASES)
@@ -53,28 +57,40 @@ def test_failing_hook_is_fatal_and_named(masters, phase):
         "exec-as-user-atexit = touch {T}/atexit"
     )
     assert master.wait() == 1
-    assert master.has_said(rf"exec-{phase}: exit 42: exited with 42; giving up")
-    master.expect_silence("one: started")
+    assert master.has_event(
+        "HookFailed", option=f"exec-{phase}", text="exit 42", status=exited(42), fatal=True
+    )
+    master.expect_no_event("DaemonStarted", name="one")
     assert (masters.directory / "atexit").exists()
 
 
 def test_hook_killed_by_a_signal_is_named(masters):
     master = masters.begin("exec-asap = kill -KILL $$")
     assert master.wait() == 1
-    assert master.has_said(r"exec-asap: kill -KILL \$\$: was killed by SIGKILL \(9\); giving up")
+    assert master.has_event(
+        "HookFailed",
+        option="exec-asap",
+        text=re.compile(r"kill -KILL \$\$"),
+        status=killed(signal.SIGKILL),
+        fatal=True,
+    )
 
 
 def test_hook_that_cannot_be_run_is_named(masters):
     master = masters.begin("exec-asap = /nonexistent/hook --now")
     assert master.wait() == 1
-    assert master.has_said("/nonexistent/hook: No such file or directory")
-    assert master.has_said("exec-asap: /nonexistent/hook --now: could not be started; giving up")
+    assert master.has_line("/nonexistent/hook: No such file or directory")
+    assert master.has_event(
+        "HookFailed", option="exec-asap", text="/nonexistent/hook --now", status=-1, fatal=True
+    )
 
 
 def test_failing_atexit_hook_is_named_and_changes_nothing(masters):
     master = masters.start("exec-as-user-atexit = exit 9\nattach-daemon2 = cmd=sleep 99,name=one")
     assert master.stop() == 0
-    assert master.has_said("exec-as-user-atexit: exit 9: exited with 9")
+    assert master.has_event(
+        "HookFailed", option="exec-as-user-atexit", text="exit 9", status=exited(9), fatal=False
+    )
 
 
 def test_failing_hook_of_a_reload_stops_the_master(masters):
@@ -84,15 +100,15 @@ def test_failing_hook_of_a_reload_stops_the_master(masters):
     (masters.directory / "bad").touch()
     master.signal(signal.SIGHUP)
     assert master.wait() == 1
-    assert master.has_said("exec-as-root: .*: exited with 1; giving up")
+    assert master.has_event("HookFailed", option="exec-as-root", status=exited(1), fatal=True)
     assert not master.family()
 
 
 def test_stop_during_a_hook_kills_it(masters):
     master = masters.begin("exec-asap = sleep 1000\nattach-daemon2 = cmd=sleep 1000,name=one")
-    master.wait_line("exec-asap: sleep 1000")
+    master.wait_event("HookStarted", option="exec-asap", text="sleep 1000")
     assert master.stop() == 0
-    master.expect_silence("one: started")
+    master.expect_no_event("DaemonStarted", name="one")
 
 
 def test_children_of_a_killed_hook_do_not_stay(masters):
@@ -104,7 +120,7 @@ def test_children_of_a_killed_hook_do_not_stay(masters):
 
 def test_hook_dies_with_a_killed_master(masters):
     master = masters.begin("exec-asap = sleep 999")
-    master.wait_line("exec-asap: sleep 999")
+    master.wait_event("HookStarted", option="exec-asap", text="sleep 999")
     master.kill()
     master.wait_family_gone()
 
@@ -153,7 +169,7 @@ def test_unprivileged_reload_skips_privileged_hooks(open_masters):
         "exec-as-user = echo user $(id -u) >> {T}/who\nattach-daemon2 = cmd=sleep 1000,name=one"
     )
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert (open_masters.directory / "who").read_text().split() == [
         *("root", "0"),
         *("user", "33"),

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from tests.support.events import GUARD_REPLACED, killed
 from tests.support.masters import (
     has_cgroups,
     is_alive,
@@ -39,7 +40,7 @@ def test_master_really_becomes_the_user(dropped):
         assert set(status["Groups"].split()) <= {"33"}
         for field in ("CapEff", "CapPrm", "CapInh", "CapAmb"):
             assert int(status[field], 16) == 0, field
-    assert master.has_said(r"one: started, pid \d+, uid 33, gid 33$")
+    assert master.has_event("DaemonStarted", name="one", uid=33, gid=33)
     assert master.stop() == 0
 
 
@@ -108,7 +109,7 @@ def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
     first = master.guard()
     assert status_of(first)["Uid"].split()[0] == "0"
     send(first, signal.SIGKILL)
-    master.wait_line("the guard was killed; starting another")
+    master.wait_line(GUARD_REPLACED)
     assert is_alive(master.guard())
     master.kill()
     master.wait_family_gone()
@@ -121,7 +122,7 @@ def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
 def test_daemon_of_the_dropped_user_restarts_after_a_crash(dropped):
     master = dropped("attach-daemon2 = cmd=sleep 1000,name=one")
     send(master.pid_of("one"), signal.SIGKILL)
-    master.wait_line("one: pid .* was killed by SIGKILL")
+    master.wait_event("DaemonDied", name="one", status=killed(signal.SIGKILL))
     master.wait_started("one")
     assert master.stop() == 0
 
@@ -140,7 +141,7 @@ def test_daemon_with_another_identity_is_a_configuration_error(open_masters):
         "uid = www-data\nattach-daemon2 = cmd=sleep 1000,name=one,uid=daemon"
     )
     assert master.wait() == 78
-    assert master.has_said(
+    assert master.has_line(
         r"test\.ini:3: error: one: uid=daemon: "
         "cannot switch user .*; "
         "set master-as-root = true"
@@ -169,7 +170,7 @@ def test_master_as_root_drops_only_the_daemons(open_masters):
 def test_user_by_number_without_an_entry_needs_a_group(open_masters):
     master = open_masters.begin("uid = 4242\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 78
-    assert master.has_said("uid=4242: .*no passwd entry.*set gid")
+    assert master.has_line("uid=4242: .*no passwd entry.*set gid")
     master = open_masters.start("uid = 4242\ngid = 4343\nattach-daemon2 = cmd=sleep 9,name=one")
     assert status_of(master.pid)["Uid"].split() == ["4242"] * 4
     assert status_of(master.pid)["Gid"].split() == ["4343"] * 4
@@ -200,7 +201,7 @@ def test_dropped_master_needs_no_file_that_only_root_can_read(open_masters):
     )
     for number in (signal.SIGUSR1, signal.SIGHUP):
         master.signal(number)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     master.expect_silence("Traceback|ModuleNotFound|PermissionError")
     assert os.getuid() == 0
     assert master.stop() == 0

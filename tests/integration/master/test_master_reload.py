@@ -1,9 +1,12 @@
 """A reload validates the configuration first and never runs a daemon twice at once."""
 
 import os
+import re
 import signal
 import socket
 
+from lowsuper.core.base.units import SECOND
+from tests.support.events import NONZERO, RELOAD_REFUSED
 from tests.support.masters import (
     free_port,
     is_alive,
@@ -22,8 +25,8 @@ TWO = "attach-daemon2 = cmd=sleep 1000,name=two\n"
 
 def reload(master):
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP: reloading")
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadStarted", reason="SIGHUP")
+    master.wait_event("ReloadCompleted")
 
 
 def test_reload_adds_a_daemon(masters):
@@ -32,7 +35,7 @@ def test_reload_adds_a_daemon(masters):
     reload(master)
     assert is_alive(master.pid_of("two"))
     assert master.stop() == 0
-    assert master.has_said("SIGTERM: stopping 2 daemons")
+    assert master.has_event("ShutdownStarted", reason="SIGTERM", count=2)
 
 
 def test_reload_removes_a_daemon(masters):
@@ -41,7 +44,7 @@ def test_reload_removes_a_daemon(masters):
     masters.write(ONE)
     reload(master)
     wait_gone(two)
-    wait_until(lambda: master.has_said("two: pid .*stop completed"), "it is told", 20)
+    wait_until(lambda: master.has_event("DaemonStopped", name="two"), "it is told", 20)
     master.signal(signal.SIGUSR1)
     master.wait_line("one: up")
     master.expect_silence("two: (up|down)")
@@ -91,7 +94,7 @@ def test_reload_rejects_invalid_file(masters):
     masters.write(ONE + "attach-daemon2 = cmd=sleep 1000,name=two,stopsignal=NOPE\n")
     master.signal(signal.SIGHUP)
     master.wait_line(r"test\.ini:3: error: two: stopsignal=NOPE: unknown signal")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     for name, pid in pids.items():
         assert is_alive(pid)
         assert master.pid_of(name) == pid
@@ -117,7 +120,7 @@ def test_reload_logs_only_new_warnings(masters):
     master = masters.start("nonsuch = 1\n" + ONE)
     masters.write(ONE + "nonsuch = 1\nattach-deamon = sleep 1\n")
     reload(master)
-    assert master.has_said(r"test\.ini:4: warning: attach-deamon=.* did you mean attach-daemon\?")
+    assert master.has_line(r"test\.ini:4: warning: attach-deamon=.* did you mean attach-daemon\?")
     assert master.text.count("nonsuch=1") == 1
     assert master.stop() == 0
 
@@ -129,7 +132,7 @@ def test_reload_of_a_missing_file_changes_nothing(masters):
     path.rename(masters.directory / "away.ini")
     master.signal(signal.SIGHUP)
     master.wait_line(r"test\.ini.*No such file")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
     assert master.pid_of("one") == pid
     assert is_alive(pid)
     assert master.stop() == 0
@@ -142,13 +145,13 @@ def test_reload_uses_reloadsignal_and_stop_the_stopsignal(masters):
     )
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"one: reload: sending SIGUSR2 \(12\) to pid")
+    master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGUSR2)
     master.wait_output("got SIGUSR2")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said(r"one: stop: sending SIGHUP \(1\) to pid")
-    assert master.has_said("got SIGHUP")
+    assert master.has_event("DaemonStopping", name="one", reason="stop", signal=signal.SIGHUP)
+    assert master.has_line("got SIGHUP")
 
 
 def test_reload_of_a_stubborn_daemon_kills_at_its_deadline(masters):
@@ -156,7 +159,7 @@ def test_reload_of_a_stubborn_daemon_kills_at_its_deadline(masters):
     master.wait_output("settled")
     old = master.pid_of("one")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"one: still running after \d+ ms; sending SIGKILL")
+    master.wait_event("DaemonKilled", name="one", waited=NONZERO)
     master.wait_started("one")
     assert not is_alive(old)
     assert master.stop() == 0
@@ -195,14 +198,14 @@ def test_reload_does_not_wait_for_a_slow_daemon_to_start_another(masters):
     master.wait_started("one")
     master.expect_silence("slow: pid")
     master.signal(signal.SIGTERM)
-    master.wait_line("stopping")
+    master.wait_event("ShutdownStarted")
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
 
 
 def test_reload_forgets_the_throttle(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
-    master.wait_line("one: .*retrying in 1 s")
+    master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
     masters.write(ONE)
     reload(master)
     assert is_alive(master.pid_of("one"))
@@ -240,8 +243,8 @@ def test_touch_reload_reloads_when_the_file_changes(masters):
     ):
         old = master.pid_of("one")
         change()
-        master.wait_line(rf"touch-reload {trigger}: reloading")
-        master.wait_line("reloaded")
+        master.wait_event("ReloadStarted", reason=f"touch-reload {trigger}")
+        master.wait_event("ReloadCompleted")
         assert master.pid_of("one") != old
     assert master.stop() == 0
 
@@ -252,18 +255,18 @@ def test_touch_reload_works_where_the_kernel_gives_no_more_watches(masters):
     prefix = ("unshare", "--user", "--map-root-user", "sh", "-c", f'{limit}; exec "$@"', "sh")
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE, prefix=prefix)
-    assert master.has_said("inotify limit reached")
+    assert master.has_line("inotify limit reached")
     replace_file(trigger, "made")
-    master.wait_line(rf"touch-reload {trigger}: reloading")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadStarted", reason=f"touch-reload {trigger}")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 
 def test_touch_reload_of_the_configuration_itself(masters):
     master = masters.start("touch-reload = %p\n" + ONE)
     masters.write("touch-reload = %p\n" + ONE + TWO)
-    master.wait_line("touch-reload .*: reloading")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadStarted", reason=re.compile("touch-reload .*"))
+    master.wait_event("ReloadCompleted")
     assert is_alive(master.pid_of("two"))
     assert master.stop() == 0
 

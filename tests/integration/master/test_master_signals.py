@@ -6,6 +6,8 @@ import time
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
+from tests.support.events import NONZERO, killed
 from tests.support.masters import is_alive, wait_gone
 
 TWO = """
@@ -16,11 +18,10 @@ attach-daemon2 = cmd=sleep 1000,name=two
 
 def test_start_logs_pid_and_nondefault_settings(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 1000,name=one\nkill-domain = shim")
-    line = master.wait_line(r"one: started, pid (\d+).*, kill domain (\w+)")
-    assert is_alive(int(line[1]))
+    line = master.wait_event("DaemonStarted", name="one", domain_type="shim")
+    assert is_alive(int(line["pid"]))
     assert line.string.startswith("lowsuper: one: ")
-    assert line[2] == "shim"
-    master.wait_line(r"ready: 1 daemon up after \d+ ms")
+    master.wait_event("StartupCompleted", count=1, failed=0)
 
 
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGQUIT"])
@@ -30,10 +31,17 @@ def test_stop_signal_exits_with_0(masters, name):
     master.signal(getattr(signal, name))
     assert master.wait() == 0
     assert not master.family()
-    master.wait_line(rf"{name}: stopping 2 daemons")
+    master.wait_event("ShutdownStarted", reason=name, count=2)
     for daemon, pid in zip(("two", "one"), reversed(pids), strict=True):
-        master.wait_line(rf"{daemon}: stop: sending SIGTERM \(15\) to pid {pid}, SIGKILL in 8 s")
-    assert master.has_said(r"one: pid \d+ was killed by SIGTERM \(15\), stop completed in \d+ ms")
+        master.wait_event(
+            "DaemonStopping",
+            name=daemon,
+            reason="stop",
+            signal=signal.SIGTERM,
+            pid=pid,
+            timeout=8 * SECOND,
+        )
+    assert master.has_event("DaemonStopped", name="one", status=killed(signal.SIGTERM))
     assert master.lines[-1] == "lowsuper: shutdown complete; exit status 0"
 
 
@@ -45,8 +53,8 @@ def test_hup_reloads_in_the_same_process(masters):
     master = masters.start(TWO)
     old = {name: master.pid_of(name) for name in ("one", "two")}
     master.signal(signal.SIGHUP)
-    master.wait_line("SIGHUP: reloading")
-    master.wait_line(r"reloaded in \d+ ms")
+    master.wait_event("ReloadStarted", reason="SIGHUP")
+    master.wait_event("ReloadCompleted")
     for name, pid in old.items():
         assert master.pid_of(name) != pid
         assert not is_alive(pid)
@@ -56,7 +64,7 @@ def test_hup_reloads_in_the_same_process(masters):
 
 def test_usr1_logs_daemon_states(masters):
     master = masters.start(TWO + "attach-daemon2 = cmd={D}/exits.sh 5,name=three")
-    master.wait_line("three: .* retrying")
+    master.wait_event("DaemonDied", name="three", retry_delay=NONZERO)
     master.signal(signal.SIGUSR1)
     master.wait_line(rf"one: up, pid {master.pid_of('one')}, for \d+")
     master.wait_line(rf"two: up, pid {master.pid_of('two')}, for \d+")
@@ -77,13 +85,15 @@ def test_second_signal_kills_at_once(masters, second):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=600")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)
-    master.wait_line("one: stop: sending SIGTERM .* SIGKILL in 10 min")
+    master.wait_event(
+        "DaemonStopping", name="one", reason="stop", signal=signal.SIGTERM, timeout=10 * 60 * SECOND
+    )
     start = time.monotonic()
     master.signal(second)
     assert master.wait() == 0
     assert time.monotonic() - start < 5
-    assert master.has_said(rf"{second.name} again: sending SIGKILL to all")
-    assert master.has_said(r"one: still running after .*; sending SIGKILL")
+    assert master.has_event("ShutdownForced", reason=second.name)
+    assert master.has_event("DaemonKilled", name="one", waited=NONZERO)
     assert not master.family()
 
 
@@ -94,12 +104,12 @@ def test_term_reloads_brutally_when_die_on_term_is_false(masters):
     master.wait_output("settled")
     old = master.pid_of("one")
     master.signal(signal.SIGTERM)
-    master.wait_line("SIGTERM with die-on-term = false: reloading without a graceful stop")
+    master.wait_event("ReloadStarted", reason="SIGTERM with die-on-term = false", brutal=True)
     assert master.wait_started("one") != old
     wait_gone(old)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     master.signal(signal.SIGINT)
-    master.wait_line("stopping")
+    master.wait_event("ShutdownStarted")
     master.signal(signal.SIGINT)
     assert master.wait() == 0
 
@@ -108,14 +118,14 @@ def test_exit_on_reload(masters):
     master = masters.start("exit-on-reload = true\n" + TWO)
     master.signal(signal.SIGHUP)
     assert master.wait() == 0
-    assert master.has_said("SIGHUP with exit-on-reload: stopping 2 daemons")
+    assert master.has_event("ShutdownStarted", reason="SIGHUP with exit-on-reload", count=2)
 
 
 def test_stop_during_reload_exits(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line("one: reload: sending SIGTERM")
+    master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGTERM)
     assert master.stop() == 0
     assert not master.family()
     assert len([line for line in master.lines if "one: started" in line]) == 1
@@ -125,9 +135,9 @@ def test_reload_while_stopping_is_refused_with_a_message(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)
-    master.wait_line("one: stop: sending SIGTERM")
+    master.wait_event("DaemonStopping", name="one", reason="stop", signal=signal.SIGTERM)
     master.signal(signal.SIGHUP)
-    master.wait_line(r"reload \(SIGHUP\): ignored, the master is shutting down")
+    master.wait_event("RequestIgnored", request="reload (SIGHUP)")
     assert master.wait() == 0
 
 
@@ -135,11 +145,11 @@ def test_reload_during_reload_is_queued(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line("one: reload: sending SIGTERM")
+    master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGTERM)
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
-    master.wait_line("deferred request: reloading")
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
+    master.wait_event("ReloadStarted", reason="asked for meanwhile")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 

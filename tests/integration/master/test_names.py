@@ -50,7 +50,7 @@ def test_moved_lines_do_not_affect_other_daemons(masters, shell):
     ):
         masters.write(text)
         master.signal(signal.SIGHUP)
-        master.wait_line("reloaded in")
+        master.wait_event("ReloadCompleted")
         wait_gone(x)
         x = master.pid_of("sleep-3")
         check()
@@ -103,7 +103,7 @@ def test_replacement_starts_after_predecessor_exits(masters, shell, way):
         assert shell.pipe("apply").stdout.splitlines() == ["+ new", "- old"]
     else:
         master.signal(signal.SIGHUP)
-        master.wait_line("reloaded in")
+        master.wait_event("ReloadCompleted")
     journal.wait(2)
     assert not is_alive(old)
     journal.check()

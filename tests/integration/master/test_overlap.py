@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import time
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import exited
 from tests.support.masters import is_alive, send
 from tests.support.polling import wait_until
 from tests.support.tracing import suspended
@@ -81,7 +83,9 @@ def test_no_request_is_lost_over_many_restarts(masters, web):
             with Client(socket_of(masters)) as client:
                 client.done("restart", "web")
             pids.append(master.wait_started("web"))
-            master.wait_line(rf"web~\d+: pid {pids[-2]} exited with 0")
+            master.wait_event(
+                "DaemonStopped", name=re.compile(r"web~\d+"), pid=pids[-2], status=exited(0)
+            )
         count, *seen = map(int, asking.communicate("")[0].split())
     assert asking.returncode == 0
     assert count > RESTARTS
@@ -113,7 +117,7 @@ def fail_to_replace(client, master, broken):
     pid = master.pid_of("web")
     broken.touch()
     client.done("restart", "web")
-    master.wait_line("web: pid .* exited with 3")
+    master.wait_event("DaemonDied", name="web", status=exited(3))
     return pid
 
 
@@ -126,7 +130,7 @@ def test_failed_new_instance_leaves_previous_running(masters, web):
     with Client(socket_of(masters)) as client:
         assert client.daemon("web~1")["pid"] == pid
         broken.unlink()
-        master.wait_line(rf"web~1: pid {pid} exited with 0")
+        master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
         client.wait("ready", "web")
         assert [each["name"] for each in client.done("status")["daemons"]] == ["web"]
     assert master.stop() == 0
@@ -137,7 +141,7 @@ def test_stop_includes_previous_instance(masters, web):
     with Client(socket_of(masters)) as client:
         pid = fail_to_replace(client, master, broken)
         client.done("stop", "web")
-        master.wait_line(rf"web~1: pid {pid} exited with 0")
+        master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
     assert master.stop() == 0
 
 
@@ -150,7 +154,7 @@ def test_requests_for_previous_instance_are_rejected(masters, web):
         reason = client.done("why", name="web~1")
         assert (reason["pid"], reason["uid"], reason["kill_domain"]) == (pid, 0, "cgroup")
         assert client.done("stop", "web*")["names"] == ["web"]
-        master.wait_line(rf"web~1: pid {pid} exited with 0")
+        master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
     assert master.stop() == 0
 
 
@@ -159,7 +163,7 @@ def test_reload_replaces_instance_without_downtime(masters, web):
     pid = master.pid_of("web")
     os.kill(master.pid, signal.SIGHUP)
     assert master.wait_started("web") != pid
-    master.wait_line(rf"web~1: pid {pid} exited with 0")
+    master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
     assert master.stop() == 0
 
 
@@ -204,7 +208,7 @@ def test_notifications_are_attributed_to_the_right_instance(masters, access):
         wait_until(lambda: client.daemon("web~1")["status_text"] == "still here", "nobody heard it")
         assert not client.daemon("web")["ready"]
         tell(2, "READY=1")
-        master.wait_line(rf"web~1: pid {pid} .*stop completed")
+        master.wait_event("DaemonStopped", name="web~1", pid=pid)
         assert client.daemon("web")["ready"]
     assert "rejected" not in master.text
     assert master.stop() == 0

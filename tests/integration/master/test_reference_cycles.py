@@ -14,6 +14,7 @@ import pytest
 
 from tests.support import cycles
 from tests.support.control import Client, socket_of, wait_listening
+from tests.support.events import Event
 from tests.support.masters import DEADLINE, RUNTIME, Master, free_port, wait_file, wait_text
 
 SLEEP = "command = sleep 1000\n"
@@ -31,7 +32,7 @@ class WatchedMaster:
 
         path, env = masters.write(self.text), {RUNTIME: f"{masters.directory}/.run"}
         self.master = masters.adopt(Watched(str(path), cwd=masters.directory, env=env))
-        self.master.wait_line("ready: |d: ")
+        self.master.wait_any(Event("StartupCompleted"), "d: ")
         wait_listening(self.socket)
 
     def ask(self, verb, *names, **fields):

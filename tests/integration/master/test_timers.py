@@ -9,6 +9,7 @@ import socket
 import time
 
 from tests.support.control import Client, socket_of
+from tests.support.events import exited, killed
 
 BEAT = "[daemon:beat]\nevery = 1s\ncommand = "
 
@@ -31,8 +32,8 @@ def test_uwsgi_cron_runs_in_the_minute_in_which_the_master_starts(masters):
     text = "[uwsgi]\nattach-daemon = sleep 1000\ncron = -1 -1 -1 -1 -1 echo tick; exit 3\n"
     master = masters.start(text)
     master.wait_output("^tick$")
-    master.wait_line("exited with 3")
-    master.expect_silence("marked as failed")
+    master.wait_event("DaemonDied", status=exited(3))
+    master.expect_no_event("DaemonFailed")
     assert master.stop() == 0
 
 
@@ -40,8 +41,8 @@ def test_active_run_skips_schedule_until_harakiri(masters):
     text = BEAT + "sleep 1000\nstart_timeout = 2500ms\n"
     master = masters.start(text)
     pid = master.wait_started("beat")
-    master.wait_line("beat: scheduled run skipped")
-    master.wait_line("beat: not ready after 2")
+    master.wait_event("ScheduledRunSkipped", name="beat")
+    master.wait_event("StartTimedOut", name="beat", waited=re.compile(r"2(\.\d)? s"))
     assert master.wait_started("beat") != pid
     assert master.stop() == 0
 
@@ -53,8 +54,10 @@ def test_overlap_allows_concurrent_runs(masters):
     first, second = master.wait_started("beat"), master.wait_started("beat")
     os.kill(second, 0)
     os.kill(first, signal.SIGUSR1)  # fails the run, which has been renamed by now
-    master.wait_line(f"beat~1: pid {first} was killed by SIGUSR1")
-    master.wait_line("beat~2: not ready after 3")  # the timeout was carried over
+    master.wait_event("DaemonDied", name="beat~1", pid=first, status=killed(signal.SIGUSR1))
+    master.wait_event(
+        "StartTimedOut", name="beat~2", waited=re.compile(r"3(\.\d)? s")
+    )  # the timeout was carried over
     with socket.socket(socket.AF_UNIX) as stats:
         stats.connect(f"{masters.directory}/m")
         stats.sendall(b"GET / HTTP/1.0\r\n\r\n")
@@ -72,7 +75,7 @@ def test_reload_restarts_active_run(masters):
     master = masters.start("[daemon:job]\nevery = 1h\ncommand = sleep 1000\n")
     pid = master.wait_started("job")
     os.kill(master.pid, signal.SIGHUP)
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadCompleted")
     assert master.wait_started("job") != pid
     assert master.stop() == 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 
@@ -67,7 +68,7 @@ def wait_failed(client: Client) -> None:
 def test_manual_adoption_overrides_a_refused_pidfile_and_persists(scene):
     master = scene.start()
     refused = rf"web: .* refers to pid {scene.pid} .*not trusted: .*but not .*/gone.py"
-    assert master.has_said(refused), master.text
+    assert master.has_line(refused), master.text
     with scene.client() as client:
         wait_failed(client)
         client.done("adopt", name="web", pid=scene.pid)
@@ -76,13 +77,16 @@ def test_manual_adoption_overrides_a_refused_pidfile_and_persists(scene):
         client.done("adopt", name="web", pid=scene.pid)  # already adopted
         code, message = client.refused("adopt", name="web", pid=os.getpid())
         assert (code, message) == ("not-possible", "web: up; run lowsuper stop web first")
-    master.wait_line(
-        rf"web: adopted, running for .*, pid {scene.pid},.* requested by uid {os.getuid()}"
+    master.wait_event(
+        "DaemonAdopted",
+        name="web",
+        pid=scene.pid,
+        reason=re.compile(f".*requested by uid {os.getuid()}.*"),
     )
     master.kill()
     master = scene.start()
     assert master.pid_of("web") == scene.pid
-    assert master.has_said(r"web: adopted, running .*: recorded by lowsuper$"), master.text
+    assert master.has_event("DaemonAdopted", name="web", reason="recorded by lowsuper"), master.text
     with scene.client() as client:
         client.done("stop", "web")
         wait_text(scene.record, "got SIGTERM")
@@ -108,7 +112,7 @@ def test_its_death_is_noticed(scene):
         scene.process.wait()
         (web,) = client.wait("exited", "web", past={"web": client.daemon("web")["run"] - 1})
         assert web["exit"]["pid"] == scene.pid
-    assert master.has_said(rf"requested by uid {os.getuid()}, though .* contains pid 1$")
+    assert master.has_line(rf"requested by uid {os.getuid()}, though .* contains pid 1$")
 
 
 def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):

@@ -225,7 +225,13 @@ def test_number_of_another_process(scene, victim):
     scene.put(f"{number}\n")
     scene.touch.write_text("now")
     first = scene.pid
-    scene.master.wait_line(rf"web: touch .*SIGTERM \(15\) to pid {first}\b")
+    scene.master.wait_event(
+        "DaemonStopping",
+        name="web",
+        reason=re.compile("touch .*"),
+        signal=signal.SIGTERM,
+        pid=first,
+    )
     scene.wait_new_web(first)
     assert f"{first} TERM {scene.master.pid}\n" in scene.journal.read_text()
 
@@ -247,7 +253,7 @@ def test_number_of_another_process(scene, victim):
     scene.start()
     assert scene.wait_new_web(third) != number
     if victim not in ("the-master", "the-guard", "a-plain-daemon"):
-        assert scene.master.has_said(rf"{refused}.*; starting"), scene.master.text
+        assert scene.master.has_line(rf"{refused}.*; starting"), scene.master.text
     assert plain != scene.master.pid_of("plain")
     assert scene.restart_plain() < AT_ONCE
     scene.check()
@@ -276,7 +282,9 @@ def test_process_of_another_user_that_runs_the_same_program(open_masters, tmp_pa
         )
         assert master.pid_of("cache") != victim.pid, master.text
         touch.write_text("now")
-        master.wait_line("cache: touch .*: sending SIGTERM")
+        master.wait_event(
+            "DaemonStopping", name="cache", reason=re.compile("touch .*"), signal=signal.SIGTERM
+        )
         master.wait_started("cache")
         assert victim.poll() is None
     finally:
@@ -365,7 +373,9 @@ def test_special_file_as_pidfile(scene, kind):
 
     # During startup, the daemon either cannot write its pidfile or overwrites the existing file.
     send(first, signal.SIGKILL)
-    scene.master.wait_line(rf"web: the pidfile \S+ {what}.*; starting")
+    scene.master.wait_event(
+        "PidfileProblem", name="web", detail=re.compile(rf"the pidfile \S+ {what}.*"), retry_delay=0
+    )
     assert scene.restart_plain() < AT_ONCE
 
     scene.clear()
@@ -391,7 +401,12 @@ def test_lease(scene):
         assert scene.restart_plain() < AT_ONCE
         first = scene.pid
         send(first, signal.SIGKILL)
-        scene.master.wait_line(r"web: the pidfile \S+ is busy .*; starting")
+        scene.master.wait_event(
+            "PidfileProblem",
+            name="web",
+            detail=re.compile(r"the pidfile \S+ is busy .*"),
+            retry_delay=0,
+        )
         assert scene.restart_plain() < AT_ONCE
         scene.clear()
     scene.wait_new_web(first)
@@ -458,7 +473,7 @@ def test_swaps_at_every_moment(scene):
             slowest = max(slowest, scene.restart_plain())
             if turn % 4 == 1:
                 scene.master.signal(signal.SIGHUP)
-                scene.master.wait_line("lowsuper: reloaded")
+                scene.master.wait_event("ReloadCompleted")
             elif turn % 4 == 3:
                 scene.master.kill()
                 scene.start()

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from tests.support.events import Event
 from tests.support.masters import DOMAIN_TYPES, domain_type_options, status_of
 from tests.support.smart_daemons import SELFD, SOLE
 
@@ -35,13 +36,13 @@ def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
         + f"{keys}\nattach-daemon2 = cmd={{D}}/daemonizes.sh,name=plain{keys}\n"
     )
     master = masters.begin(text)
-    master.wait_lines("plain: .* into the background", "lowsuper: ready: ")
+    master.wait_all(Event("DaemonInBackground"), Event("StartupCompleted"))
     master.wait_output("settled daemonizes")
     expect_rest(master)
     assert master.stop() == 0
     master = masters.start(text)
-    assert master.has_said("lowsuper: self: adopted, running")
-    assert master.has_said("lowsuper: fore: adopted, running")
+    assert master.has_event("DaemonAdopted", name="self")
+    assert master.has_event("DaemonAdopted", name="fore")
     master.wait_output("settled daemonizes")
     expect_rest(master)
     assert master.stop() == 0

@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import re
 import signal
 import time
 from pathlib import Path
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
 from tests.support.descriptors import read_idle_fds
+from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
     NOBODY,
@@ -112,14 +115,14 @@ def test_one_start_for_many_masters(masters, rung, kind):
     pid = master.pid_of("web")
     assert case.web.running() == {pid}
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"web: reload: left running, pid {pid}$")
+    master.wait_event("DaemonLeftRunning", name="web", reason="reload", pid=pid, signal=None)
     assert master.wait_found("web") == pid
     assert master.stop() == 0
-    assert master.has_said(rf"web: stop: left running, pid {pid}$")
+    assert master.has_event("DaemonLeftRunning", name="web", reason="stop", pid=pid, signal=None)
     for end in (Master.kill, Master.stop, Master.kill):
         master = case.start()
         assert master.pid_of("web") == pid
-        assert master.has_said(
+        assert master.has_line(
             rf"web: adopted, running for .*, pid {pid}(, uid \d+, gid \d+)?{named}: "
             r"recorded by lowsuper$"
         ), master.text
@@ -140,10 +143,10 @@ def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)  # we stand in for an init, which reaps
     # The master waits only briefly for the exit status, and logs a late one separately.
-    master.wait_line(rf"web: pid {pid} (?:was killed by SIGKILL \(9\)|ended) after ")
+    master.wait_event("DaemonDied", name="web", pid=pid, status=any_of(signal.SIGKILL, None))
     assert master.wait_started("web") != pid
     if kind != "smart2":
-        wait_until(lambda: master.has_said(rf"pid {pid} was killed by SIGKILL"), "no exit status")
+        wait_until(lambda: master.has_line(rf"pid {pid} was killed by SIGKILL"), "no exit status")
     case.wait_ups(2)
 
 
@@ -185,7 +188,9 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(masters, rung, kind):
         pid = master.pid_of("web")
         case.wait_ups(turn + 1)
         touch.write_text(str(turn))
-        master.wait_line(rf"web: touch {touch}: sending SIGTERM \(15\) to pid {pid}\b")
+        master.wait_event(
+            "DaemonStopping", name="web", reason=f"touch {touch}", signal=signal.SIGTERM, pid=pid
+        )
         assert master.wait_started("web") != pid
         assert not is_alive(pid)
     case.wait_ups(3)
@@ -314,11 +319,11 @@ def test_second_master_waits_and_takes_over(masters, rung, how):
     first = case.start()
     pid = first.pid_of("web")
     second = case.start(name="second.ini")
-    assert second.has_said(
-        rf"web: pidfile {case.pidfile} is managed by lowsuper with pid {first.pid} \(test\)"
+    assert second.has_event(
+        "PidfileInUse", name="web", holder=f"lowsuper with pid {first.pid} (test)"
     ), second.text
     second.signal(signal.SIGHUP)
-    second.wait_line("lowsuper: reloaded|lowsuper: reload")
+    second.wait_event("ReloadCompleted")
     first.stop() if how == "stop" else first.kill()
     assert second.wait_found("web") == pid
     assert case.ups() == 1
@@ -358,7 +363,8 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     case.web.mark = str(case.pidfile)
     master = masters.begin(case.config())
     for _ in range(2):
-        master.wait_line(rf"web: not ready after \S+ (ms|s): the pidfile {case.pidfile} {finding}")
+        line = master.wait_event("PidfileWaitFailed", name="web").string
+        assert re.search(f"the pidfile {case.pidfile} {finding}", line)
     # The current processes belong to one attempt, whose launcher may still be running.
     sessions = set()
     for pid in case.web.running():
@@ -375,7 +381,7 @@ def test_attempts_do_not_overlap(masters, rung):
     case.command = f"{SOLE} {case.journal} background end=TERM pidfile={case.directory}/other"
     master = masters.begin(case.config())
     for _ in range(3):
-        master.wait_line("web: not ready after")
+        master.wait_event("PidfileWaitFailed", name="web")
     master.stop()
     assert case.ups() >= 2
 
@@ -397,7 +403,7 @@ def test_pidfile_spoiled_under_a_live_daemon(masters, kind, text):
     if kind == "smart2":
         wait_until(lambda: case.web.named() == pid, "it is not written again", 10, master)
     else:
-        master.wait_line(rf"web: the pidfile .*, but pid {pid} is still running and supervised")
+        master.wait_event("PidfileMismatch", name="web", pid=pid)
     master.kill()
     master = case.start()
     assert master.pid_of("web") == pid
@@ -412,8 +418,8 @@ def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
     replace_file(case.pidfile, f"{pid}\n")
     kill_all([pid])
     master.signal(signal.SIGCONT)
-    master.wait_line(f"web: pid {pid} was killed by SIGKILL")
-    master.expect_silence("still running and supervised")
+    master.wait_event("DaemonDied", name="web", pid=pid, status=killed(signal.SIGKILL))
+    master.expect_no_event("PidfileMismatch")
 
 
 def test_smart2_pidfile(masters):
@@ -424,7 +430,9 @@ def test_smart2_pidfile(masters):
     assert case.pidfile.read_text() == f"{pid}\n"
     assert case.pidfile.stat().st_mode & 0o7777 == 0o644
     kill_all([pid])
-    master.wait_line(rf"web: pid {pid} was killed .* retrying in 1 s")
+    master.wait_event(
+        "DaemonDied", name="web", pid=pid, status=killed(signal.SIGKILL), retry_delay=SECOND
+    )
     assert not case.pidfile.exists()
     assert master.stop() == 0
 
@@ -439,8 +447,8 @@ def test_daemon_taken_out_of_the_file_runs_on(masters, rung):
     pid = master.pid_of("web")
     masters.write(domain_type_options(rung) + "attach-daemon = {D}/say_signals.py TERM\n")
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"web: reload: left running, pid {pid}$")
-    master.wait_line("lowsuper: reloaded")
+    master.wait_event("DaemonLeftRunning", name="web", reason="reload", pid=pid, signal=None)
+    master.wait_event("ReloadCompleted")
     assert is_alive(pid)
     masters.write(case.config())
     master.signal(signal.SIGHUP)
@@ -479,7 +487,7 @@ def test_plain_becomes_smart_and_plain_again(masters, rung):
     assert case.wait_one(master) == second
     masters.write(plain)
     master.signal(signal.SIGHUP)
-    master.wait_line("lowsuper: reloaded")
+    master.wait_event("ReloadCompleted")
     third = case.wait_one(master)
     assert case.web.running() == {third}
     case.ups()
@@ -496,11 +504,15 @@ def test_notifypid(masters, rung):
     master = case.start()
     pid = master.pid_of("web")
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"web: reload: left running, pid {pid}, notified with SIGUSR2 \(12\)")
+    master.wait_event(
+        "DaemonLeftRunning", name="web", reason="reload", pid=pid, signal=signal.SIGUSR2
+    )
     assert master.wait_found("web") == pid
     wait_text(case.journal, "USR2")
     assert master.stop() == 0
-    assert master.has_said(rf"web: stop: left running, pid {pid}, notified with SIGUSR1 \(10\)")
+    assert master.has_event(
+        "DaemonLeftRunning", name="web", reason="stop", pid=pid, signal=signal.SIGUSR1
+    )
     wait_text(case.journal, "USR1")
     words = [line.split()[1] for line in case.journal.read_text().splitlines()]
     assert words == ["up", "USR2", "USR1"]
@@ -606,7 +618,7 @@ def test_state_directory_removed_while_it_runs(masters):
     state.rmdir()
     kill_all([first])
     second = master.wait_started("web")
-    assert master.has_said("the state directory was removed")
+    assert master.has_line("the state directory was removed")
     assert case.wait_one(master) == second
     master.kill()
     master = case.start()
@@ -653,7 +665,7 @@ def test_master_in_another_cgroup_than_the_last(masters):
         first.kill()
         second = case.start()
         assert second.pid_of("web") == pid
-        assert second.has_said(rf"adopted, running for .*, pid {pid}: recorded by lowsuper")
+        assert second.has_event("DaemonAdopted", pid=pid, reason="recorded by lowsuper")
         touch.write_text("now")
         new = second.wait_started("web")
         assert f"/{place.name}/" not in Path(f"/proc/{new}/cgroup").read_text()
@@ -674,7 +686,7 @@ def test_another_instance_name(masters):
     first.stop()
     second = case.start("instance = after\n" + case.config())
     assert second.pid_of("web") == pid
-    assert second.has_said(rf"adopted, running for .*, pid {pid}: recorded by lowsuper")
+    assert second.has_event("DaemonAdopted", pid=pid, reason="recorded by lowsuper")
     kill_all([pid])
     assert second.wait_started("web") != pid
     second.stop()

@@ -75,7 +75,7 @@ def test_leftover_process_is_not_mistaken_for_the_daemon(masters, rung, way, chi
     master = start(masters, way, children, rung)
     master.wait_started("web")
     assert not any(map(is_alive, left))
-    assert master.has_said("web: .*stopping leftover processes")
+    assert master.has_line("web: .*stopping leftover processes")
 
 
 @pytest.mark.parametrize("children", ["1", "1 2"])

@@ -107,7 +107,7 @@ class Walk:
         master = self.live[place]
         if master is not None:
             master.signal(signal.SIGHUP)
-            master.wait_line("lowsuper: reloaded")
+            master.wait_event("ReloadCompleted")
 
     def restart(self, place: int) -> None:
         """Kill a master and start the next one at once; it may be killed before it is ready."""
@@ -231,15 +231,15 @@ class Walk:
     def check_whole(self) -> None:
         """Check the properties that apply to the walk as a whole."""
         for master in self.all:
-            assert not master.has_said(CLASH), master.text
-            assert not master.has_said("Traceback|Error"), master.text
+            assert not master.has_line(CLASH), master.text
+            assert not master.has_line("Traceback|Error"), master.text
         # If a master is killed before it records a start, the next master stops that instance.
         known = {
             pid
             for master in self.all
             for pid in re.findall(r"(?:started|adopted, running .*?), pid (\d+)", master.text)
         }
-        may_signal = any(master.has_said("not ready after") for master in self.all)
+        may_signal = any(master.has_line("not ready after") for master in self.all)
         for journal in self.journals:
             text = journal.read_text()
             assert "clash" not in text, text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -38,12 +39,10 @@ def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
     pid, blind = master.pid_of("web"), master.pid_of("blind")
     for each in (pid, blind):
         os.kill(each, signal.SIGSTOP)
-    words = (
-        f"failed 2 health checks in a row: http://127.0.0.1:{first}/: request timed out; stopping"
-    )
-    master.wait_line(rf"web: pid {pid} {words}")
+    detail = f"http://127.0.0.1:{first}/: request timed out"
+    master.wait_event("HealthCheckFailed", name="web", pid=pid, count=2, detail=detail)
     assert master.wait_started("web") != pid
-    master.wait_line(r"web: pid \d+ is ready")
+    master.wait_event("DaemonReady", name="web")
     with Client(socket_of(masters)) as client:
         assert client.daemon("web")["restarts"] == 1
         assert client.daemon("blind")["pid"] == blind
@@ -54,8 +53,8 @@ def test_answer_that_is_an_error_fails_and_is_named(masters):
     port = free_port()
     text = serve(port) + f"ready = tcp:{port}\nhealth = http://localhost:{port}/none\n"
     master = masters.start(text)
-    master.wait_line(
-        f"failed 2 health checks in a row: http://localhost:{port}/none: 404 File not found;"
+    master.wait_event(
+        "HealthCheckFailed", count=2, detail=f"http://localhost:{port}/none: 404 File not found"
     )
 
 
@@ -69,9 +68,7 @@ def test_failed_check_restarts_a_daemon_that_exits_with_0(masters):
     master = masters.start(text)
     pid, after = master.pid_of("web"), master.pid_of("next")
     flag.touch()
-    master.wait_line(
-        "web: pid .* failed 2 health checks in a row: sh: exited with 1: too sad; stopping"
-    )
+    master.wait_event("HealthCheckFailed", name="web", count=2, detail="sh: exited with 1: too sad")
     flag.unlink()
     assert master.wait_started("web") != pid
     assert Path(f"/proc/{after}").exists()
@@ -87,8 +84,12 @@ def test_checks_that_change_restart_nothing(masters):
     masters.write(head + "health_every = 500ms\nhealth_fails = 1\n")
     with Client(socket_of(masters)) as client:
         client.done("apply")
-    master.wait_line(
-        f"web: pid {pid} failed a health check: tcp:{port}|localhost:{port}: connection refused"
+    master.wait_event(
+        "HealthCheckFailed",
+        name="web",
+        pid=pid,
+        count=1,
+        detail=re.compile(f".*:{port}: connection refused"),
     )
     assert master.wait_started("web") != pid
     masters.write("[daemon:web]\ncommand = sleep 1000\n")
@@ -120,7 +121,7 @@ def test_exit_of_the_probe_process_is_not_a_daemon_failure(masters):
         wait_gone(helper)
         master.wait_output('"GET / HTTP/1.1" 200')
         master.wait_output('"GET / HTTP/1.1" 200')
-    master.expect_silence("failed a health check")
+    master.expect_no_event("HealthCheckFailed")
     assert master.stop() == 0
 
 
@@ -135,7 +136,7 @@ def test_adopted_smart_daemon_is_checked(masters):
     master = masters.start(text)
     assert master.pid_of("web") == pid
     (place / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 health checks in a row: sh: exited with 1; stopping")
+    master.wait_event("HealthCheckFailed", name="web", pid=pid, count=2, detail="sh: exited with 1")
     (place / "sick").unlink()
     assert master.wait_started("web") != pid
 
@@ -149,7 +150,7 @@ def test_checks_continue_after_reexec(masters):
     with Client(socket_of(masters)) as client:
         client.done("reexec")
     (masters.directory / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 health checks in a row: sh: exited with 1; stopping")
+    master.wait_event("HealthCheckFailed", name="web", pid=pid, count=2, detail="sh: exited with 1")
     assert master.stop() == 0
 
 
@@ -171,13 +172,13 @@ def test_http_in_a_jail_and_in_a_private_network(masters):
     script = f"busybox ip link set lo up; exec busybox nc -ll -p {port} -e /bin/answer"
     text = f"[uwsgi]\nnamespace = {root}:jailed\n[daemon:web]\ncommand = /bin/sh -c '{script}'\n"
     master = masters.begin(text + f"namespaces = net\nready = {url}\nhealth = {url}\n{QUICK}")
-    master.wait_line(r"lowsuper: web: pid \d+ is ready")
+    master.wait_event("DaemonReady", name="web")
     pid = next(
         pid for pid in master.family() if b"-ll" in Path(f"/proc/{pid}/cmdline").read_bytes()
     )
     os.kill(pid, signal.SIGSTOP)
-    master.wait_line(
-        "failed 2 health checks in a row: http://127.0.0.1:.*: request timed out; stopping"
+    master.wait_event(
+        "HealthCheckFailed", count=2, detail=re.compile("http://127.0.0.1:.*: request timed out")
     )
-    master.wait_line(r"lowsuper: web: pid \d+ is ready")
+    master.wait_event("DaemonReady", name="web")
     assert master.stop() == 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import select
 import socket
 import struct
@@ -37,7 +38,9 @@ def serve(host, port=0, **keywords):
 
 def expect_held(master, address):
     me = f"pid {os.getpid()} "
-    master.wait_line(rf"puppet: not ready after .*: {address} is held by {me}\(.+\); stopping")
+    master.wait_event(
+        "StartTimedOut", name="puppet", detail=re.compile(rf"{address} is held by {me}\(.+\)")
+    )
 
 
 @pytest.mark.parametrize(
@@ -136,7 +139,7 @@ def test_smart_daemon_that_is_found_is_ready(masters, puppet, rung, way):
     expect_ready(master)
     assert master.stop() == 0
     master = masters.start(text)
-    assert master.has_said("puppet: adopted, running")
+    assert master.has_event("DaemonAdopted", name="puppet")
 
 
 @needs_root
@@ -186,16 +189,18 @@ def test_file_from_a_previous_run_is_ignored(masters, puppet):
     puppet.tell("exit 3")
     pid = master.wait_started("puppet")
     master.wait_output("puppet at work")
-    master.expect_silence(f"pid {pid} is ready")
+    master.expect_no_event("DaemonReady", pid=pid)
     puppet.do(master, "touch", path)
-    master.wait_line(f"puppet: pid {pid} is ready after")
+    master.wait_event("DaemonReady", name="puppet", pid=pid)
 
 
 def test_file_of_an_earlier_life_is_named(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:{T}/flag\nstart_timeout = 200ms\n"
     (masters.directory / "flag").touch()
-    masters.begin(text).wait_line(
-        "web: not ready after .*/flag has not changed since the daemon started"
+    masters.begin(text).wait_event(
+        "StartTimedOut",
+        name="web",
+        detail=re.compile(".*/flag has not changed since the daemon started"),
     )
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import Event
 from tests.support.jails import make_root
 from tests.support.masters import needs_root, quote
 from tests.support.puppets import Puppet
@@ -38,7 +39,7 @@ def test_line_of_each_kind_of_log(masters, puppet, log):
         puppet.tell("touch", masters.directory / "other")
         expect_unready(master, pid)
         puppet.tell("variable", "X")
-        master.wait_line(f"puppet: pid {pid} is ready after ")
+        master.wait_event("DaemonReady", name="puppet", pid=pid)
         puppet.tell("exit", 3)
     master.wait_started("puppet")
     assert master.stop() == 0
@@ -46,7 +47,7 @@ def test_line_of_each_kind_of_log(masters, puppet, log):
 
 def expect_unready(master, pid):
     time.sleep(0.3)  # the output is polled at least every 250 ms
-    master.expect_silence(f"pid {pid} is ready after")
+    master.expect_no_event("DaemonReady", pid=pid)
 
 
 def test_immediate_line_is_not_missed(masters):
@@ -57,7 +58,7 @@ def test_immediate_line_is_not_missed(masters):
     master = masters.start(text)
     with Client(socket_of(masters)) as client:
         client.done("restart", "*")
-    master.wait_lines(*(rf"d{number}: pid \d+ is ready after" for number in range(3)))
+    master.wait_all(*(Event("DaemonReady", name=f"d{number}") for number in range(3)))
     assert master.stop() == 0
 
 
@@ -65,8 +66,8 @@ def test_runaway_regular_expression_is_abandoned(masters):
     command = quote("sh", "-c", f"echo {'a' * 60}b; exec sleep 1000")
     text = f"[daemon:web]\ncommand = {command}\nready = log:^(a+)+$\nstart_timeout = 15s\n"
     master = masters.begin(text)
-    words = "exceeded 1 s of CPU time and was aborted; stopping"
-    master.wait_line(rf"web: not ready after .*: matching \^\(a\+\)\+\$ {words}")
+    detail = "matching ^(a+)+$ exceeded 1 s of CPU time and was aborted"
+    master.wait_event("StartTimedOut", name="web", detail=detail)
 
 
 def test_next_release_of_the_master_still_waits_for_the_line(masters, puppet):
@@ -83,7 +84,7 @@ def test_next_release_of_the_master_still_waits_for_the_line(masters, puppet):
     with Client(socket_of(masters)) as client:
         client.done("reexec")
     puppet.do(master, "variable", "X")
-    master.wait_line(f"puppet: pid {pid} is ready after")
+    master.wait_event("DaemonReady", name="puppet", pid=pid)
     assert master.stop() == 0
 
 

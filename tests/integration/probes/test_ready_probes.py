@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import time
@@ -13,6 +14,7 @@ import pytest
 from tests.integration.pidfile.test_smart_idle import expect_rest
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import read_idle_fds, wait_fds
+from tests.support.events import Event, exited
 from tests.support.jails import make_root
 from tests.support.masters import (
     domain_type_options,
@@ -48,14 +50,15 @@ def begin(masters, puppet, keys, more=""):
 
 
 def expect_ready(master, name="puppet"):
-    master.wait_line(rf"lowsuper: {name}: pid \d+ is ready after ")
+    master.wait_event("DaemonReady", name=name)
     master.wait_ready()
 
 
 def expect_unready(master):
     """Assert that the daemon is not ready, after allowing time for a false positive."""
     time.sleep(0.1)  # the initial probe interval is 20 ms
-    master.expect_silence("is ready after|lowsuper: ready")
+    master.expect_no_event("DaemonReady")
+    master.expect_no_event("StartupCompleted")
 
 
 def test_file(masters, puppet):
@@ -152,14 +155,14 @@ def test_command_that_fails_is_quoted_when_it_is_too_late(masters, puppet):
     probe = quote("sh", "-c", "echo no such luck >&2; echo more >&2; exit 3")
     text = f"[daemon:web]\ncommand = sleep 1000\nready = exec:{probe}\nstart_timeout = 200ms\n"
     master = masters.begin(text)
-    master.wait_line("web: not ready after .*: sh: exited with 3: no such luck; stopping")
+    master.wait_event("StartTimedOut", name="web", detail="sh: exited with 3: no such luck")
 
 
 def test_command_that_hangs_does_not_outlive_the_wait(masters, puppet):
     text = "[daemon:web]\ncommand = sleep 1000\nready = exec:sleep 2000\nstart_timeout = 300ms\n"
     master = masters.begin(text)
     pid = master.wait_started("web")
-    master.wait_line("web: not ready after ")
+    master.wait_event("StartTimedOut", name="web")
     wait_gone(pid)
     master.wait_started("web")
     assert master.stop() == 0
@@ -188,7 +191,11 @@ def test_descriptor(masters, puppet, rung):
 def test_descriptor_that_is_closed_without_a_line_is_never_ready(masters, puppet):
     master = begin(masters, puppet, "ready=fd:7,start_timeout=3s")
     puppet.do(master, "close", 7)
-    master.wait_line("puppet: not ready after .*: descriptor 7 was closed before a newline")
+    master.wait_event(
+        "StartTimedOut",
+        name="puppet",
+        detail=re.compile("descriptor 7 was closed before a newline.*"),
+    )
 
 
 def test_pidfile(masters):
@@ -198,7 +205,7 @@ def test_pidfile(masters):
         f"[daemon:web]\ncommand = sleep 1000\npidfile = {path}\ndaemonize = yes\nready = pidfile\n"
     )
     master = masters.start(text)
-    assert master.has_said("web: started, ")
+    assert master.has_event("DaemonStarted", name="web")
     assert path.exists()
 
 
@@ -206,12 +213,12 @@ def test_daemon_that_dies_before_it_is_ready_is_started_again(masters, puppet):
     path = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
     puppet.tell("exit 3")
-    master.wait_line(r"puppet: pid \d+ exited with 3 ")
+    master.wait_event("DaemonDied", name="puppet", status=exited(3))
     pid = master.wait_started("puppet")
     master.wait_output("puppet at work")
-    master.expect_silence("is ready after")
+    master.expect_no_event("DaemonReady")
     puppet.do(master, "touch", path)
-    master.wait_line(f"puppet: pid {pid} is ready after ")
+    master.wait_event("DaemonReady", name="puppet", pid=pid)
 
 
 @pytest.mark.parametrize(
@@ -241,9 +248,9 @@ def test_order_waits_for_readiness(masters, puppet):
     master = masters.begin(text)
     master.wait_output("puppet at work")
     expect_unready(master)
-    master.expect_silence("next: started")
+    master.expect_no_event("DaemonStarted", name="next")
     puppet.do(master, "touch", flag)
-    master.wait_line("puppet: pid .* is ready")
+    master.wait_event("DaemonReady", name="puppet")
     master.wait_started("next")
     master.wait_ready()
 
@@ -281,8 +288,8 @@ def test_file_and_socket_below_a_private_root(masters):
     text += f"[daemon:cmd]\ncommand = /bin/busybox sleep 1000\nroot = {root}\n"
     text += "ready = exec:/bin/busybox test -e /run/flag\nrequires = web\n"
     master = masters.start(text)
-    assert master.has_said("web: pid .* is ready")
-    assert master.has_said("cmd: pid .* is ready")
+    assert master.has_event("DaemonReady", name="web")
+    assert master.has_event("DaemonReady", name="cmd")
 
 
 def test_stop_while_it_is_waited_for(masters, puppet):
@@ -299,7 +306,7 @@ def test_waiting_daemons_share_a_watcher(masters):
         for name in names
     )
     master = masters.begin(text)
-    master.wait_lines(*(f"lowsuper: {name}: started" for name in names))
+    master.wait_all(*(Event("DaemonStarted", name=name) for name in names))
     for name in names:
         (masters.directory / f"{name}.flag").touch()
     master.wait_ready()
@@ -327,7 +334,7 @@ def test_every_way_in_a_jail(masters):
         text += f"[daemon:{name}]\ncommand = /bin/act '{act}'\nready = {way}\n"
     text += "[daemon:notify]\ncommand = /bin/busybox sleep 1000\nready = notify\nwatchdog = 1h\n"
     master = masters.begin(text)
-    master.wait_lines(*(rf"lowsuper: {name}: pid \d+ is ready" for name in ways))
+    master.wait_all(*(Event("DaemonReady", name=name) for name in ways))
     environ = Path(f"/proc/{find_in_jail(master, 'sleep', b'WATCHDOG_USEC')}/environ").read_bytes()
     assert b"NOTIFY_SOCKET=@lowsuper/notify/" in environ
     assert master.stop() == 0
@@ -355,15 +362,16 @@ def test_reload_keeps_waiting_for_a_smart_daemon(masters, puppet, probe, command
     if ordered:
         text += "attach-daemon2 = name=client,cmd=sleep 1001,requires=puppet\n"
     master = masters.begin(text)
-    master.wait_lines("other: started", "puppet: started")
+    master.wait_all(Event("DaemonStarted", name="other"), Event("DaemonStarted", name="puppet"))
     master.signal(signal.SIGHUP)
     master.wait_started("other")
-    master.expect_silence("is ready after|client: started")
+    master.expect_no_event("DaemonReady")
+    master.expect_no_event("DaemonStarted", name="client")
     puppet.tell(command)
-    master.wait_line(r"puppet: pid \d+ is ready after ")
+    master.wait_event("DaemonReady", name="puppet")
     if ordered:
         master.wait_started("client")
-        master.wait_line("lowsuper: reloaded")
+        master.wait_event("ReloadCompleted")
     assert master.stop() == 0
 
 

@@ -129,7 +129,7 @@ def test_reload_and_reexec_keep_waiting_daemons_and_sockets(masters, server):
     master = masters.start(text)
     with Client(socket_of(masters)) as client:
         client.done("reload")
-        master.wait_line("reloaded")
+        master.wait_event("ReloadCompleted")
         assert client.daemon("tool")["state"] == "listening"
         client.done("reexec")
     with Client(socket_of(masters)) as client:

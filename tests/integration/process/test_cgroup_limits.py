@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import Event
 from tests.support.masters import find_v1, has_cgroups, need, needs_root, own_cgroup
 
 pytestmark = needs_root
@@ -19,12 +20,12 @@ def test_v1_controller_is_reported_and_other_daemons_run(masters):
         "attach-daemon2 = cmd=sleep 3600,name=plain\n"
         "attach-daemon2 = cmd=sleep 3600,name=web,cgroup_memory_max=64M\n"
     )
-    master.wait_lines(
+    master.wait_all(
         rf"web: cgroup memory\.max = {64 << 20} in \S+/dumb/web\.1: No such file or directory "
         r"\(write \+memory to \S+/cgroup\.subtree_control: the memory controller is bound to "
         r"cgroup v1 and unavailable in \S+; boot with systemd\.unified_cgroup_hierarchy=1 or "
         r"cgroup_no_v1=memory\); retrying in 1 s",
-        "plain: started",
+        Event("DaemonStarted", name="plain"),
     )
     assert master.stop() == 0
 

@@ -57,7 +57,7 @@ def test_probe_commands_can_read_the_credential(open_masters, key):
     check = quote("sh", "-c", f'grep "{SECRET}" "$CREDENTIALS_DIRECTORY/key"')
     text = f"[daemon:web]\ncommand = sleep 1000\ncredential = key:{key}\nready = exec:{check}\n"
     master = open_masters.begin(text)
-    master.wait_line(r"web: pid \d+ is ready after")
+    master.wait_event("DaemonReady", name="web")
     assert master.stop() == 0
 
 

@@ -9,6 +9,8 @@ import time
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
+from tests.support.events import GUARD_REPLACED, NONZERO, Event, exited, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
     daemon_line,
@@ -83,7 +85,7 @@ def test_reload_leaves_no_process_of_the_old_instance(masters, rung, program):
     master.signal(signal.SIGHUP)
     master.wait_started("web")
     assert not [pid for pid in first if is_alive(pid)]
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0
     assert not master.family()
 
@@ -95,8 +97,8 @@ def test_leftover_processes_are_stopped_before_a_restart(masters, rung):
         + daemon_line(rung, "{D}/leaves_children.sh", name="web", stop_timeout="5")
     )
     first = master.wait_started("web")
-    master.wait_line(rf"web: pid {first} exited with 3 after \d+ ms and left processes behind")
-    master.wait_line(rf"web: pid {first} exited with 3, stop completed in ")
+    master.wait_event("DaemonDied", name="web", pid=first, status=exited(3), has_processes=True)
+    master.wait_event("DaemonStopped", name="web", pid=first, status=exited(3))
     second = master.wait_started("web")
     assert second != first
     assert not is_alive(first)
@@ -112,11 +114,11 @@ def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
     )
     first = master.wait_started("web")
     master.wait_output("settled")
-    master.wait_line(rf"web: pid {first} exited with 0 .* forked into the background")
+    master.wait_event("DaemonInBackground", name="web", pid=first)
     hidden = {pid for pid in master.family() if not name_of(pid).startswith("lowsuper-")}
     assert len(hidden) == 1
     kill_all(hidden)
-    master.wait_line("web: pid .* after .*; (retrying|restarting)")
+    master.wait_event("DaemonDied", name="web", has_processes=False)
     assert master.wait_started("web") != first
     master.wait_output("settled")
     assert master.stop() == 0
@@ -135,7 +137,7 @@ def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
         domain_type_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
     )
     master.wait_output("settled")
-    master.wait_line("left processes behind|forked into the background")
+    master.wait_any(Event("DaemonDied", has_processes=True), Event("DaemonInBackground"))
     assert master.family()
     master.kill()
     master.wait_family_gone()
@@ -147,7 +149,7 @@ def test_stop_signal_is_delivered_once(masters, rung):
     master.wait_started("web")
     assert master.stop() == 0
     assert sum(line == "got SIGTERM" for line in master.lines) == 1
-    assert master.has_said(r"web: still running after [\d.]+ s; sending SIGKILL")
+    assert master.has_event("DaemonKilled", name="web", waited=NONZERO)
 
 
 @each_rung
@@ -155,7 +157,7 @@ def test_daemon_exit_status_is_preserved(masters, rung):
     master = masters.begin(
         domain_type_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
     )
-    master.wait_line(r"web: pid \d+ was killed by SIGUSR1 \(10\) after \d+ ms; retrying in 1 s")
+    master.wait_event("DaemonDied", name="web", status=killed(signal.SIGUSR1), retry_delay=SECOND)
     assert master.stop() == 0
 
 
@@ -167,7 +169,7 @@ def test_group_of_the_daemon_gets_the_stop_signal_too(masters, rung):
     )
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said("child got it")
+    assert master.has_line("child got it")
 
 
 @each_rung
@@ -182,8 +184,8 @@ def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
     master.signal(signal.SIGTERM)
     assert master.wait(6) == 0  # sequential stops would take more than 8 s
     for number in range(8):
-        assert master.has_said(rf"web{number}: still running after [\d.]+ s; sending SIGKILL")
-        assert master.has_said(rf"web{number}: pid \d+ was killed by SIGKILL")
+        assert master.has_event("DaemonKilled", name=f"web{number}", waited=NONZERO)
+        assert master.has_event("DaemonStopped", name=f"web{number}", status=killed(signal.SIGKILL))
     assert not master.family()
 
 
@@ -193,8 +195,8 @@ def test_kill_domain_type_follows_the_configuration(masters):
         "attach-daemon2 = cmd=sleep 1000,name=one\n"
         "attach-daemon2 = cmd=sleep 1000,name=two,ns_pid=true"
     )
-    assert master.has_said(r"one: started, pid \d+$")
-    assert master.has_said("two: started, .* kill domain pidns$")
+    assert master.has_event("DaemonStarted", name="one", uid=0, gid=0, domain_type="cgroup")
+    assert master.has_event("DaemonStarted", name="two", domain_type="pidns")
     one, two = master.pid_of("one"), master.pid_of("two")
     assert os.readlink(f"/proc/{two}/ns/pid") != os.readlink("/proc/self/ns/pid")
     (base,) = masters.cgroups()
@@ -211,7 +213,7 @@ def test_daemon_with_ns_pid_is_not_the_init_of_its_namespace(masters):
         (line,) = [line for line in file if line.startswith("NSpid:")]
     assert line.split()[-1] == "2"
     assert master.stop() == 0
-    assert master.has_said(rf"web: pid {pid} was killed by SIGTERM \(15\), stop completed in")
+    assert master.has_event("DaemonStopped", name="web", pid=pid, status=killed(signal.SIGTERM))
 
 
 def test_daemon_without_ns_init_is_pid_1(masters):
@@ -224,7 +226,7 @@ def test_daemon_without_ns_init_is_pid_1(masters):
         (line,) = [line for line in file if line.startswith("NSpid:")]
     assert line.split()[-1] == "1"
     assert master.stop() == 0
-    assert master.has_said(r"web: still running after \d+ ms; sending SIGKILL")
+    assert master.has_event("DaemonKilled", name="web", waited=NONZERO)
 
 
 def test_daemon_dies_with_its_killed_helper(masters):
@@ -259,7 +261,7 @@ def test_guard_that_is_killed_is_replaced_at_once(masters):
     pid = master.pid_of("web")
     first = master.guard()
     send(first, signal.SIGKILL)
-    master.wait_line("the guard was killed; starting another")
+    master.wait_line(GUARD_REPLACED)
     second = master.guard()
     assert second != first
     assert is_alive(pid)
@@ -295,7 +297,7 @@ def test_next_master_sweeps_when_guard_and_master_were_killed(masters):
     assert len(left) >= 3, "the children should have survived without a guard"
     again = masters.start("kill-domain = cgroup\n" + text)
     assert not [pid for pid in left if is_alive(pid)]
-    assert again.has_said(r"killed leftover processes of 1 daemon\(s\)")
+    assert again.has_line(r"killed leftover processes of 1 daemon\(s\)")
     lines = [line for line in again.lines if line.startswith("lowsuper: ")]
     assert "leftover processes" in lines[0], "swept before anything was started"
     assert again.stop() == 0
@@ -335,9 +337,9 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
     guard = master.guard()
     with suspended(guard):
         master.signal(signal.SIGTERM)
-        master.wait_line("stopping 2 daemons")
+        master.wait_event("ShutdownStarted", count=2)
         os.killpg(first, signal.SIGKILL)
-        master.wait_line(f"first: pid {first} .*killed")
+        master.wait_event("DaemonStopped", name="first", pid=first, status=killed(signal.SIGKILL))
         assert list(instance.glob("dumb/first.*"))
         if guard_dies:
             send(guard, signal.SIGKILL)
@@ -374,7 +376,7 @@ def test_second_master_for_the_same_file_exits_with_an_error(masters):
     pid = first.pid_of("web")
     second = masters.launch("test.ini")
     assert second.wait() == 125
-    assert second.has_said(
+    assert second.has_line(
         rf"test\.ini is already in use by (a|another) master with pid {first.pid};"
     )
     assert is_alive(pid)
@@ -391,7 +393,7 @@ def test_reload_that_needs_a_locked_cgroup_for_the_first_time_waits_for_it(maste
     first.signal(signal.SIGHUP)
     first.wait_line(r"web: kill-domain .*already in use by.*retrying in 1 s")
     assert second.stop() == 0
-    first.wait_line(r"web: started, pid \d+$")
+    first.wait_event("DaemonStarted", name="web", uid=0, gid=0, domain_type="cgroup")
     assert first.stop() == 0
     assert not masters.cgroups()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import shutil
@@ -12,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.capabilities import CAPABILITIES
+from lowsuper.core.base.units import SECOND
+from tests.support.events import killed
 from tests.support.masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
 
 
@@ -87,7 +90,14 @@ def test_limits_are_the_daemons_own(masters):
 def test_limit_that_cannot_be_set_is_named(masters):
     most = int(Path("/proc/sys/fs/nr_open").read_text()) + 1
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,rlimit_nofile=16:{most}")
-    master.wait_line(rf"web: rlimits nofile to 16:{most}: Operation not permitted.*retrying in 1 s")
+    master.wait_event(
+        "StartFailed",
+        name="web",
+        step="rlimits",
+        subject=f"nofile to 16:{most}",
+        retry_delay=SECOND,
+        errno=errno.EPERM,
+    )
     assert master.stop() == 0
 
 
@@ -112,7 +122,7 @@ def test_master_that_is_not_root_any_more_limits_its_daemons(masters):
 def test_bad_limit_starts_nothing(masters, key):
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,{key}")
     assert master.wait() == 78
-    assert master.has_said("web: rlimit_")
+    assert master.has_line("web: rlimit_")
 
 
 @needs_root
@@ -268,7 +278,7 @@ def test_capability_that_lowsuper_does_not_have_is_named(masters):
 def test_bad_value_starts_nothing(masters, key, reason):
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,{key}")
     assert master.wait() == 78
-    assert master.has_said(reason)
+    assert master.has_line(reason)
 
 
 # Namespaces, root, mounts.
@@ -317,7 +327,7 @@ def test_namespaces_are_those_that_were_asked_for(masters):
         "place": {"mnt"},
     }
     assert {name: namespaces_of(master.pid_of(name)) for name in wanted} == wanted
-    assert master.has_said("pid: started, .*kill domain pidns")
+    assert master.has_event("DaemonStarted", name="pid", domain_type="pidns")
     assert master.stop() == 0
 
 
@@ -350,7 +360,7 @@ def test_daemon_in_a_private_root_starts_again_and_stops(masters, root, rung):
     first = master.pid_of("web")
     assert os.stat(f"/proc/{first}/root").st_ino == root.stat().st_ino
     os.kill(first, signal.SIGKILL)
-    master.wait_line("web: .*was killed by SIGKILL")
+    master.wait_event("DaemonDied", name="web", status=killed(signal.SIGKILL))
     second = master.wait_started("web")
     assert second != first
     assert read_proc(master.pid, "mountinfo") == table
@@ -378,7 +388,7 @@ def test_smart_daemon_in_a_root_is_adopted_by_the_next_master(masters, root, pid
     first.kill()
     second = masters.start(text)
     assert second.pid_of("web") == web
-    assert second.has_said("web: adopted, running")
+    assert second.has_event("DaemonAdopted", name="web")
     assert "mnt" in namespaces_of(web)
     assert second.stop() == 0
     assert is_alive(web)
@@ -423,7 +433,9 @@ def test_namespace_for_another_than_root_is_refused(masters):
     master = masters.begin(
         f"uid = {NOBODY}\ngid = {NOBODY}\nattach-daemon2 = cmd=sleep 1000,name=web,namespaces=net"
     )
-    master.wait_line(r"web: namespaces net: Operation not permitted \(namespaces require root")
+    master.wait_event(
+        "StartFailed", name="web", step="namespaces", subject="net", errno=errno.EPERM
+    )
     assert master.stop() == 0
 
 

@@ -1,12 +1,16 @@
 """Daemon keys and their interaction with instance options."""
 
+import errno
 import os
+import re
 import signal
 import stat
 import time
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
+from tests.support.events import NONZERO, exited, killed
 from tests.support.masters import (
     IS_ROOT,
     is_alive,
@@ -38,8 +42,8 @@ def test_control_daemon_ends_the_master_with_its_status(masters, word, code, run
         f"attach-control-daemon = {{D}}/exits.sh {word}"
     )
     assert master.wait() == code
-    assert master.has_said("shutting down because this is a control daemon")
-    assert master.has_said(rf"shutdown complete; exit status {code}$")
+    assert master.has_event("DaemonDied", control=True)
+    assert master.has_event("ShutdownCompleted", code=code)
     assert not master.family()
 
 
@@ -51,7 +55,7 @@ def test_control_key_is_the_same(masters):
 def test_control_0_is_off(masters):
     """In uWSGI, the presence of a flag enables it regardless of its value."""
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 5,control=0,name=one")
-    master.wait_line("one: .*exited with 5 .*retrying")
+    master.wait_event("DaemonDied", name="one", status=exited(5), retry_delay=NONZERO)
     assert master.stop() == 0
 
 
@@ -63,7 +67,13 @@ def test_master_exits_after_the_leftovers_of_a_control_daemon(masters):
 
 def test_control_daemon_that_cannot_start_is_tried_again(masters):
     master = masters.begin("attach-control-daemon = /nonexistent/program")
-    master.wait_line("execve /nonexistent/program: No such file.*retrying in 1 s")
+    master.wait_event(
+        "StartFailed",
+        step="execve",
+        subject="/nonexistent/program",
+        retry_delay=SECOND,
+        errno=errno.ENOENT,
+    )
     assert master.stop() == 0
 
 
@@ -84,15 +94,17 @@ def test_stopsignal_by_name_and_number(masters, signal_name):
     )
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said(rf"one: stop: sending SIG{wanted} ")
-    assert master.has_said(rf"got SIG{wanted}")
+    assert master.has_event(
+        "DaemonStopping", name="one", reason="stop", signal=signal.Signals[f"SIG{wanted}"]
+    )
+    assert master.has_line(rf"got SIG{wanted}")
 
 
 def test_realtime_stopsignal(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=one,stopsignal=RTMIN+3")
     assert master.stop() == 0
-    assert master.has_said(r"one: stop: sending SIGRTMIN\+3 \(37\) to pid")
-    assert master.has_said(r"was killed by SIGRTMIN\+3 \(37\)")
+    assert master.has_event("DaemonStopping", name="one", reason="stop", signal=signal.SIGRTMIN + 3)
+    assert master.has_event("DaemonStopped", status=killed(signal.SIGRTMIN + 3))
 
 
 def test_stop_timeout_is_the_daemons_own(masters):
@@ -101,14 +113,16 @@ def test_stop_timeout_is_the_daemons_own(masters):
     )
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said("one: stop: .*SIGKILL in 200 ms")
+    assert master.has_event(
+        "DaemonStopping", name="one", reason="stop", timeout=200 * SECOND // 1000
+    )
 
 
 def test_reload_mercy_is_the_default_of_stop_timeout(masters):
     master = masters.start("reload-mercy = 1\nattach-daemon2 = cmd={D}/ignore_term.sh,name=one")
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said("one: stop: .*SIGKILL in 1 s")
+    assert master.has_event("DaemonStopping", name="one", reason="stop", timeout=SECOND)
 
 
 # Touch.
@@ -146,7 +160,9 @@ def test_touch_restarts_the_daemon_for_every_kind_of_change(masters):
     for number, (change, path) in enumerate(changes):
         old = master.pid_of("web")
         change()
-        master.wait_line(rf"web: touch {path}: sending SIGTERM \(15\) to pid {old}")
+        master.wait_event(
+            "DaemonStopping", name="web", reason=f"touch {path}", signal=signal.SIGTERM, pid=old
+        )
         assert master.wait_started("web") != old, number
     assert master.pid_of("other") == other
     assert master.stop() == 0
@@ -157,7 +173,12 @@ def test_touch_of_a_file_whose_directory_is_made_later(masters):
     master = masters.start(f"attach-daemon2 = cmd=sleep 1000,name=web,touch={directory}/file")
     directory.mkdir(parents=True)
     (directory / "file").write_text("made")
-    master.wait_line("web: touch .*/later/deep/file: sending SIGTERM")
+    master.wait_event(
+        "DaemonStopping",
+        name="web",
+        reason=re.compile("touch .*/later/deep/file"),
+        signal=signal.SIGTERM,
+    )
     master.wait_started("web")
     assert master.stop() == 0
 
@@ -170,7 +191,7 @@ def test_touch_sends_the_stop_signal_and_kills_at_the_deadline(masters):
     )
     master.wait_output("settled")
     replace_file(file, "made")
-    master.wait_line(r"web: still running after \d+ ms; sending SIGKILL")
+    master.wait_event("DaemonKilled", name="web", waited=NONZERO)
     master.wait_started("web")
     assert master.stop() == 0
 
@@ -180,7 +201,9 @@ def test_touch_of_other_files_in_the_directory_does_nothing(masters):
     for number in range(200):
         (masters.directory / f"other{number}").write_text("x")
     replace_file(masters.directory / "file", "x")
-    master.wait_line("web: touch .*/file: sending SIGTERM")
+    master.wait_event(
+        "DaemonStopping", name="web", reason=re.compile("touch .*/file"), signal=signal.SIGTERM
+    )
     master.wait_started("web")
     assert master.stop() == 0
     assert sum("web: touch" in line for line in master.lines) == 1
@@ -336,8 +359,10 @@ def test_daemon_section_has_the_same_keys(masters):
     assert found["argv"][1:] == ["--flag", "a b"]
     assert found["cwd"] == str(inner)
     assert master.stop() == 0
-    assert master.has_said(r"web: stop: sending SIGINT \(2\) .* SIGKILL in 5 s")
-    assert master.has_said(r"db: stop: sending SIGTERM")
+    assert master.has_event(
+        "DaemonStopping", name="web", reason="stop", signal=signal.SIGINT, timeout=5 * SECOND
+    )
+    assert master.has_event("DaemonStopping", name="db", reason="stop", signal=signal.SIGTERM)
 
 
 def test_lowsuper_section_is_read_like_uwsgis(masters):
@@ -378,7 +403,7 @@ def test_ways_to_name_the_file(masters, words):
 def test_max_throttle_bounds_the_restart_delay(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one,max_throttle=50ms")
     for _ in range(4):
-        master.wait_line("one: .*retrying in 50 ms")
+        master.wait_event("DaemonDied", name="one", retry_delay=50 * SECOND // 1000)
     assert master.stop() == 0
 
 
@@ -389,7 +414,7 @@ def test_pause_grows_as_in_uwsgi(masters):
     for pause in (1, 2, 3):
         master.wait_started("one")
         starts.append(time.monotonic() - began)
-        master.wait_line(rf"one: pid \d+ exited with 1 after \d+ ms; retrying in {pause} s")
+        master.wait_event("DaemonDied", name="one", status=exited(1), retry_delay=pause * SECOND)
     assert starts[1] > 1
     assert starts[2] > 1 + 2
     assert master.stop() == 0
@@ -430,7 +455,7 @@ def test_daemon_becomes_its_user(open_masters, keys, wanted):
     uid, gid, groups = identity(found)
     assert (uid, gid) == wanted[:2]
     assert groups == wanted[2], "supplementary groups"
-    assert master.has_said(rf"one: started, pid \d+, uid {uid}, gid {gid}\b")
+    assert master.has_event("DaemonStarted", name="one", uid=uid, gid=gid)
     env = found["env"]
     if uid == 33:
         assert (env["USER"], env["LOGNAME"], env["HOME"]) == ("www-data", "www-data", "/var/www")

@@ -1,5 +1,6 @@
 """Daemons that fail to start or misbehave, and masters that lack resources."""
 
+import errno
 import fcntl
 import os
 import re
@@ -10,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.log import drain
+from tests.support.events import NONZERO
 from tests.support.masters import (
     IS_ROOT,
     children_of,
@@ -62,9 +65,9 @@ def test_program_that_cannot_be_executed_is_reported_and_retried(masters, comman
         f"{option}attach-daemon2 = cmd={command},name=bad,max_throttle=100ms{rung_key}\n" + FINE
     )
     master.wait_ready()
-    assert master.has_said("ready: 1 daemon up after .*, 1 could not be started yet")
+    assert master.has_event("StartupCompleted", count=2, failed=1)
     for _ in range(2):
-        master.wait_line("bad: ")
+        master.wait_event("StartFailed", name="bad")
     said = [line for line in master.lines if "bad: " in line]
     for line in said:
         assert re.search(f"bad: {words}.*retrying in 100 ms", line)
@@ -77,7 +80,14 @@ def test_missing_chdir_of_a_daemon_is_reported_and_retried(masters):
         "attach-daemon2 = cmd=sleep 1000,name=bad,chdir=/no/such/dir,max_throttle=50ms\n" + FINE
     )
     for _ in range(3):
-        master.wait_line("bad: chdir /no/such/dir: No such file or directory; retrying in 50 ms")
+        master.wait_event(
+            "StartFailed",
+            name="bad",
+            step="chdir",
+            subject="/no/such/dir",
+            retry_delay=50 * SECOND // 1000,
+            errno=errno.ENOENT,
+        )
     assert master.stop() == 0
 
 
@@ -86,7 +96,7 @@ def test_daemon_starts_once_its_directory_exists(masters):
     master = masters.begin(
         f"attach-daemon2 = cmd=sleep 1000,name=bad,chdir={later},max_throttle=50ms\n"
     )
-    master.wait_line("bad: chdir .*retrying")
+    master.wait_event("StartFailed", name="bad", step="chdir", retry_delay=NONZERO)
     later.mkdir()
     master.wait_started("bad")
     assert master.stop() == 0
@@ -95,7 +105,7 @@ def test_daemon_starts_once_its_directory_exists(masters):
 def test_each_attempt_is_one_line(masters):
     master = masters.begin("attach-daemon2 = cmd=/no/such,name=bad,max_throttle=50ms\n")
     for _ in range(5):
-        master.wait_line("bad: ")
+        master.wait_event("StartFailed", name="bad")
     assert master.stop() == 0
     lines = [line for line in master.lines if "bad: " in line]
     assert all("execve /no/such: No such file or directory" in line for line in lines[:5])
@@ -129,10 +139,16 @@ def test_limit_of_processes_is_reported_and_survived(masters):
         count = int((path / "pids.current").read_text())
         (path / "pids.max").write_text(str(count - 1))
         master.signal(signal.SIGHUP)
-        master.wait_line(r"(fine|more): (clone3?|fork).*Resource temporarily unavailable.*retrying")
+        master.wait_event(
+            "StartFailed",
+            name=re.compile("(fine|more)"),
+            step=re.compile("(clone3?|fork)"),
+            errno=errno.EAGAIN,
+            retry_delay=NONZERO,
+        )
         (path / "pids.max").write_text("max")
         while not both_up(master):
-            master.wait_line("(fine|more): started")
+            master.wait_event("DaemonStarted", name=re.compile("(fine|more)"))
         assert master.stop() == 0
     finally:
         masters.end()
@@ -165,10 +181,10 @@ def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least
     master = masters.start(text, prefix=("prlimit", f"--nofile={limit}:{limit}"))
     running = sum(name_of(pid) == "sh" for pid in children_of(master.pid))
     assert least <= running < 120, master.text
-    assert master.has_said("Too many open files.*raise the hard limit of open files")
+    assert master.has_line("Too many open files.*raise the hard limit of open files")
     master.signal(signal.SIGHUP)
     for _ in range(running - 5):  # more or less
-        master.wait_line("started, pid")
+        master.wait_event("DaemonStarted")
     assert master.stop() == 0
     master.expect_silence("internal error|unexpected error|sending SIGKILL")
 
@@ -197,9 +213,11 @@ def test_few_descriptors_are_reported_and_survived(masters):
     )
     prefix = ("sh", "-c", f'ulimit -n {limit}; exec "$@"', "sh")
     master = masters.begin(text, prefix=prefix)
-    master.wait_line(r"d\d+: .*Too many open files.*retrying")
+    master.wait_event(
+        "StartFailed", name=re.compile(r"d\d+"), errno=errno.EMFILE, retry_delay=NONZERO
+    )
     master.wait_ready()
-    assert master.has_said(r"ready: \d+ daemons? up after .*, \d+ could not be started yet")
+    assert master.has_event("StartupCompleted", failed=NONZERO)
     master.signal(signal.SIGUSR1)
     master.wait_line("d29: ")
     assert master.stop() == 0
@@ -403,7 +421,7 @@ def test_master_without_root_uses_shims(open_masters):
     )
     for _ in range(3):
         master.wait_output("settled")
-    assert master.has_said("one: started, pid .*, uid 65534, gid 65534, kill domain shim")
+    assert master.has_event("DaemonStarted", name="one", uid=65534, gid=65534, domain_type="shim")
     said = [line for line in master.lines if "cgroup" in line]
     assert len(said) == 1
     assert "one shim process per daemon" in said[0]
@@ -417,7 +435,7 @@ def test_read_only_cgroups_mean_shims_and_one_line(masters):
         "attach-daemon2 = cmd={D}/double_fork.sh,name=one\n" + FINE,
         prefix=in_mounts(READ_ONLY),
     )
-    assert master.has_said("one: started, .* kill domain shim")
+    assert master.has_event("DaemonStarted", name="one", domain_type="shim")
     assert len([line for line in master.lines if "one shim process per daemon" in line]) == 1
     assert master.stop() == 0
     assert not master.family()
@@ -430,7 +448,7 @@ def test_forcing_an_unavailable_cgroup_kill_domain_is_an_error(masters):
         prefix=in_mounts(READ_ONLY),
     )
     assert master.wait() == 125
-    assert master.has_said("cgroup v2: cannot create .*: Read-only file system")
+    assert master.has_line("cgroup v2: cannot create .*: Read-only file system")
     master.expect_silence("Traceback|started")
 
 
@@ -471,7 +489,13 @@ def test_namespaces_that_are_not_available_are_reported(masters):
             "sh",
         ),
     )
-    master.wait_line(r"bad: clone3?.*: No space left on device.*retrying")
+    master.wait_event(
+        "StartFailed",
+        name="bad",
+        step=re.compile("clone3?"),
+        errno=errno.ENOSPC,
+        retry_delay=NONZERO,
+    )
     master.wait_ready()
     assert is_alive(master.pid_of("fine"))
     assert master.stop() == 0

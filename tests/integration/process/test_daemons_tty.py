@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import time
 
 import pytest
 
+from tests.support.events import exited
 from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, need, needs_root
 
@@ -64,7 +66,7 @@ def test_shell_on_a_terminal_has_job_control_and_gets_its_keys(masters, terminal
     terminal.type("echo still $((6 * 7)) >&2\n")
     terminal.wait("still 42")
     terminal.type("exit 3\n")
-    master.wait_line("console: pid .* exited with 3")
+    master.wait_event("DaemonDied", name="console", status=exited(3))
     # The new instance acquires the terminal of the previous session.
     assert master.wait_started("console") != pid
     terminal.type("echo again $((1 + 1))\n")
@@ -92,7 +94,9 @@ def test_getty_gets_a_login_on_its_terminal(masters, terminal, tmp_path):
 @needs_root
 def test_non_terminal_is_reported(masters):
     master = masters.begin("[daemon:console]\ncommand = sh\ntty = /dev/null\n")
-    master.wait_line("console: tty /dev/null: Inappropriate ioctl for device")
+    master.wait_event(
+        "StartFailed", name="console", step="tty", subject="/dev/null", errno=errno.ENOTTY
+    )
     master.stop()
 
 

@@ -90,7 +90,7 @@ def test_connections_wait_during_a_restart(masters):
             second = int(waiting.recv(100))
     assert second != first
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert path.stat().st_ino == inode
     assert int(ask(str(path))) not in (first, second)
 
@@ -100,7 +100,7 @@ def test_reload_opens_and_closes(masters):
     master = masters.start(line("web", f"listen = {one}"))
     masters.write(line("web", f"listen = {two}"))
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded")
+    master.wait_event("ReloadCompleted")
     assert ask(str(two))
     assert not one.exists()
 
@@ -231,7 +231,7 @@ def test_envfile_that_is_not_to_be_trusted_is_not_read(open_masters, how):
     keys = f"uid = {NOBODY}\ngid = {NOBODY}\nenvfile = {file}\n"
     master = masters.begin("[daemon:web]\ncommand = sleep 1000\n" + keys)
     master.wait_line(r"web: envfile \S+web.env.*: ")
-    assert not master.has_said("web: started")
+    assert not master.has_event("DaemonStarted", name="web")
     master.stop()
 
 

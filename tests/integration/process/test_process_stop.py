@@ -39,9 +39,9 @@ def find_names(command):
 
 def expect_finished(master, command):
     for name in ("one", "two"):
-        assert master.has_said(f"{name} finished") is (name in find_names(command)), master.text
-    assert not master.has_said("lost its work")
-    assert not master.has_said("sending SIGKILL")
+        assert master.has_line(f"{name} finished") is (name in find_names(command)), master.text
+    assert not master.has_line("lost its work")
+    assert not master.has_event("DaemonKilled")
 
 
 @each_rung
@@ -62,7 +62,7 @@ def test_script_without_exec_stops_like_its_program(masters, rung, tmp_path):
     master.wait_started("web")
     assert master.stop() == 0
     expect_finished(master, "one")
-    assert not master.has_said("never")
+    assert not master.has_line("never")
 
 
 @each_rung
@@ -80,7 +80,7 @@ def test_reload_signal_is_sent_once(masters, rung):
 def test_leftovers_of_a_crash_are_signaled_once(masters, rung):
     master = start(masters, rung, f"{GENTLE} one & exec sleep 1000", "restart = never")
     send(master.wait_started("web"), signal.SIGKILL)
-    master.wait_line("web: .* stop completed")
+    master.wait_event("DaemonStopped", name="web")
     expect_finished(master, "one")
     assert master.stop() == 0
 

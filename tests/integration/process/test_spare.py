@@ -133,7 +133,7 @@ def test_reload_and_a_kill_drop_it(masters):
     assert pid != spare
     (spare,) = wait_spares(master, "one")
     master.signal(signal.SIGHUP)
-    master.wait_line("reload")
+    master.wait_event("ReloadStarted")
     wait_gone(spare)
     wait_spares(master, "one")
     assert master.stop() == 0

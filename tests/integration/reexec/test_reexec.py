@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import Event
 from tests.support.installed import BEGIN, RUN, install
 from tests.support.jails import make_root
 from tests.support.masters import ROOT, needs_root
@@ -128,7 +129,12 @@ def test_events_during_exec_are_handled_afterwards(masters, program):
     )
     with Client(socket_of(masters)) as client:
         client.done("reexec")
-    master.wait_lines(*(rf"{name}: started, pid (?!{pid}\b)" for name, pid in pids.items()))
+    master.wait_all(
+        *(
+            Event("DaemonStarted", name=name, pid=re.compile(rf"(?!{pid}\b)\d+"))
+            for name, pid in pids.items()
+        )
+    )
     assert master.stop() == 0
 
 

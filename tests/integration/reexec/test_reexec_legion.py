@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import BECAME_LORD
 from tests.support.installed import BEGIN, RUN, install
 from tests.support.legion_faults import start_etcd
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
@@ -124,7 +125,7 @@ def test_reexec_waits_for_lord_hook(legion):
     go_on = legion.masters.directory / "go-on"
     os.mkfifo(go_on)
     node = legion.start(1, quorum=1, more=f"legion-lord = l exec:cat {go_on}")
-    node.wait_line("this node is now the lord")
+    node.wait_line(BECAME_LORD)
     with steer(legion, 1) as client:
         client.send(b'{"do":"reexec"}\n')
         legion.pass_time(FREQ)

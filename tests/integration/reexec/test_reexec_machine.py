@@ -10,6 +10,7 @@ import pytest
 from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init import channel
 from tests.integration.init.test_power import CONFIG, Appliance
+from tests.support.events import REEXECUTED
 from tests.support.machines import Machine
 from tests.support.masters import RUNTIME, needs_root
 
@@ -49,7 +50,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
     assert machine.hear(channel.ALIVE) == (0, 0)
     for number in (1, 2, 3):
         machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
-        machine.wait_line("now running lowsuper")
+        machine.wait_line(REEXECUTED)
         machine.say(channel.PING, number)
         # Only the response is sent; no device and no second start is reported.
         assert channel.MESSAGE.unpack(machine.channel.recv(64)) == (channel.ALIVE, number, 0)
@@ -58,7 +59,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
     machine.run("kill", "-9", str(pids["smart"]))
     machine.wait_started("smart")
     machine.say(channel.SHUTDOWN, POWEROFF, 20_000)
-    machine.wait_line("smart: pid .*stop completed")
+    machine.wait_event("DaemonStopped", name="smart")
     assert machine.hear(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
     assert machine.text.count("plain: started") == 1

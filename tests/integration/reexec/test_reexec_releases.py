@@ -8,6 +8,7 @@ import socket
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import REEXECUTED
 from tests.support.installed import install
 from tests.support.masters import RUNTIME, kill_all, needs_root
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
@@ -46,7 +47,7 @@ def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factor
         before = {name: client.daemon(name)["pid"] for name in names}
         install(tmp_path)
         client.done("reexec")
-        master.wait_line("daemons were not restarted")
+        master.wait_line(REEXECUTED)
         assert {name: client.daemon(name)["pid"] for name in names} == before
         for name in ("web", "small"):  # the master notices the exits and restarts them
             kill_all([before[name]])
@@ -54,7 +55,7 @@ def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factor
         with socket.socket(socket.AF_UNIX) as visitor:
             visitor.connect(f"{tmp_path}/net.socket")
     master.signal(signal.SIGHUP)
-    master.wait_line("reloaded in")
+    master.wait_event("ReloadCompleted")
     assert master.stop() == 0, master.text
     assert not (tmp_path / "net.socket").exists()
     master.expect_silence("Traceback|Error")

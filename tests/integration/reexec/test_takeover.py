@@ -107,7 +107,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     assert after == before | {"plain": plain}
     assert plain != before["plain"]
     for name in (*TICKERS, *SOLES):
-        assert new.has_said(rf" {name}: adopted, running for .*: recorded by lowsuper$"), new.text
+        assert new.has_event("DaemonAdopted", name=name, reason="recorded by lowsuper"), new.text
     assert (find_logger(tmp_path) == logger) is not end_of_logs
     assert stored <= set((tmp_path / "state").rglob("*"))
     assert ask_status(masters, release.program) == after

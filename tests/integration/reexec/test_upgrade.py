@@ -115,7 +115,7 @@ def use_everything(masters, master: Master) -> None:
     (directory / "env").write_text("WORD=1\n")
     masters.write(CONFIG + MORE)
     master.signal(signal.SIGHUP)
-    master.wait_line("lowsuper: reloaded in ")
+    master.wait_event("ReloadCompleted")
     assert len(re.findall(r" (?:running|ready) +\d", ask(directory, "status"))) == 4
     assert master.stop() == 0, master.text
     assert (directory / "atexit").exists()

@@ -15,6 +15,7 @@ import pytest
 from tests.integration.pidfile.test_smart_idle import expect_rest
 from tests.integration.probes.test_ready_probes import expect_ready, expect_unready
 from tests.support.descriptors import read_idle_fds, wait_fds
+from tests.support.events import NONZERO, Event, killed
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -116,7 +117,7 @@ def test_other_main_process_is_trusted_if_it_is_the_daemons(open_masters, puppet
     puppet.tell(f"notify MAINPID={os.getpid()}")
     puppet.do(master, "main", "READY=1")
     expect_ready(master)
-    assert master.has_said(r"puppet: reported pid \d+ as its main process$")
+    assert master.has_line(r"puppet: reported pid \d+ as its main process$")
 
 
 def test_other_main_process_in_a_pid_namespace_has_its_number_there(open_masters, puppet):
@@ -179,8 +180,8 @@ def test_other_daemon_speaks_for_itself_only(open_masters, puppet):
     try:
         master = begin(open_masters, puppet, "ready=notify", more=other.line("ready=notify"))
         other.tell("notify READY=1")
-        master.wait_line(r"other: pid \d+ is ready")
-        master.expect_silence("puppet: pid .* is ready")
+        master.wait_event("DaemonReady", name="other")
+        master.expect_no_event("DaemonReady", name="puppet")
         puppet.tell("notify READY=1")
         expect_ready(master)
     finally:
@@ -193,7 +194,7 @@ def test_socket_is_passed_only_when_configured(open_masters, puppet):
     env = {"NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "3", "WATCHDOG_PID": "1"}
     text = more + puppet.line("notify_access=main")
     master = open_masters.begin(text, env=env)
-    master.wait_lines(*(rf"lowsuper: {name}: started, pid" for name in ("none", "dog", "puppet")))
+    master.wait_all(*(Event("DaemonStarted", name=name) for name in ("none", "dog", "puppet")))
     master.wait_ready()
     none, dog, own = (
         dict(
@@ -267,10 +268,10 @@ def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, pup
     puppet.tell("notify EXTEND_TIMEOUT_USEC=3000000")  # the first thing that it does
     keys = "ready=notify,start_timeout=2s,stop_timeout=300ms,stopsignal=CONT"
     master = begin(open_masters, puppet, keys)
-    waited = master.wait_line(r"puppet: not ready after ([\d.]+) s")[1]
-    assert float(waited) >= 3
+    waited = master.wait_event("StartTimedOut", name="puppet")["waited"]
+    assert float(waited.removesuffix(" s")) >= 3
     puppet.tell("notify EXTEND_TIMEOUT_USEC=100000000")
-    master.wait_line("puppet: still running after .*; sending SIGKILL")
+    master.wait_event("DaemonKilled", name="puppet", waited=NONZERO)
 
 
 # Watchdogs.
@@ -282,29 +283,29 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
     for _ in range(8):
         puppet.do(master, "notify", "WATCHDOG=1")
         time.sleep(0.25)  # the watchdog ping interval
-    master.expect_silence("watchdog")
-    master.wait_line("puppet: pid .* sent no watchdog ping for ")
-    master.wait_line(r"puppet: watchdog: sending SIGABRT \(6\) to pid")
-    master.wait_line("puppet: pid .* was killed by SIGABRT")
+    master.expect_no_event("WatchdogExpired")
+    master.wait_event("WatchdogExpired", name="puppet")
+    master.wait_event("DaemonStopping", name="puppet", reason="watchdog", signal=signal.SIGABRT)
+    master.wait_event("DaemonStopped", name="puppet", status=killed(signal.SIGABRT))
     master.wait_started("puppet")
 
 
 def test_watchdog_begins_when_the_daemon_is_ready(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,watchdog=100ms")
     time.sleep(0.3)  # three watchdog intervals
-    master.expect_silence("watchdog")
+    master.expect_no_event("WatchdogExpired")
     puppet.tell("notify READY=1")
-    master.wait_line("puppet: pid .* sent no watchdog ping for ")
+    master.wait_event("WatchdogExpired", name="puppet")
 
 
 def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h")
     puppet.tell("notify WATCHDOG=trigger")
-    master.wait_line("puppet: pid .* sent no watchdog ping")
+    master.wait_event("WatchdogExpired", name="puppet")
     master.wait_started("puppet")
     master.wait_output("puppet at work")
     puppet.tell("notify WATCHDOG_USEC=100000")
-    master.wait_line("puppet: pid .* sent no watchdog ping for 1")
+    master.wait_event("WatchdogExpired", name="puppet", silence=re.compile("1.*"))
 
 
 @pytest.mark.timing  # the daemon must start within the watchdog timeout
@@ -313,7 +314,7 @@ def test_disabled_watchdog_does_not_expire(open_masters, puppet, text):
     master = begin(open_masters, puppet, "watchdog=1500ms")
     puppet.do(master, "notify", text)
     time.sleep(2)  # longer than the configured interval
-    master.expect_silence("watchdog")
+    master.expect_no_event("WatchdogExpired")
 
 
 @needs_root
@@ -348,7 +349,7 @@ def test_nonsense_changes_nothing(open_masters, puppet):
     ):
         puppet.do(master, "barrier", text)
     expect_unready(master)
-    assert master.has_said("puppet: FDSTORE is unsupported")
+    assert master.has_line("puppet: FDSTORE is unsupported")
     puppet.do(master, "notify", r"READY=1\nSTATUS=" + "z" * 5000)
     master.wait_line("puppet: ignored a notification longer than 4096 bytes")
     wait_fds(master.pid, lambda fds: len(fds) <= before)
@@ -386,14 +387,14 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
         try:
             began, used = time.monotonic(), processor_time(master.pid)
             other.tell("notify READY=1")
-            master.wait_line(r"other: pid \d+ is ready", timeout=2)
+            master.wait_event("DaemonReady", name="other", within=2)
             for _ in range(10):
                 other.tell("notify WATCHDOG=1")
                 master.wait_output("^done notify ", timeout=2)
                 time.sleep(0.1)  # the watchdog ping interval
             share = (processor_time(master.pid) - used) / (time.monotonic() - began)
             assert share < 0.4, f"{share:.0%} of a processor"
-            master.expect_silence("watchdog")
+            master.expect_no_event("WatchdogExpired")
         finally:
             if flood is not None:
                 flood.kill()

@@ -73,7 +73,7 @@ def test_daemon_is_adopted_and_restarted_if_another_process_has_the_address(mast
         assert address in master.text  # the warning
         assert (masters.directory / "starts").read_text() == "start\n"
         os.kill(int((masters.directory / "app.pid").read_text()), signal.SIGKILL)
-        master.wait_line(r"app: pid \d+ is ready after")
+        master.wait_event("DaemonReady", name="app")
         assert (masters.directory / "address").read_text() != address
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from lowsuper.linux.loop import EventLoop
 from lowsuper.sdnotify.send import NotifyRelay
+from tests.support.events import RELOAD_REFUSED, Event
 from tests.support.masters import DEADLINE, needs_root, read_environ
 from tests.support.puppets import Puppet
 
@@ -84,12 +85,12 @@ def test_reload_start_time_and_completion_are_reported(masters, manager):
     assert before <= int(fields["MONOTONIC_USEC"]) <= time.monotonic_ns() // 1000
     assert "READY" not in fields
     manager.get("READY")
-    master.wait_line("reloaded in ")
+    master.wait_event("ReloadCompleted")
     masters.write(text + "attach-daemon2 = nonsense\n")
     master.signal(signal.SIGHUP)
     manager.get("RELOADING")
     manager.get("READY")
-    master.wait_line("keeping the current one")
+    master.wait_line(RELOAD_REFUSED)
 
 
 @pytest.mark.timing
@@ -158,7 +159,7 @@ def test_jailer_sends_the_notifications(masters, manager):
 def test_unreachable_manager_is_tolerated(masters, address):
     master = masters.begin("attach-daemon = sleep 1000\n", env={"NOTIFY_SOCKET": address})
     line = "will not be reported" if not address.startswith("/n") else "/nobody/there: No such file"
-    master.wait_lines(line, "lowsuper: ready: ")
+    master.wait_all(line, Event("StartupCompleted"))
     assert master.stop() == 0
 
 
