@@ -20,7 +20,7 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import STOPPING
 from lowsuper.core.supervisor import MASTER_TIMER
-from lowsuper.linux import listener, native, passwd
+from lowsuper.linux import discard, listener, native, passwd
 from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_inheritable
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
@@ -263,6 +263,7 @@ class ReexecCoordinator:
         environment = {**self._loader.environ, variable: f"resume {state_fd}"}
         self._runs.prepare_exec()
         self._interfaces.prepare_exec()
+        discard.flush()
         try:
             set_inheritable(fds, inheritable=True)
             os.execve(program[0], program, environment)  # noqa: S606

@@ -181,6 +181,8 @@ def test_blocked_processes_are_limited(masters, master, stack):
         master.wait_line("notifications are delayed")
         names = [name_of(pid) for pid in children_of(master.pid)]
         assert names.count("lowsuper-close") <= MAX_CHILDREN
+        with Client(socket_of(masters)) as client:
+            client.done("reexec")  # while connections are waiting to be closed
     expect_barrier(master, stack)
 
 
