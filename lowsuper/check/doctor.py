@@ -6,6 +6,7 @@ configuration requires and formats the report.
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from textwrap import wrap
@@ -181,8 +182,6 @@ def _wrap(text: str, columns: int) -> list[str]:
 
 def format_json(rows: Iterable[ReportRow], needs: Collection[str] | None) -> str:
     """Format the results as JSON. `needs` is None if no configuration was given."""
-    import json
-
     entries = []
     for row in rows:
         entry: dict[str, object] = dict(zip(row.__match_args__, row, strict=True))  # type: ignore[call-overload]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.instance.legion import margin
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -41,7 +42,5 @@ def timing_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
 
 def _legion_slack(spec: MasterSpec, legion: LegionSpec) -> Ns:
     """Return how late a lease renewal may be before the lord begins to stop its daemons."""
-    from lowsuper.config.instance.legion import margin
-
     timeouts = [each.stop_timeout or 0 for each in spec.daemons if each.legion == legion.name]
     return legion.tolerance - margin(legion.tolerance) - legion.freq - max(timeouts, default=0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fnmatch import fnmatchcase
 from os.path import normpath
 
 from lowsuper.client import ClientError
@@ -23,8 +24,6 @@ def may_name_device(names: Sequence[str]) -> bool:
 
 
 def _matches(name: str, pattern: str) -> bool:
-    from fnmatch import fnmatchcase  # slow to import, and needed only if a device is named
-
     return fnmatchcase(name, pattern)
 
 

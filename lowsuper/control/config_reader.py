@@ -14,6 +14,7 @@ from _pickle import Unpickler, UnpicklingError, dumps
 from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
 from lowsuper.core.reload.names import keep_names
 from lowsuper.linux import passwd, ports
 from lowsuper.linux.fork import CHANNEL_FD
@@ -185,7 +186,6 @@ def _read_config(
 ) -> tuple[MasterSpec | None, list[str]]:
     """Return the configuration and its new warnings, or None and the errors."""
     from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
-    from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
 
     try:
         spec = reject_emptied_files(active, read())

@@ -14,6 +14,7 @@ The request handlers are in `control.handlers`.
 from __future__ import annotations
 
 import os
+import resource
 import select
 from time import monotonic_ns, time
 
@@ -536,7 +537,5 @@ def _send_rejection(socket: _socket.socket, line: bytes) -> None:
 
 
 def _open_limit() -> int:
-    import resource
-
     soft: int = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return 1 << 20 if soft < 0 else soft

@@ -16,8 +16,11 @@ from lowsuper.core.spec.hook import Mount, WriteFile
 from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.init import jobs, mount_points
+from lowsuper.init.clock import load_seed, set_clock
 from lowsuper.init.disk_plan import DAMAGED, NEEDS_REBOOT, RUNNING, JobState, check_key, mount_key
 from lowsuper.init.disks import DiskManager, read_fstab
+from lowsuper.init.hotplug import configure_link
+from lowsuper.init.kmod import load
 from lowsuper.init.steps import (
     AGAIN,
     BOOT_RECORD,
@@ -234,8 +237,6 @@ def _load_modules(names: tuple[str, ...]) -> JobState:
     if find_program("modprobe"):
         job = jobs.run_command(("modprobe", "-a", *names))
         return job.replace(detail=job.detail or "loaded by modprobe")
-    from lowsuper.init.kmod import load
-
     return JobState(DONE, load(names))
 
 
@@ -245,16 +246,10 @@ def _execute_lazy(  # noqa: RET503  # ends in assert_never
     """Execute a boot action whose implementation is imported on demand."""
     match action:
         case SetClock(reads_rtc=reads_rtc, timestamp_file=timestamp_file):
-            from lowsuper.init.clock import set_clock
-
             return set_clock(reads_rtc, timestamp_file) or "unchanged"
         case LoadSeed(path=path):
-            from lowsuper.init.clock import load_seed
-
             return load_seed(path)
         case ConfigureInterface(link=link):
-            from lowsuper.init.hotplug import configure_link
-
             return _result_of(configure_link(link, waits=True))
         case ConfigureDns(servers=servers):
             return f"wrote {update_name_servers(CONFIGURED, servers)}"

@@ -16,7 +16,9 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reexec import watchdog_risk
 from lowsuper.core.spec.machine import HALT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
+from lowsuper.init.hotplug import HotplugManager
 from lowsuper.init.log_file import MEMORY_LOG, follow_mounts, log_settings, replace_unwritable_logs
 from lowsuper.init.startup import StartupMonitor
 from lowsuper.linux import unix
@@ -35,7 +37,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.init.hotplug import HotplugManager
     from lowsuper.master.master import MasterProcess
 
 
@@ -242,8 +243,6 @@ class InitChannel:
                 has_alternative=self.has_alternative,
             )
         if machine.mounts or machine.fstab or machine.links:
-            from lowsuper.init.hotplug import HotplugManager
-
             self._hotplug = master.subsystems.device_setup = HotplugManager(
                 machine, master, lambda: self.is_stopping, self._on_mounts
             )
@@ -404,8 +403,6 @@ class InitChannel:
         self._socket.close()
 
     def _save_seed(self, path: str) -> None:
-        from lowsuper.init.clock import save_seed
-
         try:
             save_seed(path)
         except KernelError as error:

@@ -30,6 +30,7 @@ from lowsuper.init.fallback import (
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
 from lowsuper.log.master import MasterLog
 from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
+from lowsuper.network.dhcp import install
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
@@ -191,8 +192,6 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     if not system.progress.is_complete:
         write_progress(OVER)
     if any(interface.dhcp for interface in machine.links):
-        from lowsuper.network.dhcp import install
-
         install()
 
 

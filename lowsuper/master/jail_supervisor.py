@@ -39,6 +39,7 @@ from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
 from lowsuper.jail.resolver import ResolverFile
 from lowsuper.jail.root import CreatedMountPoint
+from lowsuper.jail.setns import NamespaceClient
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.master.config_loader import ConfigReloader
@@ -66,7 +67,6 @@ if TYPE_CHECKING:
     from lowsuper.jail.control import OuterRequestHandler
     from lowsuper.jail.inside import MasterRunner
     from lowsuper.jail.lifecycle import Action, Event
-    from lowsuper.jail.setns import NamespaceClient
     from lowsuper.linux.primitives import _socket
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
@@ -385,7 +385,6 @@ class JailSupervisor:
         if jail_spec.joins is None:
             self._fork_jail(jail_spec, [])
             return
-        from lowsuper.jail.setns import NamespaceClient
 
         def on_joined(joined: list[NamespaceFd]) -> None:
             self._joiner = None

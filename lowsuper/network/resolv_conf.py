@@ -12,6 +12,7 @@ from fcntl import LOCK_EX, flock
 
 from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -90,10 +91,6 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
         _write(FALLBACK_PATH, text)
         if not os.path.exists(PATH):
             return f"{FALLBACK_PATH} ({PATH} does not exist)"
-        from lowsuper.hooks.file_actions import (
-            perform_action,  # imported late; lease renewals do not need it
-        )
-
         perform_action(Mount("", FALLBACK_PATH, PATH, MS_BIND))
         return f"{FALLBACK_PATH} (bind-mounted on {PATH})"
     return PATH

@@ -7,6 +7,7 @@ options for lowsuper, so a startup warning lists them and `ignore-options` disab
 from __future__ import annotations
 
 from lowsuper.config.instance import options
+from lowsuper.config.instance.hooks import create_log_hook, create_wait_hook
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import (
     SECOND,
@@ -119,8 +120,6 @@ class UwsgiCompatOptions:
 
     def _list_hooks(self, spec: MasterSpec) -> list[Hook]:
         """Return the startup hooks for the `wait-for-*` and `logfile-*` options."""
-        from lowsuper.config.instance.hooks import create_log_hook, create_wait_hook
-
         hooks = []
         for subject, option in self._waits:
             group = "interface" if subject == "interface" else "fs"
