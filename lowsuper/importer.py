@@ -50,16 +50,9 @@ class BytecodeLoader(SourceFileLoader):
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Create a module with its attributes preset, which is faster than importlib's way."""
         module = (_OwnModule if spec.name.startswith(PREFIX) else ModuleType)(spec.name)
-        package = spec.submodule_search_locations
-        attributes = {
-            "__loader__": self,
-            "__package__": spec.parent,
-            "__file__": spec.origin,
-            "__cached__": spec.cached,
-        }
-        module.__dict__.update(
-            attributes if package is None else attributes | {"__path__": package}
-        )
+        module.__loader__, module.__package__, module.__file__ = self, spec.parent, spec.origin
+        if spec.submodule_search_locations is not None:
+            module.__path__ = spec.submodule_search_locations
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
@@ -72,7 +65,9 @@ class BytecodeLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         """Execute the module. Its bytecode is kept after a failure, for the next attempt."""
-        super().exec_module(module)
+        code = self.get_code(self.name)
+        assert code is not None
+        exec(code, module.__dict__)  # noqa: S102
         self.data = None
 
 
@@ -96,29 +91,32 @@ class Finder:
         if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"
-        for source in (f"{stem}.py", f"{stem}/__init__.py"):
-            try:
-                header = expected_header(stat(source))
-                data = read_file(cache_path(source))
-            except OSError:
-                continue
-            if data.startswith(header):
-                loader = BytecodeLoader(name, source)
-                loader.data = data
-                return _build_spec(name, loader, source)
-        return None
+        return _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
 
 
 FINDER = Finder()
 
 
+def _find_cached(name: str, source: str) -> ModuleSpec | None:
+    """Return the spec for a source file if it has an up-to-date bytecode cache."""
+    cache = cache_path(source)
+    try:
+        data = read_file(cache)
+        if not data.startswith(expected_header(stat(source))):
+            return None
+    except OSError:
+        return None
+    loader = BytecodeLoader(name, source)
+    loader.data = data
+    spec = _build_spec(name, loader, source)
+    spec.cached = cache
+    return spec
+
+
 def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
     spec = ModuleSpec(name, loader, origin=file)
-    directory, _, basename = file.rpartition("/")
-    if basename.startswith("__init__."):
-        spec.submodule_search_locations = [directory]
-    if basename.endswith(".py"):
-        spec.cached = cache_path(file)
+    if "/__init__." in file:
+        spec.submodule_search_locations = [file.rpartition("/")[0]]
     spec.has_location = True
     return spec
 
@@ -134,16 +132,16 @@ def cache_path(source: str) -> str:
 def expected_header(source: stat_result) -> bytes:
     """Return the header of a .pyc file that is up to date with its source file."""
     mtime, size = int(source.st_mtime) & UINT32_MASK, source.st_size & UINT32_MASK
-    return MAGIC_NUMBER + bytes(4) + mtime.to_bytes(4, "little") + size.to_bytes(4, "little")
+    return MAGIC_NUMBER + (mtime << 32 | size << 64).to_bytes(12, "little")  # flags are 0
 
 
 def read_file(path: str) -> bytes:
-    """Return the contents of a file."""
+    """Return the contents of a regular file."""
     fd = open_file(path, O_RDONLY | O_CLOEXEC)
     try:
-        data = b""
-        while chunk := read(fd, READ_SIZE):  # cheaper than building a stat result for the size
-            data += chunk
+        data = chunk = read(fd, READ_SIZE)  # cheaper than building a stat result for the size
+        while len(chunk) == READ_SIZE:
+            data += (chunk := read(fd, READ_SIZE))
     finally:
         close(fd)
     return data

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
 from os.path import normpath
 
 from lowsuper.client import ClientError
@@ -24,6 +23,8 @@ def may_name_device(names: Sequence[str]) -> bool:
 
 
 def _matches(name: str, pattern: str) -> bool:
+    from fnmatch import fnmatchcase  # slow to import, and needed only if a device is named
+
     return fnmatchcase(name, pattern)
 
 

@@ -8,8 +8,6 @@ from lowsuper.client import ClientError
 from lowsuper.commands.screen import write
 from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
-from lowsuper.config.advice.hints import find_name
-from lowsuper.config.daemon.keys import NAMES
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import ANY, SUBCOMMANDS
@@ -63,6 +61,9 @@ def explain_unknown(arg: str) -> str:
 def _explain_key(arg: str) -> str:
     """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
     # Slow to import, and a failed `status` has no use for them.
+    from lowsuper.config.advice.hints import find_name
+    from lowsuper.config.daemon.keys import NAMES
+
     key = arg if arg in NAMES else find_name(arg, NAMES)
     return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
 

@@ -17,6 +17,7 @@ from lowsuper.commands.subcommands import (
 )
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.options import OPERAND, OptionError, OptionParser, OptionSpec
+from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.core.verbs import ANY, NONE, ONE, ONE_OR_MORE, SUBCOMMANDS
 
 TYPE_CHECKING = False
@@ -140,8 +141,6 @@ def _expand_alias(subcommand: str, arg: str) -> str:
 
 
 def _parse_timeout(text: str) -> str:
-    from lowsuper.core.base.units import SECOND, parse_duration
-
     try:
         return str(parse_duration(text) / SECOND)
     except ValueError as error:

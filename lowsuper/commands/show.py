@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from textwrap import wrap
 from time import CLOCK_MONOTONIC, clock_gettime
 
 from lowsuper.client import Client, ClientError, Daemon, list_instances
@@ -145,6 +144,8 @@ def _wrap(prefix: str, text: str, width: int) -> str:
     """Return `prefix` and `text`, wrapped at spaces with a hanging indent."""
     if not 0 < width - len(prefix) < len(text):
         return prefix + text
+    from textwrap import wrap
+
     lines = wrap(text, width - len(prefix), break_long_words=False, break_on_hyphens=False)
     return prefix + f"\n{' ' * len(prefix)}".join(lines)
 

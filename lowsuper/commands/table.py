@@ -5,6 +5,7 @@ from __future__ import annotations
 from time import time
 
 from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape
+from lowsuper.core.base.units import SECOND, format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,8 +39,6 @@ _STATE = HEADERS.index("STATE")
 
 def format_seconds(seconds: float) -> str:
     """Format a duration given in seconds."""
-    from lowsuper.core.base.units import SECOND, format_duration  # `status` avoids this import
-
     return format_duration(int(max(0.0, seconds) * SECOND))
 
 

@@ -11,9 +11,7 @@ loaded, before the event loop starts or in a worker. `start_caching` records the
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
 import stat
 
 from lowsuper.core.base.record import Record
@@ -163,6 +161,8 @@ def find_user(name: str) -> User | None:
 
 
 def _find_user(name: str) -> User | None:
+    import pwd
+
     try:
         entry = pwd.getpwnam(name)
     except (KeyError, ValueError):
@@ -178,6 +178,8 @@ def find_user_by_uid(uid: int) -> User | None:
 
 
 def _find_user_by_number(uid: int) -> User | None:
+    import pwd
+
     try:
         entry = pwd.getpwuid(uid)
     except (KeyError, ValueError):
@@ -198,6 +200,8 @@ def find_group(name: str) -> int | None:
 
 
 def _find_group(name: str) -> int | None:
+    import grp
+
     try:
         return grp.getgrnam(name).gr_gid
     except (KeyError, ValueError):
@@ -208,6 +212,8 @@ def list_users() -> list[str]:
     """Return the names of all users."""
     if _files is not None:
         return [user.pw_name for user in _files.users]
+    import pwd
+
     return [entry.pw_name for entry in pwd.getpwall()]
 
 
@@ -215,6 +221,8 @@ def list_groups() -> list[str]:
     """Return the names of all groups."""
     if _files is not None:
         return list(_files.groups)
+    import grp
+
     return [entry.gr_name for entry in grp.getgrall()]
 
 

@@ -6,6 +6,8 @@ the program's exit status if the error is fatal.
 
 from __future__ import annotations
 
+from os import strerror
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -66,8 +68,6 @@ class KernelError(LowsuperError, OSError):
     """
 
     def __init__(self, call: str, errno_: int, subject: str = "", advice: str = "") -> None:
-        from os import strerror
-
         OSError.__init__(self, errno_, strerror(errno_))
         self.call, self.subject, self.advice = call, subject, advice
 

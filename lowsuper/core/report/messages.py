@@ -6,6 +6,8 @@ Each log event becomes one line of the form `DAEMON: EVENT[: CAUSE][; NEXT ACTIO
 
 from __future__ import annotations
 
+from os import strerror
+
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.signals import SIGKILL, signal_name
 from lowsuper.core.base.units import Ns, format_duration
@@ -255,8 +257,6 @@ def _format_start_failure(event: log_events.StartFailed) -> str:
     summary = f"{event.step} {event.subject}".rstrip()
     if event.advice and not event.errno:
         return f"{summary}: {event.advice}; {_format_retry(event.retry_delay)}"
-    from os import strerror
-
     advice = event.advice or ERRNO_HINTS.get((event.step, event.errno))
     reason = strerror(event.errno) + (f" ({advice})" if advice else "")
     return f"{summary}: {reason}; {_format_retry(event.retry_delay)}"

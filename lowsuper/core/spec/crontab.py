@@ -5,6 +5,8 @@ The caller supplies the time and the time zone. cronsim and datetime are importe
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from lowsuper.core.base.units import SECOND, Ns
 
 TYPE_CHECKING = False
@@ -37,8 +39,6 @@ def parse_schedule(text: str) -> str:
         ValueError: The schedule is invalid or never matches.
         CronsimMissingError: cronsim is not installed.
     """
-    from datetime import UTC
-
     fields = _ALIASES.get(text.strip().lower(), text)
     if len(fields) > MAX_LENGTH:
         raise ValueError(f"schedule must not exceed {MAX_LENGTH} characters")
@@ -71,8 +71,6 @@ def find_next(fields: str, after: Ns, zone: tzinfo) -> Ns | None:
         ValueError: A field is invalid.
         CronsimMissingError: cronsim is not installed.
     """
-    from datetime import datetime
-
     try:
         from cronsim import CronSim, CronSimError
     except ImportError:

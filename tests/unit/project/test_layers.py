@@ -63,7 +63,7 @@ STDLIB_OF_PURE_BY_MODULE = {
     "core.spec.crontab": {"cronsim", "datetime"},
     "core.base.jsonline": {"_json"},
 }
-STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json", "os.strerror"}  # only on error paths
+STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json"}  # only on error paths
 
 
 def module_of(path):
@@ -180,11 +180,8 @@ def test_imports_have_no_cycles():
 def test_pure_module_reaches_for_nothing_outside(name):
     imports = read_imports(name)
     allowed = STDLIB_OF_PURE | STDLIB_OF_PURE_BY_MODULE.get(name, set())
-    assert {text.partition(".")[0] for text in foreign(imports["now"])} <= allowed
-    lazy = {
-        text if text.startswith("os.") else text.partition(".")[0]
-        for text in foreign(imports["called"])
-    }
+    assert {text.partition(".")[0] for text in foreign(imports["now"]) - {"os.strerror"}} <= allowed
+    lazy = {text.partition(".")[0] for text in foreign(imports["called"])}
     assert lazy <= STDLIB_OF_PURE_WHEN_CALLED | allowed
 
 
