@@ -74,7 +74,7 @@ class OptionalSubsystems:
         return StatsServer(
             context.loop,
             self._stats_source,
-            lambda: self._supervisor,
+            self._supervisor,
             context.watcher,
             context.log_line,
         )

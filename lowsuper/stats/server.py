@@ -282,7 +282,7 @@ class StatsServer:
         self,
         loop: EventLoop,
         master: StatsSource,
-        supervisor: Callable[[], Supervisor],
+        supervisor: Supervisor,
         watcher: FileWatcher,
         log_line: Callable[[str], None],
     ) -> None:
@@ -369,7 +369,7 @@ class StatsServer:
 
     def _render_page(self, page: StatsPage) -> Iterator[bytes | None]:
         """Render a page, yielding None after each batch of daemons and finally the result."""
-        supervisor, master = self._supervisor(), self._master
+        supervisor, master = self._supervisor, self._master
         waiting = find_waiting(supervisor.spec, supervisor.master)
         specs = supervisor.specs
         for number, name in enumerate(list(supervisor.states)):
