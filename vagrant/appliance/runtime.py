@@ -13,7 +13,7 @@ from target import HOST, PACKAGE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from image import Archive
     from programs import Programs
@@ -22,8 +22,21 @@ if TYPE_CHECKING:
 INTERPRETER = os.path.realpath(sys.executable)
 LIBRARY = Path(os.path.realpath(os.__file__)).parent
 
+OPTIONAL_PARTS = ("pytest_", "legion/agent.py", "network/link_helper.py")
+"""Path prefixes of the parts of lowsuper that an image gets only if it needs them."""
+
+
+def _list_own_modules() -> Iterator[str]:
+    """Yield lowsuper's modules. Some are imported by a computed name, which cannot be followed."""
+    for file in sorted(PACKAGE.rglob("*.py")):
+        path = file.relative_to(PACKAGE)
+        if path.stem != "__init__" and not str(path).startswith(OPTIONAL_PARTS):
+            yield ".".join(("lowsuper", *path.with_suffix("").parts))
+
+
 BASE_MODULES = (
-    *("lowsuper.cli", "lowsuper.network.dhcp", "_cffi_backend"),
+    *_list_own_modules(),
+    "_cffi_backend",
     "runpy",  # lowsuper starts some auxiliary processes with python -m
     *(f"encodings.{name}" for name in ("utf_8", "ascii", "latin_1")),
 )

@@ -16,7 +16,14 @@ import pytest
 from lowsuper.linux.pinning import CLIENT_PACKAGES
 from tests.unit.project.test_layers import MODULES, ROOT, foreign, layer, reach, read_imports
 
-MASTERS = ("master.start", "master.resume", "session.command", "init.command")
+OTHER_PROGRAMS = ("__main__", "legion.agent", "legion.etcd", "legion.sandbox", "legion.udp")
+OTHER_PROGRAMS += ("network.link_helper",)
+"""Modules that run in another interpreter."""
+MASTER_MODULES = {
+    name
+    for name in MODULES.keys() - {"__init__", "cli"}
+    if layer(name) not in CLIENT_PACKAGES and not name.startswith(OTHER_PROGRAMS)
+}
 NOT_PINNED = {
     "cryptography": "a legion's agent is a new interpreter, so it needs the installed files anyway",
     "importlib.metadata": "the same; it checks the version of etcd3gw",
@@ -64,19 +71,10 @@ def run(script, root=ROOT.parent):
     return done.stdout
 
 
-def list_reachable():
-    """Return lowsuper's modules that a master can reach through any import statement."""
-    found, ahead = set(), set(MASTERS)
-    while ahead:
-        found.add(name := ahead.pop())
-        ahead |= reach(name, "now", "called") - found - {"__init__"}
-    return found
-
-
 def list_import_statements():
-    """Return a statement for each module that a master can reach, including other libraries."""
+    """Return a statement for each module of a master, and for each library that these import."""
     statements = set()
-    for name in list_reachable():
+    for name in {*MASTER_MODULES, "cli"}:
         texts = foreign(read_imports(name)["now"]), foreign(read_imports(name)["called"])
         wanted = [
             {text for text in each if not text.startswith(tuple(NOT_PINNED))} for each in texts
@@ -91,7 +89,8 @@ def list_import_statements():
 
 def test_master_never_imports_the_packages_of_clients():
     assert set(CLIENT_PACKAGES) <= MODULES.keys()
-    assert {layer(name) for name in list_reachable()} & set(CLIENT_PACKAGES) == set()
+    imported = {layer(each) for name in MASTER_MODULES for each in reach(name, "now", "called")}
+    assert imported & set(CLIENT_PACKAGES) == set()
 
 
 def test_every_import_of_a_master_works_without_files():
