@@ -37,7 +37,7 @@ def test_identity_in_a_jail_is_of_the_jails_users(jail_files):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs: root")
-def test_no_initgroups_leaves_the_groups_of_a_name_out(jail_files):
+def test_no_initgroups_omits_supplementary_groups(jail_files):
     passwd.use_files(passwd.read_files(str(jail_files)))
     spec = MasterSpec(name="x", user="web", add_groups=("mail",))
     assert set(resolve_master(spec).groups) == {1235, 77, 8}

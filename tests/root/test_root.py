@@ -202,7 +202,7 @@ def test_enter_from_a_working_directory_in_the_root(tree):
     assert play(JailSpec(str(tree)), os.getcwd, setup)["inside"] == "/"
 
 
-def test_missing_mount_points_are_made_reported_and_removed(tree, tmp_path):
+def test_missing_mount_points_are_created_reported_and_removed(tree, tmp_path):
     file = tmp_path / "file"
     file.write_text("content")
     keeps = (BindMount("/dev", "/new/above/dev"), BindMount(str(file), "/etc/kept"))
@@ -316,7 +316,7 @@ def test_no_mount_point_is_created_inside_a_kept_mount(tree, tmp_path):
     assert names(kept) == []
 
 
-def test_read_only_keep_cannot_be_written(tree, tmp_path):
+def test_read_only_keep_mount_cannot_be_written(tree, tmp_path):
     kept = tmp_path / "kept"
     kept.mkdir()
 
@@ -332,7 +332,7 @@ def test_read_only_keep_cannot_be_written(tree, tmp_path):
     (kept / "file").touch()
 
 
-def test_keep_that_does_not_exist_is_an_error_that_names_the_way_out(tree):
+def test_missing_keep_mount_is_an_error_with_a_remedy(tree):
     answer = play(JailSpec(str(tree), keeps=(BindMount("/no/such", "/x"),)), lambda: None)
     assert answer["error"] == (
         "open_tree /no/such: No such file or directory; "
@@ -340,12 +340,12 @@ def test_keep_that_does_not_exist_is_an_error_that_names_the_way_out(tree):
     )
 
 
-def test_optional_keep_that_does_not_exist_is_left_out(tree):
+def test_missing_optional_keep_mount_is_skipped(tree):
     jail = JailSpec(str(tree), keeps=(BindMount("/no/such", "/x", optional=True),))
     assert play(jail, lambda: names("/"))["inside"] == ["etc", "proc"]
 
 
-def test_keep_on_a_file_where_a_directory_is_needed_is_an_error(tree):
+def test_keep_mount_of_a_directory_on_a_file_is_an_error(tree):
     answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/etc/name"),)), lambda: None)
     assert "/etc/name: Not a directory; the mount point must be a directory" in answer["error"]
 
@@ -405,7 +405,7 @@ def fail_at(step, number):
 
 @pytest.mark.parametrize("number", [1, 2, 3])
 @pytest.mark.parametrize("step", STEPS)
-def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, number):
+def test_failure_of_any_step_leaves_the_host_unchanged(tree, tmp_path, step, number):
     kept = tmp_path / "kept"
     kept.mkdir()
     keeps = (
@@ -430,7 +430,7 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
     assert names(tree) == ["etc"]
 
 
-def test_places_that_the_jail_replaced_are_left_alone(tree, tmp_path):
+def test_mount_points_that_the_jail_replaced_are_not_removed(tree, tmp_path):
     outside = tmp_path / "outside"
     (outside / "dev").mkdir(parents=True)
     (tree / "new").mkdir()

@@ -154,7 +154,7 @@ def test_hangs_do_not_prevent_shutdown(boot):
     assert guest.wait_off() == "guest-shutdown"
 
 
-def test_watchdog_resets_a_machine_whose_master_hangs_and_no_other(boot):
+def test_watchdog_resets_a_machine_only_if_its_master_hangs(boot):
     text = "[machine]\nmodules = i6300esb\nwatchdog = 4s\n" + DAEMONS
     guest = boot(HANG, options=(*WATCHDOG, *CLOCK), **describe(text, "i6300esb"))
     guest.wait("outlived")
@@ -170,7 +170,7 @@ def make_swap(pages=16):
     return head.ljust(4086, b"x") + b"SWAPSPACE2" + b"x" * 4096 * (pages - 1)
 
 
-def test_machine_boots_after_a_power_cut_and_from_a_disk_that_it_may_not_write(boot, tmp_path):
+def test_machine_boots_after_a_power_cut_and_from_a_read_only_disk(boot, tmp_path):
     machine = "[machine]\nhostname = disk\n"
     given = describe(f"{machine}fstab = true\n" + DAEMONS.replace("/run/", "/var/"))
     given["files"] |= {

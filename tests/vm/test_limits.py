@@ -66,7 +66,7 @@ def test_hog_and_fork_bomb_harm_only_themselves(results):
 
 
 @by_first
-def test_master_moves_into_a_leaf_and_goes_back(results):
+def test_master_moves_into_a_leaf_and_back(results):
     found = results(*FIRST)
     assert re.fullmatch(r"lowsuper-boxed-[0-9a-f]{8}/master", found["boxed"])
     assert sorted(found["guard"]) == ["lowsuper", "lowsuper-guard", "lowsuper-tee"]
@@ -81,7 +81,7 @@ def test_daemon_of_a_pid_namespace_has_limits_too(results):
 
 
 @by_first
-def test_reload_brings_other_limits_to_the_next_instance(results):
+def test_reload_applies_new_limits_to_the_next_instance(results):
     found = results(*FIRST)
     assert found["reloaded"] == [True, str(48 * M)]
     assert found["gone"] is True
@@ -146,7 +146,7 @@ def test_masters_with_limits_share_a_cgroup(results):
 
 
 @by_second
-def test_wrong_cgroup_is_an_error_of_the_start(results):
+def test_wrong_cgroup_is_a_start_error(results):
     found = results(*SECOND)
     where = "the path is not in a cgroup hierarchy (cgroup v2 is mounted on /sys/fs/cgroup)"
     assert found["wrong"] == f"cgroup /tmp/x: Operation not supported; {where}"
@@ -155,7 +155,7 @@ def test_wrong_cgroup_is_an_error_of_the_start(results):
 
 
 @by_second
-def test_master_that_has_become_a_user_sets_limits(results):
+def test_unprivileged_master_sets_limits(results):
     assert results(*SECOND)["dropped_code"] == 0
 
 

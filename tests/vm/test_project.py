@@ -95,7 +95,7 @@ def test_provision_fails_if_a_daemon_cannot_start(project):
     assert "cat: /no-data" in project.run("vagrant provision", 1)
 
 
-def test_provision_brings_in_the_changed_files(project):
+def test_provision_applies_the_changed_files(project):
     (project.path / "redis.ini").write_text(SERVICES.replace("6379", "6380"))
     project.configure("[lowsuper]\nini = %dredis.ini\n")
     project.run("vagrant provision")

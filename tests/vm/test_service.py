@@ -129,7 +129,7 @@ def test_smart_daemons_survive_stop_and_restart_of_the_unit(service):
     assert new not in (0, plain)
 
 
-def test_master_that_is_killed_is_started_again(service):
+def test_master_that_is_killed_is_restarted(service):
     service.start(PLAIN)
     plain, kept = service.find("plain", "kept")
     service.run(f"systemctl kill --kill-who=main --signal=KILL {UNIT}")
@@ -159,7 +159,7 @@ def test_other_kill_modes_kill_smart_daemons(service, mode):
     assert service.find("plain", "kept") == [0, 0]
 
 
-def test_wrong_configuration_is_not_tried_again(service):
+def test_invalid_configuration_is_not_retried(service):
     with pytest.raises(AssertionError, match="systemctl start"):
         service.start("[daemon:web]\ncomand = sleep 1000\n")
     assert service.show("ActiveState", "ExecMainStatus", "NRestarts") == ["failed", "78", "0"]
@@ -196,7 +196,7 @@ def test_smart_daemon_with_limits_survives_in_a_scope(service):
     service.run(f"systemctl stop {UNIT}; kill $(cat /run/kept.pid)")
 
 
-def test_doctor_finds_the_unit_in_order(service):
+def test_doctor_finds_no_problem_in_the_unit(service):
     service.start(PLAIN, "ExecStartPre=-/usr/local/bin/lowsuper doctor")
     found = service.run(f"journalctl -u {UNIT} -o cat | grep 'systemd unit' | tail -n 1")
     seen = f"{UNIT}.service: KillMode=process, Delegate=yes"

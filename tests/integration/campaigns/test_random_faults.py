@@ -19,5 +19,5 @@ def program(open_directory, needs_compiler) -> str:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_life(tmp_path, program, seed):
+def test_master_survives_random_faults(tmp_path, program, seed):
     live(tmp_path, program, seed, rounds=2)

@@ -54,7 +54,7 @@ def test_configuration_without_daemons_is_an_error(check):
     assert "a.ini: error: no daemons defined; add attach-daemon" in text.splitlines()[-2]
 
 
-def test_all_errors_come_in_the_order_of_the_lines_and_exit_with_78(check):
+def test_all_errors_are_reported_in_line_order_with_exit_status_78(check):
     status, text = check(
         "[uwsgi]\nlogto = /nope/x\numask = 9\nattach-daemon = /nope/y\nattach-daemon2 = cmd=x,b=1\n"
     )
@@ -153,7 +153,7 @@ def test_missing_terminal_is_a_warning(check):
     assert "a.ini:3: warning: console: tty=/dev/ttyNONE9: file /dev/ttyNONE9 does not" in text
 
 
-def test_machine_is_checked_with_the_rest(check):
+def test_machine_section_is_checked(check):
     status, text = check("[machine]\nwatchdog = soon\n[daemon:web]\ncommand = sleep 1\n")
     assert status == 78
     assert "a.ini:2: error: watchdog=soon: invalid duration" in text
@@ -199,7 +199,7 @@ def test_legion_without_its_package_is_an_error(tmp_path, package, option):
         assert "hush" not in done.stdout
 
 
-def test_file_of_another_machine_gets_warnings(check):
+def test_file_for_another_host_causes_warnings(check):
     text = "[machine]\nhostname = x\n[lowsuper]\nlogto = /nope/x\n[daemon:a]\ncommand = /nope/y\n"
     status, shown = check(text)
     assert status == 0
@@ -209,7 +209,7 @@ def test_file_of_another_machine_gets_warnings(check):
     assert status == 78
 
 
-def test_blank_of_copied_text_is_named(check):
+def test_unicode_space_in_copied_text_is_reported(check):
     shown = check("[daemon:a]\ncommand = sleep\xa01\n")[1]
     assert "; replace the no-break space (U+00A0) with an ordinary space\n" in shown
 

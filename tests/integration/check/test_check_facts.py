@@ -27,7 +27,7 @@ def test_identity_is_unchanged_without_user_or_group():
 
 
 @needs_root
-def test_name_brings_group_groups_and_home():
+def test_user_name_sets_group_supplementary_groups_and_home():
     entry = pwd.getpwnam("nobody")
     identity = resolve_identity("nobody", None, ORIGIN)
     assert (identity.uid, identity.gid) == (entry.pw_uid, entry.pw_gid)
@@ -37,7 +37,7 @@ def test_name_brings_group_groups_and_home():
 
 @needs_root
 @pytest.mark.parametrize("group", [None, "7"])
-def test_number_brings_home_and_group_but_no_further_groups(group):
+def test_numeric_uid_sets_home_and_group_but_no_supplementary_groups(group):
     entry = pwd.getpwnam("nobody")
     identity = resolve_identity(str(entry.pw_uid), group, ORIGIN)
     gid = int(group or entry.pw_gid)
@@ -54,7 +54,7 @@ def test_invalid_user_and_invalid_group_are_both_reported():
 
 
 @needs_root
-def test_number_without_an_entry_needs_a_group():
+def test_numeric_uid_without_a_passwd_entry_needs_a_group():
     assert "set gid as well" in refuse("4000000001").advice
     identity = resolve_identity("4000000001", "4000000002", ORIGIN)
     assert (identity.uid, identity.gid, identity.groups) == (4000000001, 4000000002, ())
@@ -83,7 +83,7 @@ def test_unknown_name_is_refused_with_its_location(user, group, key, advice):
 
 
 @pytest.mark.parametrize("number", ["4294967295", "99999999999"])
-def test_number_beyond_kernel_limits_is_refused(number):
+def test_id_beyond_kernel_limits_is_refused(number):
     assert "must be at most 4294967294" in refuse(number, number).reason
 
 
@@ -121,13 +121,13 @@ def make(tmp_path):
         (b"#!/usr/bin/env -S sh -e\n", 0o755, ""),
     ],
 )
-def test_program_is_judged_by_mode_and_first_line(make, text, mode, reason):
+def test_program_is_validated_by_mode_and_first_line(make, text, mode, reason):
     judged = HostFacts(os.environ).check_program(make("x", text, mode), None, by_shell=False)
     assert reason in judged
     assert bool(reason) == bool(judged)
 
 
-def test_shell_takes_a_file_without_first_line_for_a_script(make):
+def test_shell_treats_a_file_without_an_interpreter_line_as_a_script(make):
     assert HostFacts({}).check_program(make("x", b"echo hi\n"), None, by_shell=True) == ""
 
 
@@ -302,7 +302,7 @@ def open_directory():
         os.chown(path, os.geteuid(), os.getegid())
 
 
-def test_directory_is_no_program(tmp_path):
+def test_directory_is_not_a_program(tmp_path):
     assert HostFacts({}).check_program(str(tmp_path), None, by_shell=False) == "is a directory"
 
 

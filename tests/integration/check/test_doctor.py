@@ -113,7 +113,7 @@ def test_master_starts_no_daemon_if_it_cannot_restrict_its_capabilities(tmp_path
     assert not (tmp_path / "started").exists()
 
 
-def test_every_row_that_can_be_needed_exists(usual):
+def test_every_feature_that_a_file_can_require_has_a_row(usual):
     rows = usual[1].keys()
     origin = ConfigOrigin("", 0, "", "")
     keep = BindMount("/a", "/b", read_only=True)
@@ -157,7 +157,7 @@ def test_doctor_cleans_up(usual):
 
 @needs_root
 @pytest.mark.parametrize("errno", [ENOSYS, EPERM])
-def test_clone3_that_is_refused_is_replaced(errno):
+def test_refused_clone3_has_a_fallback(errno):
     rows = doctor(prefix=refusing(errno, CLONE3))[1]
     assert rows["clone3"]["state"] == rows["seccomp, no_new_privs"]["state"] == "degraded"
     assert rows["helper program"]["state"] == "ok"
@@ -196,14 +196,14 @@ def test_missing_basic_calls_are_survived():
 
 
 @needs_root
-def test_missing_capabilities_are_named():
+def test_missing_capabilities_are_reported():
     rows = doctor(prefix=("setpriv", "--bounding-set=-sys_ptrace,-setpcap"))[1]
     assert "smart daemons" in rows["capability sys_ptrace"]["effect"]
     assert "SETPCAP" in rows["capability setpcap"]["advice"]
 
 
 @needs_root
-def test_machine_without_cgroups_has_shims():
+def test_host_without_cgroups_uses_shims():
     rows = doctor(prefix=without("umount -R /sys"))[1]
     assert rows["cgroup v2"]["state"] == "degraded"
     assert rows["cgroup v2"]["seen"] == "no cgroup v2 hierarchy is mounted"
@@ -212,7 +212,7 @@ def test_machine_without_cgroups_has_shims():
 
 
 @needs_root
-def test_cgroups_that_are_read_only_are_of_no_use():
+def test_read_only_cgroups_are_unusable():
     need(has_cgroups(), "cgroup v2 that can be written")
     place = "$(awk '$0 ~ / - cgroup2 / {print $5; exit}' /proc/self/mountinfo)"
     rows = doctor(prefix=without(f"mount -o remount,ro,bind {place}"))[1]
@@ -284,7 +284,7 @@ def test_features_requiring_root_are_reported(tmp_path):
 
 
 @needs_root
-def test_jail_is_made_without_mount_setattr(masters, tmp_path):
+def test_jail_is_created_without_mount_setattr(masters, tmp_path):
     root = make_root(tmp_path / "root")
     master = masters.begin(
         f"namespace = {root}\nattach-daemon = sleep 1000\n",
@@ -316,7 +316,7 @@ def test_jail_creation_failure_reports_the_reason_and_a_hint(
 
 
 @pytest.mark.parametrize("jailed", [False, True])
-def test_kernel_without_pidfds_is_reported_and_is_no_bug(masters, tmp_path, jailed):
+def test_kernel_without_pidfds_is_reported_as_unsupported(masters, tmp_path, jailed):
     need(os.geteuid() == 0 or not jailed, "root")
     root = make_root(tmp_path / "root")
     master = masters.begin(
@@ -341,7 +341,7 @@ def test_only_features_that_the_file_needs_count(tmp_path, usual):
 
 
 @needs_root
-def test_file_that_needs_what_is_missing_fails(tmp_path):
+def test_file_that_needs_a_missing_feature_fails(tmp_path):
     need(UNSHARE != 0, "a known number of unshare")
     file = tmp_path / "test.ini"
     root = make_root(tmp_path / "root")
@@ -363,7 +363,7 @@ def test_invalid_file_is_reported_as_check_does(tmp_path):
     assert "test.ini:2: " in done.stderr
 
 
-def test_table_is_plain_in_a_pipe_and_coloured_on_a_terminal():
+def test_table_is_plain_in_a_pipe_and_colored_on_a_terminal():
     done = subprocess.run([*DOCTOR], capture_output=True, text=True, timeout=DEADLINE, check=False)
     assert "\033" not in done.stdout
     for environ, wanted in (({}, True), ({"NO_COLOR": "1"}, False)):

@@ -54,7 +54,7 @@ def later(function, *arguments):
 # Imported modules.
 
 
-def test_import_loads_nothing_of_the_supervisor(fake):
+def test_import_loads_no_supervisor_modules(fake):
     code = """
 import sys
 import lowsuper
@@ -173,7 +173,7 @@ def test_connect_when_path_is_long(runtime, tmp_path):
 # Queries.
 
 
-def test_status_gives_daemons_with_attributes(fake):
+def test_status_returns_daemons_with_attributes(fake):
     fake.daemons["db"]["exit"] = exit_of(3)
     with lowsuper.connect() as master:
         daemons = master.status()
@@ -217,7 +217,7 @@ def test_error_has_its_class(fake, code, kind):
 
 
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[]\n", b'{"schema":\n', b"[" * 100_000 + b"\n"])
-def test_answer_that_is_nonsense_is_an_error(fake, line):
+def test_malformed_response_is_an_error(fake, line):
     fake.answers["hello"] = lambda _: line
     with lowsuper.connect() as master, pytest.raises(lowsuper.ClientError) as caught:
         master.hello()
@@ -225,7 +225,7 @@ def test_answer_that_is_nonsense_is_an_error(fake, line):
 
 
 @pytest.mark.parametrize("part", [b"", b'{"schema": 1, "ok"'])
-def test_master_that_goes_away_is_an_error(fake, part):
+def test_disconnected_master_is_an_error(fake, part):
     fake.answers["hello"] = lambda _: None if not part else [part, {}]
     if part:
         fake.answers["hello"] = cut(fake, part)
@@ -245,7 +245,7 @@ def cut(fake, part):
 
 
 @pytest.mark.timing
-def test_master_that_does_not_answer_is_an_error_in_time(fake):
+def test_unresponsive_master_causes_a_timeout(fake):
     fake.answers["hello"] = lambda _: []
     with lowsuper.connect() as master:
         begin = time.monotonic()
@@ -262,7 +262,7 @@ def test_fragmented_response_is_reassembled(fake):
         assert master.status("web")
 
 
-def test_bytes_that_are_no_text_survive(fake):
+def test_non_utf8_bytes_are_preserved(fake):
     name = b"caf\xe9".decode("utf-8", "surrogateescape")
     fake.add(daemon(name))
     with lowsuper.connect() as master:
@@ -281,7 +281,7 @@ def test_why_includes_history(fake):
 # Commands.
 
 
-def test_start_waits_until_it_is_ready(fake):
+def test_start_waits_until_the_daemon_is_ready(fake):
     def start(request):
         fake.change("db", state="starting", run=2)
         return {"schema": 1, "ok": True, "names": request["names"], "runs": {"db": 1}}
@@ -345,7 +345,7 @@ def test_restart_waits_for_new_run(fake):
     thread.join()
 
 
-def test_start_without_waiting_returns_at_once(fake):
+def test_start_without_waiting_returns_immediately(fake):
     fake.answers["start"] = lambda request: {"schema": 1, "ok": True, "names": request["names"]}
     with lowsuper.connect() as master:
         master.start(["db"], wait=False)
@@ -362,14 +362,14 @@ def test_try_restart_skips_stopped_daemons(fake):
         master.try_restart("*", timeout=20)
 
 
-def test_stop_waits_until_nothing_is_left(fake):
+def test_stop_waits_until_all_processes_have_exited(fake):
     with lowsuper.connect() as master:
         master.stop(iter(["web"]), timeout=20)
     (request,) = fake.asked("wait")
     assert request == {"do": "wait", "names": ["web"], "for": "stopped", "timeout": 20}
 
 
-def test_more_daemons_than_a_request_has_names_for(fake):
+def test_names_beyond_the_request_limit_are_handled(fake):
     fake.add(*(daemon(f"d{number}") for number in range(1200)))
     with lowsuper.connect() as master:
         master.start("*", timeout=20)

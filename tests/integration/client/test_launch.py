@@ -43,7 +43,7 @@ def parent_of(pid):
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-def test_file_gives_a_client_and_leaves_nothing(file):
+def test_launch_returns_a_client_and_cleans_up(file):
     with lowsuper.launch(file) as master:
         assert isinstance(master, lowsuper.Client)
         web = master.status()["web"]
@@ -165,7 +165,7 @@ def test_master_options_do_not_prevent_connection(file, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-def test_process_in_front_that_was_killed_leaves_nothing(file):
+def test_killed_front_process_leaves_no_processes(file):
     launched = lowsuper.launch(file)
     master = launched.__enter__()
     pid = master.status()["web"].pid

@@ -94,7 +94,7 @@ def test_exit_status_is_that_of_the_command(run, script, code):
     assert run(ONE, "sh", "-c", script).returncode == code
 
 
-def test_command_that_cannot_be_had_is_named(run, tmp_path):
+def test_unavailable_command_is_reported(run, tmp_path):
     (tmp_path / "plain").write_text("text")
     result = run(ONE, "no-such")
     assert result.returncode == 127
@@ -123,7 +123,7 @@ def test_daemon_output_goes_to_stderr(run):
     assert {"daemon", "hook"} <= set(result.stderr.splitlines())
 
 
-def test_last_line_is_the_commands(run):
+def test_command_output_comes_last(run):
     result = run(ONE, "sh", "-c", "echo last >&2")
     assert result.stderr.splitlines()[-1] == "last"
 
@@ -187,7 +187,7 @@ def test_leftover_processes_are_terminated(run):
     assert "terminating leftover processes: pid " in result.stderr
 
 
-def test_log_process_that_takes_its_time_is_not_blamed_on_the_command(run, tmp_path):
+def test_slow_logger_is_not_reported_as_a_leftover_of_the_command(run, tmp_path):
     """The log process is suspended during shutdown.
 
     It resumes after other processes would have been signalled.
@@ -334,7 +334,7 @@ def test_failed_daemon_is_reported_immediately(begin, tmp_path):
     assert front.wait() == 5
 
 
-def test_strict_ends_the_command(begin, tmp_path):
+def test_strict_terminates_the_command(begin, tmp_path):
     script = f"touch {tmp_path}/go; exec sleep 1000"
     front = begin(FRAIL, "sh", "-c", script, options=["--strict"])
     front.wait_line("run: web has failed; terminating the command")
@@ -433,7 +433,7 @@ UP = "trap 'exit 9' TERM INT HUP; echo up; while :; do sleep 0.02; done"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_signal_is_for_the_command(begin, number):
+def test_signal_is_forwarded_to_the_command(begin, number):
     front = begin(ONE, "sh", "-c", UP)
     front.wait_output("^up")
     front.signal(number)
@@ -442,7 +442,7 @@ def test_signal_is_for_the_command(begin, number):
 
 
 @pytest.mark.timing
-def test_second_signal_stops_at_once(begin):
+def test_second_signal_stops_immediately(begin):
     stubborn = "attach-daemon2 = cmd=sh -c 'trap \"\" TERM; while :; do sleep 1; done'\n"
     front = begin(
         stubborn, "sh", "-c", "trap 'echo no' TERM; echo up; while :; do sleep 0.02; done"
@@ -522,7 +522,7 @@ def test_killed_front_leaves_nothing(begin):
     front.wait_family_gone()
 
 
-def test_killed_master_ends_the_command(begin):
+def test_killed_master_terminates_the_command(begin):
     front = begin(ONE, "sh", "-c", "echo up; exec sleep 1000")
     front.wait_output("^up")
     kill_all([master_of(front)])
@@ -554,7 +554,7 @@ def test_pid_1_reaps_and_stops_all_processes(begin):
 
 
 @needs_root
-def test_first_process_takes_two_interrupts(begin):
+def test_pid_1_handles_two_interrupts(begin):
     front = begin(
         ONE, "sh", "-c", "trap 'echo no' INT; echo up; while :; do sleep 0.02; done", prefix=FIRST
     )
@@ -579,7 +579,7 @@ def terminal(masters, tmp_path):
         found.close()
 
 
-def test_terminal_is_the_commands(masters, terminal, tmp_path):
+def test_command_owns_the_terminal(masters, terminal, tmp_path):
     path = masters.write(ONE)
     script = "stty size; trap 'echo interrupted' INT; sh -c 'echo up; exec cat'"
     terminal.type(f'{" ".join(RUN)} {path} -- sh -c "{script}" 2>/dev/null\n')
@@ -616,7 +616,7 @@ def test_interrupt_stops_command_then_daemons(masters, terminal):
 
 
 @needs_root
-def test_command_runs_outside_of_the_jail(run, tmp_path):
+def test_command_runs_outside_the_jail(run, tmp_path):
     root = make_root(tmp_path / "root")
     text = f"namespace = {root}:testns\nnamespace-keep-mount = /dev/null\n"
     text += "[daemon:web]\ncommand = sh -c 'touch /tmp/there; exec sleep 1000'\n"

@@ -54,7 +54,7 @@ def begin(tmp_path):
     return act
 
 
-def test_command_and_daemons_know_ports_that_are_free(begin):
+def test_command_and_daemons_receive_free_ports(begin):
     with begin(PORTS, "sh", "-c", 'echo "$PORTS $OWN"; ls -d ${OWN#* }') as run:
         output, log = run.communicate(timeout=3 * DEADLINE)
     assert run.returncode == 0, log
@@ -80,7 +80,7 @@ def test_concurrent_runs_are_isolated(begin):
         assert mine != others or mine == "7000"
 
 
-def test_port_stays_the_same_over_a_reload():
+def test_port_stays_the_same_across_a_reload():
     with lowsuper.launch(PORTS) as master:
         (before,) = master.logs("other")
         assert master.environ["PORTS"].split()[0] == before
@@ -103,7 +103,7 @@ def test_invalid_run_env_is_rejected(begin, line, text):
     assert text in log
 
 
-def test_address_that_is_not_here_is_refused(begin):
+def test_non_local_address_is_refused(begin):
     with begin("[daemon:web]\ncommand = true\nlisten = 192.0.2.1:0\n", "true") as run:
         _, log = run.communicate(timeout=DEADLINE)
     assert run.returncode == 78

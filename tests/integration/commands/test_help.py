@@ -18,7 +18,7 @@ def say(capfd, *words):
     return status, *capfd.readouterr()
 
 
-def test_help_alone_is_the_usage(capfd):
+def test_help_without_a_topic_prints_usage(capfd):
     assert say(capfd, "help") == (0, usage.USAGE, "")
 
 

@@ -71,7 +71,7 @@ def test_status_in_a_pipe_has_no_colors(fake, shell):
     assert "\x1b[32mrunning" in shell.pipe("status", "--color=always").stdout
 
 
-def test_status_in_a_terminal_has_colors_unless_not_wanted(fake, shell):
+def test_status_in_a_terminal_has_colors_unless_disabled(fake, shell):
     code, text = shell.show("status")
     assert code == 0
     assert "\x1b[32mrunning\x1b[m" in text
@@ -88,12 +88,12 @@ def test_status_in_a_narrow_terminal_fits(fake, shell):
     ("names", "code"),
     [(["web"], 0), (["db"], 3), (["web", "old"], 3), (["w*"], 0), (["nope"], 4), ([], 0)],
 )
-def test_status_of_names_has_the_codes_of_init_scripts(fake, shell, names, code):
+def test_status_of_named_daemons_uses_lsb_exit_codes(fake, shell, names, code):
     assert shell.pipe("status", *names).returncode == code
     assert shell.pipe("status", "-q", *names).stdout == ""
 
 
-def test_status_when_dead_with_its_pidfile_is_1(fake, shell, tmp_path):
+def test_status_of_a_dead_daemon_with_a_pidfile_exits_with_1(fake, shell, tmp_path):
     pidfile = tmp_path / "db.pid"
     pidfile.touch()
     fake.change("old", pidfile=str(pidfile))
@@ -106,7 +106,7 @@ def test_status_without_a_master_is_4(runtime, shell):
     assert shell.pipe("stop", "web").returncode == 1
 
 
-def test_status_as_json_has_the_memory_too(fake, shell):
+def test_json_status_includes_memory(fake, shell):
     answer = json.loads(shell.pipe("status", "--json").stdout)
     assert (answer["schema"], answer["ok"]) == (1, True)
     web, db, _ = answer["daemons"]
@@ -129,12 +129,12 @@ def read_memory(shell):
     return json.loads(shell.pipe("status", "--json", "web").stdout)["daemons"][0]["memory"]
 
 
-def test_status_when_master_is_in_a_jail_shows_no_memory_of_others(fake, shell):
+def test_status_of_a_jailed_master_does_not_show_the_memory_of_host_processes(fake, shell):
     fake.jail = {"root": "/ns"}
     assert json.loads(shell.pipe("status", "--json").stdout)["daemons"][0]["memory"] is None
 
 
-def test_numbers_of_another_pid_namespace_are_not_looked_up(fake, shell):
+def test_pids_of_another_namespace_are_not_looked_up(fake, shell):
     """The same pid denotes a different process in the client's namespace."""
     for change in ({"jail": True}, {"pid": 1}):
         fake.instance_changes = change
@@ -148,7 +148,7 @@ def test_numbers_of_another_pid_namespace_are_not_looked_up(fake, shell):
     assert read_memory(shell) > 0
 
 
-def test_status_with_a_closed_output_ends_quietly(fake, shell):
+def test_status_with_a_closed_output_exits_quietly(fake, shell):
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
     try:
@@ -165,7 +165,7 @@ def test_status_with_a_closed_output_ends_quietly(fake, shell):
     assert (done.returncode, done.stderr) == (141, b"")
 
 
-def test_status_of_a_name_like_nothing_suggests(fake, shell):
+def test_status_of_an_unknown_name_prints_a_suggestion(fake, shell):
     done = shell.pipe("status", "wev")
     assert done.stderr.endswith("did you mean web?\n")
 
@@ -188,7 +188,7 @@ def test_watch_queries_and_redraws_only_on_events(fake, shell):
     assert text.endswith("\x1b[?25h\x1b[?1049l"), "the terminal is as it was"
 
 
-def test_watch_has_keys_and_gives_the_terminal_back(fake, shell):
+def test_watch_handles_keys_and_restores_the_terminal(fake, shell):
     with shell.terminal("status", "-w", columns=80) as session:
         session.wait_text("q quit")
         os.write(session.fd, b"\x1b[Br")
@@ -226,7 +226,7 @@ def test_terminated_watch_restores_terminal(fake, shell):
     assert (code, text[-14:]) == (0, "\x1b[?25h\x1b[?1049l")
 
 
-def test_watch_ends_with_the_master(fake, shell):
+def test_watch_exits_with_the_master(fake, shell):
     with shell.terminal("status", "-w") as session:
         session.wait_text("3 daemons")
         fake.close()
@@ -257,7 +257,7 @@ def test_list_prints_names(fake, shell):
     assert json.loads(shell.pipe("list", "--json").stdout)["names"] == ["web", "db", "old"]
 
 
-def test_why_is_one_screen(fake, shell):
+def test_why_fits_on_one_screen(fake, shell):
     fake.change("db", command="x" * 10)
     done = shell.pipe("why", "db")
     assert "exited with 3 after 12.5 s" in done.stdout
@@ -316,7 +316,7 @@ def test_events_are_one_object_a_line(fake, shell):
         ("is-active", ["nope"], 4, ""),
     ],
 )
-def test_questions_are_answered_by_the_exit_code(fake, shell, verb, names, code, words):
+def test_state_queries_use_the_exit_code(fake, shell, verb, names, code, words):
     done = shell.pipe(verb, *names)
     assert (done.returncode, done.stdout) == (code, words)
     assert shell.pipe(verb, "--quiet", *names).stdout == ""
@@ -327,7 +327,7 @@ def test_starting_is_not_active(fake, shell):
     assert shell.pipe("is-active", "web").returncode == 3
 
 
-def test_failed_is_failed(fake, shell):
+def test_is_failed_detects_a_failed_daemon(fake, shell):
     fake.change("db", state="failed")
     assert shell.pipe("is-failed", "db", "web").returncode == 0
 
@@ -383,13 +383,13 @@ def test_start_prints_result(fake, shell):
     assert answer["daemons"][0]["state"] == "running"
 
 
-def test_start_without_waiting_does_not(fake, shell):
+def test_start_without_waiting_does_not_block(fake, shell):
     fake.answers["start"] = lambda _: {"schema": 1, "ok": True, "names": ["old"]}
     done = shell.pipe("start", "--no-block", "old")
     assert (done.returncode, done.stdout) == (0, "old: down\n")
 
 
-def test_start_in_vain_times_out(fake, shell):
+def test_unsuccessful_start_times_out(fake, shell):
     fake.answers["start"] = lambda _: {
         "schema": 1,
         "ok": True,
@@ -406,7 +406,7 @@ def test_stop_waits_for_exit(fake, shell):
     assert fake.asked("wait")[0]["for"] == "stopped"
 
 
-def test_all_stands_for_all(fake, shell):
+def test_all_selects_every_daemon(fake, shell):
     assert shell.pipe("stop", "--all", "--no-block").returncode == 0
     assert fake.asked("stop")[0]["names"] == ["*"]
 
@@ -474,7 +474,7 @@ def test_error_as_json_is_an_object(fake, shell):
     assert (answer["ok"], answer["error"], done.stderr) == (False, "unknown-name", "")
 
 
-def test_no_permission_is_4(fake, shell):
+def test_permission_denied_exits_with_4(fake, shell):
     fake.answers["stop"] = lambda _: refuse("not-permitted", "uid 1 may not ask for stop")
     done = shell.pipe("stop", "web")
     assert (done.returncode, done.stderr) == (4, "lowsuper: uid 1 may not ask for stop\n")
@@ -508,7 +508,7 @@ def test_command_unknown_to_older_master_suggests_restart(fake, shell):
 
 
 @pytest.mark.parametrize("line", ["status", "reload", "stop web", "reexec", "logs web"])
-def test_timeout_is_kept_where_the_master_does_not_answer(line, shell, tmp_path):
+def test_timeout_applies_to_an_unresponsive_master(line, shell, tmp_path):
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "sock"))
         listener.listen()
@@ -539,12 +539,12 @@ def test_output_that_cannot_be_written_is_an_error_in_one_line(
     assert (done.returncode, done.stderr) == (status, said)
 
 
-def test_message_that_would_steer_the_terminal_does_not(fake, shell):
+def test_terminal_control_characters_in_a_message_are_escaped(fake, shell):
     fake.answers["stop"] = lambda _: refuse("failed", "no\x1b[2J")
     assert shell.pipe("stop", "web").stderr == "lowsuper: no\\x1b[2J\n"
 
 
-def test_client_loads_nothing_of_the_supervisor(fake, shell):
+def test_client_loads_no_supervisor_modules(fake, shell):
     code = """
 import sys
 from lowsuper.cli import main

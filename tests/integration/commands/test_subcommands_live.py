@@ -43,7 +43,7 @@ def daemons(*lines: str) -> str:
     return "".join(f"attach-daemon2 = {line}\n" for line in lines)
 
 
-def test_tour(masters, shell):
+def test_common_subcommands_work_with_a_real_master(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1001"))
     pid = master.pid_of("web")
     lines = shell.pipe("status").stdout.splitlines()
@@ -98,7 +98,7 @@ def test_processes_of_a_jail_are_shown_from_outside(masters, shell, tmp_path):
     assert Path(f"/proc/{pid}/cmdline").read_text() == "/bin/sleep\0001000\0"
 
 
-def test_start_does_not_wait_for_the_next_try(masters, shell):
+def test_start_does_not_wait_for_the_restart_delay(masters, shell):
     keys = "ready = exec:test -e {T}/there\nbackoff = 1000s..1000s\nstart_timeout = 1000s\n"
     master = masters.start(
         f"[daemon:web]\ncommand = sh -c 'test -e {{T}}/there && exec sleep 9'\n{keys}"
@@ -196,7 +196,7 @@ def test_signal_reaches_the_daemon(masters, shell):
     assert (done.returncode, done.stderr) == (7, "lowsuper: db is not running: down\n")
 
 
-def test_wait_exited_ends_with_the_daemon(masters, shell):
+def test_wait_exited_returns_when_the_daemon_exits(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000"))
     with lowsuper.connect() as client:
         process = subprocess.Popen([*PROGRAM, "wait", "web", "--exited"], env=shell.env)
@@ -208,7 +208,7 @@ def test_wait_exited_ends_with_the_daemon(masters, shell):
     master.wait_event("DaemonDied", name="web", status=killed(signal.SIGTERM))
 
 
-def test_reload_and_apply_bring_in_a_changed_file(masters, shell):
+def test_reload_and_apply_load_a_changed_file(masters, shell):
     first = daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1001")
     master = masters.start(first)
     web = master.pid_of("web")
@@ -327,7 +327,7 @@ def test_watch_follows_a_real_master(masters, shell):
     assert "the master has exited" in text
 
 
-def test_python_client_steers_a_master(masters, runtime):
+def test_python_client_controls_a_master(masters, runtime):
     master = masters.start(daemons("name=web,cmd=sleep 1000"))
     with lowsuper.connect(f"{masters.directory}/test.ini") as client:
         assert client.pid == master.pid

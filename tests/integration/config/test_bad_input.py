@@ -202,7 +202,7 @@ def test_line_of_2_mb(masters):
     assert master.has_line(r"big\.ini: .*line 2 is longer than 1 MiB")
 
 
-def test_file_that_may_not_be_read(open_masters):
+def test_unreadable_configuration_file(open_masters):
     need(IS_ROOT, "root")
     path = open_masters.write(FINE, "secret.ini")
     path.chmod(0)
@@ -246,7 +246,7 @@ def test_bad_command_line(masters, words, reason):
     assert master.has_line("command line: error: .*" + reason.partition(": ")[2])
 
 
-def test_garbage_never_gives_a_traceback(masters):
+def test_garbage_never_causes_a_traceback(masters):
     """Random bytes as a file, seeded."""
     chance = random.Random(7)
     for number in range(6):

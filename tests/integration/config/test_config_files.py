@@ -35,7 +35,7 @@ def test_files_are_absolute_and_in_the_order_of_reading(write, tmp_path, monkeyp
     assert spec.chdir == f"{tmp_path}/"
 
 
-def test_link_is_known_by_its_own_name(write, tmp_path):
+def test_symlink_is_identified_by_its_own_path(write, tmp_path):
     write("[uwsgi]\nchdir = /%n\n", "real.ini")
     os.symlink("real.ini", tmp_path / "link.ini")
     assert load_config([f"{tmp_path}/link.ini"], {}).chdir == "/link"
@@ -53,7 +53,7 @@ def test_nul_byte_is_refused_with_its_line(write):
     assert refuse(write(b"[uwsgi]\nchdir = a\0b\n")) == ["not a text file: NUL byte in line 2"]
 
 
-def test_utf_16_is_refused_by_its_name(write):
+def test_utf_16_is_refused_with_the_name_of_the_encoding(write):
     path = write("[uwsgi]\nmaster = true\n".encode("utf-16"))
     assert refuse(path) == ["unsupported encoding UTF-16; save the file as UTF-8"]
 
@@ -77,7 +77,7 @@ def test_unreadable_file_is_refused(write, not_root):
     assert refuse(path) == ["Permission denied"]
 
 
-def test_bytes_that_are_not_utf8_come_through(write):
+def test_non_utf8_bytes_are_passed_through(write):
     spec = load_config([write(b"[uwsgi]\nenv = A=\xff\xe9\n")], {})
     assert os.fsencode(spec.env[0].value) == b"\xff\xe9"
 
@@ -138,7 +138,7 @@ def test_command_that_fails_is_refused(write):
     ]
 
 
-def test_command_that_does_not_end_is_killed(write, tmp_path, monkeypatch):
+def test_hung_command_is_killed(write, tmp_path, monkeypatch):
     monkeypatch.setattr(files, "TIMEOUT", 0.2)
     note = tmp_path / "pid"
     path = write(f"[uwsgi]\nchdir = @(exec://echo $$ > {note}; exec sleep 600)\n")
@@ -180,13 +180,13 @@ def test_check_facts(write):
     assert values[6:8] == [os.getcwd(), str(os.stat(path).st_ino)]
 
 
-def test_reload_is_seen(write):
+def test_changed_file_is_read_again(write):
     path = write("[uwsgi]\nif-reload =\nchdir = /again\nendif\n")
     assert load_config([path], {}, is_reload=True).chdir == "/again"
     assert load_config([path], {}).chdir is None
 
 
-def test_daemons_follow_the_link_in_chdir_but_for_those_with_a_relative_pidfile(write, tmp_path):
+def test_daemons_follow_a_chdir_symlink_unless_their_pidfile_is_relative(write, tmp_path):
     (tmp_path / "one").mkdir()
     (tmp_path / "now").symlink_to("one")
     lines = "attach-daemon = x\nsmart-attach-daemon = a.pid y\nsmart-attach-daemon = /a.pid z\n"

@@ -101,7 +101,7 @@ command={D}/show.py {T}/fast --fd 0
 """  # noqa: E501
 
 
-def test_programs_see_the_same_as_under_supervisord(open_masters):
+def test_programs_have_the_same_environment_as_under_supervisord(open_masters):
     directory = open_masters.directory
     user = "nobody" if IS_ROOT else subprocess.check_output(["id", "-un"], text=True).strip()
     text = WORDS.replace("{D}", str(DAEMONS)).replace("{T}", str(directory)).replace("{U}", user)
@@ -155,7 +155,7 @@ stdout_logfile={T}/signals
 """
 
 
-def test_programs_end_and_restart_as_under_supervisord(masters):
+def test_programs_exit_and_restart_as_under_supervisord(masters):
     directory = masters.directory
     text = ENDS.replace("{D}", str(DAEMONS)).replace("{T}", str(directory))
     (directory / "all.conf").write_text(text)
@@ -196,7 +196,7 @@ other-one: cd / && exec {D}/show.py {T}/other ~ "${NOBODY:-none}" '@(/etc/passwd
 """  # noqa: E501
 
 
-def test_processes_see_the_same_as_under_honcho(masters):
+def test_processes_have_the_same_environment_as_under_honcho(masters):
     directory = masters.directory
     text = PROCFILE.replace("{D}", str(DAEMONS)).replace("{T}", str(directory))
     (directory / "Procfile").write_text(text)
@@ -227,7 +227,7 @@ events=PROCESS_STATE
 
 
 @needs_root
-def test_missing_programs_have_stand_ins(tmp_path):
+def test_missing_programs_are_replaced_by_stubs(tmp_path):
     (tmp_path / "all.conf").write_text(ABSENT)
     assert compare(tmp_path / "all.conf") == [
         "2 programs",

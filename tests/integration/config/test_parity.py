@@ -588,7 +588,7 @@ def test_uwsgi_control_daemon_exits_with_0(uwsgi):
     assert uwsgi("attach-control-daemon = {D}/exits.sh 7").wait() == 0
 
 
-def test_uwsgi_takes_a_control_of_0_for_1(uwsgi):
+def test_uwsgi_treats_control_0_as_1(uwsgi):
     assert uwsgi("attach-daemon2 = cmd={D}/exits.sh 7,control=0").wait() == 0
 
 
@@ -625,7 +625,7 @@ def test_uwsgi_runs_post_jail_hooks_in_a_jail_only(uwsgi, masters):
     assert (masters.directory / "hooks").read_text() == "in\n"
 
 
-def test_uwsgi_takes_a_hook_that_was_killed_for_a_success(uwsgi):
+def test_uwsgi_treats_a_killed_hook_as_successful(uwsgi):
     assert uwsgi("exec-as-root = kill -9 $$\nhook-as-user = exit:11").wait() == 11
 
 
@@ -636,7 +636,7 @@ def test_uwsgi_ignores_an_unknown_key(uwsgi, masters):
     assert master.wait() == 0
 
 
-def test_uwsgi_takes_itself_for_a_daemon(uwsgi):
+def test_uwsgi_mistakes_its_own_pid_for_a_daemon(uwsgi):
     master = uwsgi("pidfile = {T}/a.pid\nsmart-attach-daemon = {T}/a.pid sh -c 'echo started'")
     found = master.wait_output(r"found valid/active pidfile for .* \(pid: (\d+)\)")
     assert int(found[1]) == master.pid
@@ -653,7 +653,7 @@ def test_uwsgi_starts_both_daemons_of_one_pidfile(uwsgi):
     assert master.wait() == 0
 
 
-def test_uwsgi_takes_a_program_for_a_pidfile(uwsgi):
+def test_uwsgi_mistakes_a_program_for_a_pidfile(uwsgi):
     master = uwsgi("smart-attach-daemon = sleep echo 9")
     master.wait_output("^9$")
     master.signal(signal.SIGINT)

@@ -57,7 +57,7 @@ def find_reader(master, part) -> int:
 
 
 @pytest.mark.parametrize("verb", ["diff", "reload", "apply"])
-def test_files_that_hang_hold_nothing_up(masters, part, verb):
+def test_blocked_configuration_read_does_not_block_the_master(masters, part, verb):
     master = masters.start(WEB.format(1000) + "x = @({T}/part)\n")
     pid = master.pid_of("web")
     part.hang()

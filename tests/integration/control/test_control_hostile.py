@@ -83,7 +83,7 @@ def assert_serves(site) -> None:
     run(site)
 
 
-def test_half_a_line_waits_and_costs_nothing(site):
+def test_partial_request_uses_no_cpu_time(site):
     with site.connect() as client:
         client.send(STATUS[:7])
         run(site)
@@ -95,7 +95,7 @@ def test_half_a_line_waits_and_costs_nothing(site):
         assert json.loads(read(client))["ok"] is True
 
 
-def test_line_byte_by_byte_is_a_line(site):
+def test_request_sent_byte_by_byte_is_handled(site):
     with site.connect() as client:
         for at in range(len(STATUS)):
             client.send(STATUS[at : at + 1])
@@ -124,7 +124,7 @@ def read_once(client) -> bytes:
 
 
 @pytest.mark.parametrize("extra", [-1, 0])
-def test_longest_line_is_taken_and_one_byte_more_is_not(site, extra):
+def test_longest_line_is_accepted_and_a_longer_one_is_refused(site, extra):
     line = b'{"do":"status"' + b" " * (MAX_REQUEST_BYTES - 16 + extra) + b"}\n"
     assert len(line) == MAX_REQUEST_BYTES + extra
     with site.connect() as client:
@@ -157,7 +157,7 @@ def test_endless_requests_do_not_starve_other_clients(site):
 
 
 @pytest.mark.timing
-def test_empty_lines_take_no_time(site):
+def test_empty_lines_are_cheap(site):
     with site.connect() as client:
         client.send(b"\n" * 60000 + STATUS)
         run(site)
@@ -188,7 +188,7 @@ def test_disconnect_at_any_byte_leaks_nothing(site, request_):
     assert not site.loop._timers
 
 
-def test_client_that_shuts_its_side_gets_its_answer(site):
+def test_half_closed_client_receives_its_response(site):
     with site.connect() as client:
         client.send(STATUS)
         client.shutdown(socket.SHUT_WR)
@@ -197,7 +197,7 @@ def test_client_that_shuts_its_side_gets_its_answer(site):
         assert is_closed(client)
 
 
-def test_request_of_a_client_that_is_gone_is_done(site):
+def test_request_of_a_disconnected_client_is_executed(site):
     client = site.connect()
     client.send(b'{"do":"stop","names":["web1"]}\n')
     client.close()
@@ -242,7 +242,7 @@ def test_slow_subscriber_receives_lost_event_count(site):
     assert len(pids) + lost == 10000
 
 
-def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
+def test_wait_misses_no_state_change(site, monkeypatch):
     monkeypatch.setattr(server, "TIME_BUDGET", 1)  # one step per loop iteration
     states = site.stage.states
     up = states["web1"]
@@ -260,7 +260,7 @@ def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
         run(site)
 
 
-def test_descriptors_that_are_sent_along_are_closed(site):
+def test_received_descriptors_are_closed(site):
     read_fd, write_fd = os.pipe()
     before = len(os.listdir("/proc/self/fd"))
     with site.connect() as client:
@@ -290,7 +290,7 @@ def test_descriptors_that_are_sent_along_are_closed(site):
     ],
     ids=lambda line: line[:30].decode("ascii", "backslashreplace"),
 )
-def test_nonsense_is_refused_and_the_next_line_is_answered(site, line):
+def test_invalid_request_is_refused_and_the_next_is_handled(site, line):
     with site.connect() as client:
         client.send(line + b"\n" + b'{"do":"hello"}\n')
         run(site)
@@ -315,7 +315,7 @@ def test_single_daemon_pattern_fails_without_daemons(verb):
     site.close()
 
 
-def test_everything_that_can_be_sent_is_answered(site):
+def test_every_request_gets_a_response(site):
     """Each line of arbitrary bytes gets one response, and the server survives."""
     import random
 
@@ -361,7 +361,7 @@ def test_loop_iterations_stay_short_with_many_clients_and_daemons():
     assert best < 0.02, "see figure_control.py for the figure; this bound is for busy machines"
 
 
-def test_one_client_of_many_is_answered_soon(site):
+def test_one_of_many_clients_gets_a_prompt_response(site):
     clients = [site.connect() for _ in range(100)]
     for client in clients:
         client.send(STATUS * 20)

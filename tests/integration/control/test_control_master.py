@@ -94,7 +94,7 @@ def test_request_effect_is_visible_to_next_request(pair):
     assert client.next()["daemons"][0]["state"] in ("stopping", "stopped")
 
 
-def test_others_are_answered_while_many_daemons_start(masters):
+def test_other_clients_are_served_while_many_daemons_start(masters):
     masters.start("".join(sleeper(f"d{number}") for number in range(300)))
     with Client(socket_of(masters)) as client, Client(socket_of(masters)) as other:
         client.done("stop", "*")
@@ -109,7 +109,7 @@ def test_others_are_answered_while_many_daemons_start(masters):
         assert len(client.wait("running", "*")) == 300
 
 
-def test_signal_reaches_the_daemon_alone(masters):
+def test_signal_reaches_only_the_daemon(masters):
     text = "attach-daemon2 = name=web,cmd={D}/say_signals.py {T}/said,reload_signal=USR2\n"
     masters.start(text + sleeper("db"))
     with Client(socket_of(masters)) as client:
@@ -221,7 +221,7 @@ def test_logs_returns_and_follows_output(masters):
         assert "log = PATH" in message
 
 
-def test_reload_answers_when_the_files_are_read(masters):
+def test_reload_responds_after_the_files_are_read(masters):
     master = masters.start(sleeper("web"))
     with Client(socket_of(masters)) as client:
         assert client.done("diff")["changes"] == {
@@ -244,7 +244,7 @@ def test_reload_answers_when_the_files_are_read(masters):
     master.wait_event("ReloadStarted")
 
 
-def test_daemon_that_was_found_running_has_its_cgroup(masters):
+def test_adopted_daemon_reports_its_cgroup(masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     masters.allow_survivors()
     master = masters.start(sleeper("web", pidfile="{T}/web.pid", daemonize="true"))
@@ -502,7 +502,7 @@ def test_client_inside_can_shut_down_too(masters, jailed):
 
 
 @needs_root
-def test_rights_hold_inside_of_the_jail(open_masters, tmp_path):
+def test_permissions_apply_inside_the_jail(open_masters, tmp_path):
     root = make_root(Path(open_masters.directory) / "root")
     text = f"attach-daemon2 = name=web,cmd=/bin/sleep 1000\nnamespace = {root}:testns\n"
     open_masters.start(text + "control-allow = nobody status\n")

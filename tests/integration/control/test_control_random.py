@@ -319,7 +319,7 @@ def play(site: Site, seed: int) -> None:
     assert not site.masters.cgroups()
 
 
-def test_everything_at_once_does_no_harm(masters):
+def test_concurrent_random_operations_keep_the_master_consistent(masters):
     masters.allow_survivors()
     site = Site(masters, SEED)
     try:

@@ -102,7 +102,7 @@ def put_huge(path: Path) -> None:
     [(put_fifo, "not-possible"), pytest.param(put_device, "not-possible", marks=needs_root),
      (put_huge, None)],
 )  # fmt: skip
-def test_log_that_is_no_usual_file(masters, put, expected):
+def test_log_that_is_not_a_regular_file(masters, put, expected):
     log = masters.directory / "web.log"
     masters.start(WEB.format(f",log={log}"))
     log.unlink()
@@ -117,7 +117,7 @@ def test_log_that_is_no_usual_file(masters, put, expected):
         assert time.monotonic() - began < DEADLINE / 2
 
 
-def test_many_ask_at_once_and_each_is_answered(masters):
+def test_concurrent_requests_each_get_a_response(masters):
     log = masters.directory / "web.log"
     masters.start(WEB.format(f",log={log}"))
     log.write_text("one\n")

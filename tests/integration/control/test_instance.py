@@ -79,7 +79,7 @@ def test_second_master_of_a_file_is_refused(masters, rung):
 
 
 @pytest.mark.parametrize("word", ["{}", "--ini={}", "{}:uwsgi"])
-def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
+def test_master_is_found_after_its_symlink_is_switched(masters, word):
     """The master reads the new target of `current`, as in a release deployment.
 
     A new master may then replace it.
@@ -143,7 +143,7 @@ def test_masters_without_a_file_have_names(masters):
     assert [each.stop() for each in all_] == [0, 0]
 
 
-def test_killed_master_is_in_nobodys_way(masters):
+def test_killed_master_does_not_block_the_next(masters):
     first = masters.start(SLEEP)
     first.kill()
     assert Path(socket_of(masters)).exists()
@@ -343,7 +343,7 @@ def test_socket_can_be_moved_or_disabled(masters):
 
 
 @needs_root
-def test_owner_of_the_socket_may_do_everything(masters):
+def test_socket_owner_has_all_permissions(masters):
     rules = f"control-owner = nobody:{NOBODY - 1}\ncontrol-mode = 640\n"
     masters.start(rules + SLEEP)
     status = os.lstat(socket_of(masters))
@@ -362,14 +362,14 @@ def test_owner_of_the_socket_may_do_everything(masters):
         "runtime-dir = here",
     ],
 )
-def test_wrong_rule_is_an_error_of_the_configuration(masters, line):
+def test_invalid_rule_is_a_configuration_error(masters, line):
     master = masters.begin(line + "\n" + SLEEP)
     assert master.wait() == 78
     assert "test.ini:2: " in master.text
     assert line.partition(" ")[0] in master.text
 
 
-def test_long_path_is_no_hindrance(masters):
+def test_long_socket_path_works(masters):
     place = masters.directory / ("long" * 30) / ("way" * 30)
     place.parent.mkdir()
     master = masters.start(f"runtime-dir = {place}\n" + SLEEP)
@@ -379,7 +379,7 @@ def test_long_path_is_no_hindrance(masters):
     assert master.stop() == 0
 
 
-def test_name_stays_over_a_reload(masters):
+def test_name_stays_across_a_reload(masters):
     master = masters.start(SLEEP)
     masters.write("instance = other\n" + SLEEP)
     master.signal(signal.SIGHUP)

@@ -86,7 +86,7 @@ def tcp_text(host, port):
 # Reported statistics.
 
 
-def test_page_has_the_keys_of_uwsgi_and_true_respawns(masters, tmp_path):
+def test_page_has_uwsgi_keys_and_correct_respawn_counts(masters, tmp_path):
     master = masters.start(
         "stats = {T}/s.sock\nattach-daemon2 = name=a,cmd=sleep 1000\n"
         "attach-daemon2 = name=b,cmd=sleep 1001\n"
@@ -118,7 +118,7 @@ def test_page_has_the_keys_of_uwsgi_and_true_respawns(masters, tmp_path):
     assert not (tmp_path / "s.sock").exists()
 
 
-def test_white_space_is_that_of_uwsgi_or_none(masters, tmp_path):
+def test_whitespace_matches_uwsgi_unless_minified(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
     text = read_all(connect(tmp_path / "s.sock")).decode()
     assert text.startswith('{\n\t"version":"')
@@ -306,7 +306,7 @@ def test_reload_keeps_usable_address(masters, tmp_path):
     assert os.stat(tmp_path / "s.sock").st_ino == before
 
 
-def test_reload_to_an_address_that_ours_is_part_of(masters):
+def test_reload_to_an_address_that_overlaps_the_current_one(masters):
     port = free_port()
     master = masters.start(f"stats = 127.0.0.1:{port}\nattach-daemon2 = name=a,cmd=sleep 1000\n")
     masters.write(f"stats = :{port}\nattach-daemon2 = name=b,cmd=sleep 1000\n")
@@ -319,7 +319,7 @@ def test_reload_to_an_address_that_ours_is_part_of(masters):
 # Slow, numerous and broken clients.
 
 
-def test_clients_that_never_read_are_in_nobodys_way(masters, tmp_path):
+def test_clients_that_never_read_do_not_block_others(masters, tmp_path):
     command = "sleep 1000 " + "x" * 4000
     lines = "".join(f"attach-daemon2 = name=d{n},cmd={command}{n}\n" for n in range(60))
     master = masters.begin(f"stats = {{T}}/s.sock\n{lines}attach-daemon2 = name=z,cmd=sleep 9\n")

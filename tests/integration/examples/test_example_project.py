@@ -42,7 +42,7 @@ def test_example_runs_for_an_ordinary_user_too(open_masters):
 
 
 @needs_root
-def test_file_of_the_manual_runs():
+def test_example_file_in_the_manual_runs():
     page = (ROOT / "docs" / "lowsuper-python.7.rst").read_text()
     (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n|\n)+)", page)
     with lowsuper.launch(textwrap.dedent(block)) as master:

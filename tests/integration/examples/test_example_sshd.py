@@ -60,7 +60,7 @@ def root(tmp_path):
 
 
 @pytest.mark.parametrize("more", ["", "namespace-user = true\n"])
-def test_user_logs_into_the_jail_and_sees_nothing_of_the_host(masters, root, tmp_path, more):
+def test_user_logs_into_the_jail_and_cannot_see_the_host(masters, root, tmp_path, more):
     port = free_port()
     text = read_example("sshd-jail", jail=f"{root}/:guests", port_of_sshd=f"-p {port}")
     master = masters.start(text + more)

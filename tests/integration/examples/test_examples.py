@@ -302,7 +302,7 @@ end
 """
 
 
-def test_job_that_a_restart_of_sidekiq_interrupts_is_done_by_the_next(open_masters):
+def test_sidekiq_job_interrupted_by_a_restart_is_completed(open_masters):
     directory = open_masters.directory
     (directory / "jobs.rb").write_text(JOBS)
     (directory / "tmp").mkdir()
@@ -330,7 +330,7 @@ def test_job_that_a_restart_of_sidekiq_interrupts_is_done_by_the_next(open_maste
     wait_text(notes, "^begun\nbegun\ndone$")
 
 
-def test_jobs_at_certain_times(open_masters):
+def test_scheduled_jobs(open_masters):
     directory = open_masters.directory
     for name in ("cache", "backups"):
         (directory / name).mkdir(mode=0o777)

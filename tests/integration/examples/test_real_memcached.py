@@ -102,7 +102,7 @@ def memcached():
     return f"{find_program('memcached')} {user}".strip()
 
 
-def test_memcached_lives_and_dies_with_its_master(masters, memcached):
+def test_memcached_starts_and_stops_with_its_master(masters, memcached):
     """The first example of uWSGI's documentation."""
     port = free_port()
     address = ("127.0.0.1", port)
@@ -154,7 +154,7 @@ def test_memcached_dies_with_a_killed_master(open_masters, memcached):
     master.wait_family_gone()
 
 
-def test_memcached_that_goes_to_the_background_gets_a_hint(open_masters, memcached):
+def test_memcached_that_daemonizes_gets_a_hint(open_masters, memcached):
     """With -d, memcached leaves its session.
 
     That calls for smart-attach-daemon, but it is still supervised as a plain daemon.
@@ -311,7 +311,7 @@ def test_notified_memcached_exits_on_stop_but_survives_a_killed_master(smart):
     wait_gone(pid)
 
 
-def test_memcached_of_a_person_is_taken_over(smart):
+def test_manually_started_memcached_is_adopted(smart):
     """An instance started manually or by uWSGI is recognized by its executable."""
     masters, command, pidfile, memory = smart
     subprocess.run(command.split(), check=True)

@@ -133,7 +133,7 @@ def test_upgrade_of_nginx_is_followed(open_masters, site):
 
 
 @needs_root
-def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
+def test_nginx_upgrade_without_a_master_is_detected(open_masters, site):
     master, old = start_smart(open_masters, site.text, "nginx")
     site.work()
     master.kill()
@@ -149,7 +149,7 @@ def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
 
 
 @needs_root
-def test_rolled_back_upgrade_of_nginx_is_followed_back(open_masters, site):
+def test_rollback_of_an_nginx_upgrade_is_followed(open_masters, site):
     """The new nginx master is stopped, and the old one restores its pidfile."""
     master, old = start_smart(open_masters, site.text, "nginx")
     site.start_successor(old)

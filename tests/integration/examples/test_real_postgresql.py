@@ -154,7 +154,7 @@ def test_postgresql_full_lifecycle_with_master_uid(open_masters, cluster):
     assert_is_postgres(pid)
 
 
-def test_postgresql_notifies_when_it_takes_queries(open_masters, cluster):
+def test_postgresql_notifies_when_it_accepts_queries(open_masters, cluster):
     """Debian builds it with libsystemd; its socket would be there earlier."""
     text = f"[daemon:db]\ncommand = {cluster.command}\nuid = postgres\nstop-signal = INT\n"
     master = open_masters.begin(text + "ready = notify\nstart-timeout = 20s\n")
@@ -216,7 +216,7 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
     assert not cluster.count_log("was interrupted")
 
 
-def test_shut_down_postgresql_is_started_again(open_masters, cluster):
+def test_shut_down_postgresql_is_restarted(open_masters, cluster):
     """An external shutdown removes the pidfile before the process exits.
 
     The removal alone is not a crash.

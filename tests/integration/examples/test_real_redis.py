@@ -53,7 +53,7 @@ def redis():
     return command
 
 
-def test_redis_lives_and_dies_with_its_master(masters, redis):
+def test_redis_starts_and_stops_with_its_master(masters, redis):
     path = f"{masters.directory}/redis.sock"
     master = masters.start(f"attach-daemon = {redis(masters.directory)}\n")
     first = master.pid_of("redis-server")

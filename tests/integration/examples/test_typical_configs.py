@@ -29,7 +29,7 @@ attach-daemon2 = cmd={D}/show.py {T}/shown,daemonize,name=one
 
 
 @needs_root
-def test_file_of_an_application_starts_its_daemon_with_the_same_limits_and_variables(masters):
+def test_application_file_starts_its_daemon_with_the_same_limits_and_variables(masters):
     top = masters.directory
     for release in ("one", "two"):
         (top / release).mkdir()

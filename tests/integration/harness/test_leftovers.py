@@ -30,7 +30,7 @@ def snapshot(tmp_path):
     native.set_child_subreaper(False)
 
 
-def test_nothing_is_found_when_nothing_was_left(snapshot):
+def test_clean_test_has_no_leftovers(snapshot):
     assert snapshot.compare() == []
 
 
@@ -133,7 +133,7 @@ def test_allowed_survivor_is_killed_at_teardown(survived):
     assert not masters.cgroups()
 
 
-def test_survivor_that_should_have_died_is_found_all_the_same(survived):
+def test_plain_daemon_that_outlives_its_master_is_found(survived):
     masters, start = survived
     pid = start("dumb/a.1")
     masters.timeout = 0.1

@@ -63,7 +63,7 @@ def cluster(open_directory):
 
 
 @pytest.mark.timing
-def test_image_starts_in_order_and_stops_within_the_time_of_docker(
+def test_image_starts_in_order_and_stops_within_the_docker_timeout(
     masters, cluster, make_init_program
 ):
     text = (IMAGE / "app.ini").read_text()

@@ -95,7 +95,7 @@ def test_master_has_the_console_a_session_and_no_blocked_signal(start):
         (lambda m: m.exit(78), "exited with 78;"),
     ],
 )
-def test_master_that_dies_is_started_again_at_once_and_its_children_live_on(start, end, told):
+def test_dead_master_is_restarted_immediately_and_its_children_survive(start, end, told):
     init = start()
     first = init.next_master()
     first.tell(ALIVE)
@@ -146,7 +146,7 @@ def test_held_machine_waits_for_a_shutdown(start):
     assert init.wait() == SIGINT
 
 
-def test_complete_starts_clear_the_deaths(start):
+def test_completed_start_resets_the_crash_count(start):
     init = start("--on-crash=reboot")
     init.next_master().exit(1)
     master = init.next_master()
@@ -155,7 +155,7 @@ def test_complete_starts_clear_the_deaths(start):
     assert init.next_master().evaluate("1") == 1
 
 
-def test_master_can_ask_for_the_shell(start):
+def test_master_can_request_the_emergency_shell(start):
     init = start("--on-crash=hold")
     master = init.next_master()
     master.tell(SHELL)
@@ -189,7 +189,7 @@ def test_master_can_ask_for_the_shell(start):
         (["--busybox-signals"], SIGTERM, REBOOT, SIGHUP),
     ],
 )
-def test_signal_asks_the_master_and_then_the_kernel_for_its_kind(
+def test_signal_requests_its_shutdown_type_from_the_master_and_the_kernel(
     start, arguments, number, kind, end
 ):
     init = start("--deadline=40", *arguments)
@@ -226,7 +226,7 @@ def test_later_request_replaces_the_first(start):
     assert init.wait() == SIGHUP
 
 
-def test_master_that_does_not_answer_cannot_stop_a_shutdown(start):
+def test_unresponsive_master_cannot_block_a_shutdown(start):
     init = start("--deadline=2")
     master = init.next_master()
     master.evaluate("bool(signal.signal(signal.SIGTERM, signal.SIG_IGN))")
@@ -244,7 +244,7 @@ def test_master_that_closed_its_channel_is_signaled(start):
     assert init.wait() == SIGHUP
 
 
-def test_others_get_sigterm_and_the_time_to_obey(start, tmp_path):
+def test_other_processes_get_sigterm_and_a_grace_period(start, tmp_path):
     init = start()
     master = init.next_master()
     for name, trap in (("kind", f"echo bye >{tmp_path}/last; exit"), ("stubborn", "")):
@@ -256,7 +256,7 @@ def test_others_get_sigterm_and_the_time_to_obey(start, tmp_path):
     assert (tmp_path / "last").read_text() == "bye\n"
 
 
-def test_console_that_blocks_stops_nothing(start):
+def test_blocked_console_does_not_block_init(start):
     init = start("--deadline=4")
     master = init.next_master()
     # The console has no reader, and its buffers are now full.
@@ -274,7 +274,7 @@ def test_console_that_blocks_stops_nothing(start):
 # Input from the kernel: watchdog and button descriptors, and orphans.
 
 
-def test_watchdog_is_fed_only_while_the_master_answers(start):
+def test_watchdog_is_fed_only_while_the_master_responds(start):
     init = start()
     master = init.next_master()
     device, watchdog = os.pipe()
@@ -306,7 +306,7 @@ def test_watchdog_is_fed_only_while_the_master_answers(start):
             os.close(watchdog)
 
 
-def test_watchdog_is_fed_through_a_shutdown_and_let_go_before_power_off(start):
+def test_watchdog_is_fed_during_shutdown_and_closed_before_power_off(start):
     init = start("--deadline=2")
     master = init.next_master()
     device, watchdog = os.pipe()
@@ -338,7 +338,7 @@ def test_power_button_requests_the_configured_action(start):
 
 
 @installed_only
-def test_ten_thousand_orphans_at_once_are_reaped(start, compiled):
+def test_ten_thousand_simultaneous_orphans_are_reaped(start, compiled):
     program = compiled(
         "orphans",
         """#include <unistd.h>

@@ -142,7 +142,7 @@ def test_boot_without_lowsuper_init_changes_nothing():
     assert "only lowsuper-init may run" in done.stderr
 
 
-def test_section_machine_is_done_before_the_first_daemon(start, tmp_path):
+def test_machine_section_is_applied_before_the_first_daemon(start, tmp_path):
     (tmp_path / "data").mkdir()
     machine = start(
         """
@@ -190,7 +190,7 @@ def test_section_machine_is_done_before_the_first_daemon(start, tmp_path):
     assert (tmp_path / "data" / "seed").read_bytes() != seed
 
 
-def test_read_only_root_has_all_that_it_needs_in_run(start, tmp_path):
+def test_read_only_root_needs_only_a_writable_run(start, tmp_path):
     (tmp_path / "etc" / "resolv.conf").write_text("# of the image\n")
     machine = start(
         "[machine]\nnameserver = 10.1.2.1\nmount = none:/nowhere:tmpfs\n"
@@ -209,7 +209,7 @@ def test_bad_configuration_is_reported_after_valid_settings_are_applied(start):
     assert machine.wait() == 78
 
 
-def test_machine_whose_disk_was_repaired_under_it_starts_again(start):
+def test_machine_reboots_after_a_mounted_disk_is_repaired(start):
     machine = start("[machine]\nfsck = sh -c 'exit 3'\n[daemon:web]\ncommand = echo never\n")
     machine.wait_line("fsck repaired a mounted file system; rebooting")
     assert machine.hear(channel.DOWN) == (REBOOT, 0)
@@ -230,7 +230,7 @@ def test_machine_whose_disk_was_repaired_under_it_starts_again(start):
         ),
     ],
 )
-def test_line_of_mountinfo_is_read(line, wanted):
+def test_mountinfo_line_is_parsed(line, wanted):
     assert describe_mount(proc.parse_mount(line)) == wanted
 
 
@@ -261,7 +261,7 @@ def test_file_of_a_machine_without_lowsuper_init_runs_its_daemons_only(masters):
     assert master.stop() == 0
 
 
-def test_lease_of_a_dhcp_client_gives_address_route_and_name_servers(start):
+def test_dhcp_lease_sets_address_route_and_name_servers(start):
     machine = start(
         "[machine]\nlink = eth0,dhcp\n[daemon:dhcp-eth0]\ncommand = sleep 1000\n",
         env={"TEST_LINK": "eth0"},
@@ -353,7 +353,7 @@ def test_two_links_share_routes_and_name_servers(start, tmp_path):
     ("address", "gateway", "family"),
     [("10.1.0.5/32", "10.1.0.1", "-4"), ("fd00::5/128", "fd00::1", "-6")],
 )
-def test_gateway_outside_of_the_links_network_is_on_the_link(start, address, gateway, family):
+def test_gateway_outside_the_links_network_is_on_the_link(start, address, gateway, family):
     text = f"[machine]\nlink = eth0,address={address},gateway={gateway}\n"
     machine = start(text + "[daemon:web]\ncommand = sleep 1000\n", env={"TEST_LINK": "eth0"})
     machine.wait_ready()
@@ -361,7 +361,7 @@ def test_gateway_outside_of_the_links_network_is_on_the_link(start, address, gat
     assert f"default via {gateway} dev eth0" in machine.run("ip", family, "route")
 
 
-def test_single_gives_a_shell_before_anything_else(start):
+def test_single_user_mode_starts_a_shell_first(start):
     machine = start(
         "[machine]\nhostname = box\n[daemon:web]\ncommand = echo never\n",
         env={"TEST_COMMAND_LINE": "quiet lowsuper.single"},
@@ -372,7 +372,7 @@ def test_single_gives_a_shell_before_anything_else(start):
     machine.expect_silence("never")
 
 
-def test_command_line_names_the_configuration_and_asks_for_each_step(start, tmp_path):
+def test_kernel_command_line_selects_the_configuration_and_logs_each_step(start, tmp_path):
     (tmp_path / "etc" / "other.ini").write_text(
         "[machine]\nhostname = other\n[daemon:db]\ncommand = sleep 1000\n"
     )
@@ -387,7 +387,7 @@ def test_command_line_names_the_configuration_and_asks_for_each_step(start, tmp_
     machine.expect_silence("never")
 
 
-def test_master_of_no_machine_loads_nothing_of_all_this(masters):
+def test_ordinary_master_loads_no_init_modules(masters):
     master = masters.start("attach-daemon = sleep 1000\n", env={"PYTHONPROFILEIMPORTTIME": "1"})
     loaded = {line.rpartition("|")[2].strip() for line in master.lines if "import time:" in line}
     assert "lowsuper.master.master" in loaded

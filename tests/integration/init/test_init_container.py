@@ -48,7 +48,7 @@ def place(request):
     ("script", "code"),
     [("exit 0", 0), ("exit 7", 7), ("kill -KILL $$", 137), ("kill -TERM $$", 143)],
 )
-def test_exit_code_is_the_commands(entry, place, script, code):
+def test_exit_code_is_that_of_the_command(entry, place, script, code):
     _, command = entry
     assert subprocess.run([*place, *command, "sh", "-c", script], check=False).returncode == code
 
@@ -142,7 +142,7 @@ def test_remaining_processes_that_ignore_sigterm_are_killed(command, place, tmp_
             os.kill(int((tmp_path / "up").read_text()), 0)
 
 
-def test_processes_that_are_not_below_it_are_left_alone(command, still):
+def test_unrelated_processes_are_not_signaled(command, still):
     with subprocess.Popen([still]) as other:
         try:
             subprocess.run([*command, "sh", "-c", "(sleep 99 &)"], check=True, timeout=DEADLINE)
@@ -151,7 +151,7 @@ def test_processes_that_are_not_below_it_are_left_alone(command, still):
             other.kill()
 
 
-def test_command_gets_the_signals_as_they_were(command):
+def test_command_inherits_the_original_signal_state(command):
     script = "import signal; print(sorted(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, []))))"
     run = subprocess.run(
         [*command, sys.executable, "-c", script],
@@ -178,7 +178,7 @@ def terminal():
     terminal.close()
 
 
-def test_job_control_reaches_through(command, terminal):
+def test_job_control_reaches_the_command(command, terminal):
     """^Z returns to the shell, `fg` and `bg` resume, ^C terminates and releases the terminal."""
     line = " ".join(command)
     terminal.type(f"{line} sh -c 'echo up; exec cat'\n")

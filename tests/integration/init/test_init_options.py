@@ -48,7 +48,7 @@ TRAPPED = "trap 'echo bye; exit 5' TERM; sh -c 'echo up; exec sleep 6'; exit 6"
 
 @pytest.mark.parametrize("option", ["-g", "-vg", "-sg"])
 @pytest.mark.timing
-def test_signals_for_the_group_end_a_script_at_once(tool, option):
+def test_group_signals_terminate_a_script_immediately(tool, option):
     program = only(tool, "tini")
     with start(program, option, "--", "sh", "-c", TRAPPED) as process:
         began = time.monotonic()
@@ -58,7 +58,7 @@ def test_signals_for_the_group_end_a_script_at_once(tool, option):
         assert time.monotonic() - began < 3
 
 
-def test_without_it_they_are_for_the_command_alone(tool):
+def test_signals_reach_only_the_command_by_default(tool):
     options = {"tini": ["-s"], "dumb-init": ["-c"], "lowsuper-init": ["-g", "-c"]}[tool[0]]
     began = time.monotonic()
     with start(tool[1], *options, "--", "sh", "-c", TRAPPED.replace("6'", "1'")) as process:
@@ -116,7 +116,7 @@ def test_exit_codes_become_success(tool, options, script, code):
 
 
 @pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
-def test_death_of_the_parent_is_a_signal(tool, name):
+def test_parent_death_sends_a_signal(tool, name):
     program = only(tool, "tini")
     # The parent exits once the command runs; by then the init has set its parent-death signal.
     script = f'"$1" -s -p {name} -- sh -c "echo up; exec sleep 99" & read x; exit'
@@ -144,7 +144,7 @@ def find_children(pid):
         return [int(word) for word in file.read().split()]
 
 
-def test_what_is_reaped_is_told(tool):
+def test_reaped_processes_are_reported(tool):
     program = only(tool, "tini")
     # The final sleep leaves time for the orphan to be reaped.
     script = "(sh -c 'exit 0' &); sleep 0.3"
@@ -155,7 +155,7 @@ def test_what_is_reaped_is_told(tool):
 
 
 @pytest.mark.parametrize("place", [(), NAMESPACE], ids=["below", "first"])
-def test_unknown_words_are_refused(tool, place):
+def test_unknown_arguments_are_refused(tool, place):
     codes = {"lowsuper-init": 125, "tini": 1, "dumb-init": 1}
     words = [["-x", "true"], ["--no-such", "true"], ["-g"], ["--"]]
     if tool[0] == "lowsuper-init":
@@ -171,7 +171,7 @@ def test_unknown_words_are_refused(tool, place):
         assert tool[0] != "lowsuper-init" or " usage: " in run.stderr
 
 
-def test_it_says_what_it_is(tool):
+def test_version_and_usage_are_printed(tool):
     for option in ("--version", "-h"):
         run = subprocess.run([tool[1], option], check=True, capture_output=True, text=True)
         assert tool[0].removeprefix("lowsuper-") in run.stdout + run.stderr

@@ -71,7 +71,7 @@ def test_hook_timeout_applies_to_each_hook_and_not_to_daemons(start):
     assert "degraded" not in machine.run("ls", "/run/lowsuper")
 
 
-def test_without_a_fallback_a_slow_hook_is_no_crash_loop(start):
+def test_slow_hook_without_a_fallback_causes_no_crash_loop(start):
     machine = start(f"[lowsuper]\nwait-for-file = /run/device\n{APP}", fallback="")
     assert machine.hear(channel.ALIVE) == (0, 0)
     machine.run("touch", "/run/device")

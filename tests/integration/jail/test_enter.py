@@ -71,7 +71,7 @@ def master(masters, root):
 # Identity and environment of the command.
 
 
-def test_command_sees_the_jail_alone(master):
+def test_command_sees_only_the_jail(master):
     show = "hostname; echo $PPID; pwd; ls /; ls -l /proc/self/fd; exec cat /proc/self/mountinfo"
     result = enter(master.pid, "--", "sh", "-c", show)
     assert result.returncode == 0
@@ -106,7 +106,7 @@ def test_user_is_looked_up_in_the_jail(master, user):
     ]
 
 
-def test_user_of_the_host_is_none_of_the_jail(master):
+def test_host_user_is_unknown_in_the_jail(master):
     result = enter("--user=nobody", master.pid, "true")
     assert result.returncode == 125
     assert result.stderr == "lowsuper: user nobody does not exist in the jail\n"
@@ -119,7 +119,7 @@ def test_jail_can_be_entered_through_any_of_its_processes(master):
         assert enter(pid, "hostname").stdout == "testns\n"
 
 
-def test_jail_of_a_master_in_a_namespace_is_meant_and_not_that_namespace(masters, root):
+def test_jail_is_entered_instead_of_the_namespace_of_its_master(masters, root):
     """The master itself runs in another namespace, as with `ip netns exec` or a container."""
     master = masters.start(jail(root), prefix=("unshare", "--net"))
     first = find_jail_init(master)
@@ -194,7 +194,7 @@ def test_missing_command_is_reported(master):
     )
 
 
-def test_command_that_cannot_be_executed_is_named(master, root):
+def test_command_that_cannot_be_executed_is_reported(master, root):
     (root / "tmp" / "plain").write_text("text")
     (root / "tmp" / "script").write_text("#!/no/such\n")
     (root / "tmp" / "script").chmod(0o755)
@@ -209,7 +209,7 @@ def test_command_that_cannot_be_executed_is_named(master, root):
     assert "/tmp/script in the jail: its #! interpreter" in result.stderr
 
 
-def test_missing_shell_is_named(master, root):
+def test_missing_shell_is_reported(master, root):
     (root / "bin" / "sh").unlink()
     result = enter(master.pid)
     assert result.returncode == 127
@@ -280,7 +280,7 @@ def test_killed_enter_leaves_no_command(master, root, trap):
     process.stderr.close()
 
 
-def test_killed_usher_leaves_no_command(master):
+def test_killed_enter_helper_leaves_no_command(master):
     process = start_in(master, "trap '' HUP; echo up; exec sleep 1000")
     (usher,) = children_of(process.pid)
     (command,) = children_of(usher)
@@ -291,7 +291,7 @@ def test_killed_usher_leaves_no_command(master):
     process.stderr.close()
 
 
-def test_stopped_enter_does_not_keep_the_jail_from_ending(master):
+def test_stopped_enter_does_not_block_the_shutdown_of_the_jail(master):
     process = start_in(master, "echo up; exec sleep 1000")
     process.send_signal(signal.SIGSTOP)
     assert master.stop() == 0
@@ -321,7 +321,7 @@ def test_daemon_with_private_namespaces_is_suggested_but_not_entered(masters):
     assert enter(pid, "sh", "-c", "echo $PPID").stdout == "0\n"
 
 
-def test_process_that_has_ended_is_refused():
+def test_exited_process_is_refused():
     process = subprocess.Popen(["true"])
     process.wait()
     result = enter(process.pid, "true")
@@ -410,7 +410,7 @@ def test_pid_reused_during_inspection_is_refused():
 # Selecting the jail by file.
 
 
-def test_file_and_name_lead_to_the_master(masters, root, tmp_path):
+def test_master_is_found_by_file_and_by_name(masters, root, tmp_path):
     masters.start(jail(root, "instance = the-jail"))
     env = {RUNTIME: f"{tmp_path}/.run", **os.environ}
     assert enter(tmp_path / "test.ini", "hostname", env=env).stdout == "testns\n"
@@ -423,7 +423,7 @@ def test_runtime_dir_option_locates_the_master(masters, root, tmp_path):
     assert enter(tmp_path / "test.ini", "hostname").stdout == "testns\n"
 
 
-def test_file_that_no_master_runs_is_refused(masters, root, tmp_path):
+def test_file_without_a_running_master_is_refused(masters, root, tmp_path):
     masters.write(jail(root))
     result = enter(tmp_path / "test.ini", "hostname")
     assert result.returncode == 125
@@ -434,7 +434,7 @@ def test_file_that_no_master_runs_is_refused(masters, root, tmp_path):
     assert "no-such: no such file or running instance\n" in result.stderr
 
 
-def test_file_leads_to_its_master_by_the_pidfile(masters, root, tmp_path):
+def test_master_is_found_through_its_pidfile(masters, root, tmp_path):
     pidfile = tmp_path / "master.pid"
     master = masters.start(jail(root, f"safe-pidfile = {pidfile}"))  # has a different directory
     wait_text(pidfile, str(master.pid))
@@ -560,7 +560,7 @@ def test_terminal_hangup_terminates_all_processes(master, terminal, root):
         wait_gone(pid)
 
 
-def test_stop_where_no_shell_could_continue_it_is_undone(master, root):
+def test_command_is_continued_if_no_shell_can_resume_it(master, root):
     """Under `ssh -t host lowsuper enter`, lowsuper leads the session, so ^Z has no effect."""
     master_fd, tty = os.openpty()
     take = "import fcntl,os,sys,termios;fcntl.ioctl(0,termios.TIOCSCTTY,0)"

@@ -46,7 +46,7 @@ BIND = (
 
 
 @pytest.mark.parametrize("jail", ["unshare = net", ""])
-def test_daemon_of_another_user_keeps_them(masters, jail):
+def test_unprivileged_daemon_keeps_its_capabilities(masters, jail):
     master = masters.start(
         text_of(
             jail,
@@ -80,7 +80,7 @@ def test_unprivileged_daemon_binds_a_low_port_with_the_capability(masters, line,
     assert ("Permission denied" in master.text) == (code != 0)
 
 
-def test_root_keeps_only_them_and_gets_none_back_by_an_exec(masters):
+def test_root_keeps_only_the_listed_capabilities_across_exec(masters):
     master = masters.start(
         text_of("cap = chown,kill", f"attach-daemon = sh -c '{SHOW}; exec sleep 1000'")
     )
@@ -89,7 +89,7 @@ def test_root_keeps_only_them_and_gets_none_back_by_an_exec(masters):
     assert master.stop() == 0
 
 
-def test_daemons_of_a_master_that_stays_root_have_them_by_default(masters):
+def test_daemons_of_a_root_master_inherit_its_capabilities(masters):
     show = f"sh -c '{SHOW}; exec sleep 1000'"
     master = masters.start(
         text_of(
@@ -105,7 +105,7 @@ def test_daemons_of_a_master_that_stays_root_have_them_by_default(masters):
     assert master.stop() == 0
 
 
-def test_master_in_a_jail_keeps_them(masters, tmp_path):
+def test_jailed_master_keeps_its_capabilities(masters, tmp_path):
     root = make_root(tmp_path / "root")
     master = masters.start(
         text_of(f"namespace = {root}", "uid = web", "cap = kill", "attach-daemon = sleep 1000")
@@ -114,7 +114,7 @@ def test_master_in_a_jail_keeps_them(masters, tmp_path):
     assert master.stop() == 0
 
 
-def test_kill_of_such_a_master_leaves_nothing(masters):
+def test_killed_master_with_capabilities_leaves_no_processes(masters):
     deep = "attach-daemon = sh -c 'trap \"\" TERM; (sleep 1000 &); echo up; sleep 1000'"
     master = masters.start(text_of("uid = nobody", "cap = net_raw", deep))
     master.wait_output("^up$")
@@ -152,7 +152,7 @@ def test_check_reports_unavailable_capabilities(masters):
     assert master.text.count("container: sys_boot; remove") == 2
 
 
-def test_capability_that_we_lack_ourselves_is_refused(masters):
+def test_capability_that_the_master_lacks_is_refused(masters):
     path = masters.write(text_of("cap = sys_boot,chown", "attach-daemon = sleep 1000"))
     master = masters.adopt(PatchedMaster(LACK, str(path), cwd=masters.directory))
     master.wait_line("cap=.*: capability unavailable .*: sys_boot; remove")

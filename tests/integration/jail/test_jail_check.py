@@ -31,7 +31,7 @@ def root(tmp_path):
     return make_root(tmp_path / "root")
 
 
-def test_good_jail_has_no_problem(check, root, tmp_path):
+def test_valid_jail_has_no_problems(check, root, tmp_path):
     kept = tmp_path / "kept"
     kept.mkdir()
     (kept / "program").write_bytes(b"\x7fELF")
@@ -104,13 +104,13 @@ def test_missing_shell_is_reported_only_when_needed(check, root):
     assert "requires /bin/sh, which does not exist; use a single command" in problem
 
 
-def test_link_of_the_root_does_not_lead_to_the_host(check, root):
+def test_symlink_in_the_root_does_not_lead_to_the_host(check, root):
     (root / "bin" / "env").symlink_to("/usr/bin/env")
     (problem,) = check(f"namespace = {root}", "attach-daemon = env")
     assert "program env not found" in problem
 
 
-def test_smart_daemon_in_a_jail_is_warned_of(check, root):
+def test_smart_daemon_in_a_jail_causes_a_warning(check, root):
     (problem,) = check(f"namespace = {root}", "smart-attach-daemon = /tmp/x.pid sleep 9")
     assert "cannot outlive the master" in problem
 

@@ -68,7 +68,7 @@ def list_tree(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("users", ["true", "false"])
 @pytest.mark.parametrize("overlay", ["true", "false"])
-def test_debian_runs_in_a_jail_and_is_left_as_it_was(masters, tree, overlay, users):
+def test_debian_runs_in_a_jail_and_its_root_is_unchanged(masters, tree, overlay, users):
     before, mounts = list_tree(tree), read_mounts()
     show = "cat /etc/debian_version; dpkg-query -W -f '${Package}=${Status}\\n' dpkg; echo over"
     master = masters.start(
@@ -98,7 +98,7 @@ def test_debian_runs_in_a_jail_and_is_left_as_it_was(masters, tree, overlay, use
     assert left <= {str(tree)}
 
 
-def test_debian_that_is_read_only_is_left_alone_to_the_byte(masters, tree):
+def test_read_only_debian_root_is_unchanged(masters, tree):
     """Without an overlay no file may be created: /proc and /dev already exist."""
     before = list_tree(tree)
     assert (tree / "proc").is_dir()

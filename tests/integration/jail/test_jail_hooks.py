@@ -100,7 +100,7 @@ def test_blocked_hook_action_dies_with_the_jail(masters, root):
     assert not master.family()
 
 
-def test_directory_of_a_hook_outside_is_left_with_the_jail(masters, root):
+def test_directory_change_of_an_outer_hook_ends_with_the_jail(masters, root):
     (masters.directory / "sub").mkdir()
     master = masters.start(
         f"namespace = {root}\nhook-pre-jail = cd:sub\nexec-pre-jail = echo in $PWD\n{ONE}"
@@ -111,7 +111,7 @@ def test_directory_of_a_hook_outside_is_left_with_the_jail(masters, root):
     assert master.stop() == 0
 
 
-def test_log_is_opened_again_while_a_hook_outside_holds_the_jail_back(masters, root):
+def test_log_is_reopened_while_an_outer_hook_delays_the_jail(masters, root):
     orders, held = masters.directory / "orders", masters.directory / "held"
     os.mkfifo(held)
     master = masters.begin(

@@ -66,7 +66,7 @@ def jail(root, *lines):
 
 
 @pytest.mark.parametrize("overlay", ["true", "false"])
-def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay):
+def test_host_mount_table_is_unchanged(masters, host, root, overlay):
     before = host.read()
     text = jail(root, f"namespace-overlay = {overlay}", "exec-as-root = ls '/host etc/ü'")
     master = masters.start(text, prefix=host.prefix)
@@ -86,7 +86,7 @@ def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay)
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_mount_table_stays_when_the_process_outside_is_killed(masters, host, root):
+def test_host_mount_table_is_unchanged_when_the_outer_process_is_killed(masters, host, root):
     before = host.read()
     master = masters.start(jail(root), prefix=host.prefix)
     first = find_jail_init(master)

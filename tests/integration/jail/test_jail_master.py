@@ -57,7 +57,7 @@ def test_jailed_master_is_process_1_and_reaps_orphans_of_others(masters, root):
     assert master.stop() == 0
 
 
-def test_daemon_becomes_a_user_of_the_jail(masters, root):
+def test_daemon_runs_as_a_user_of_the_jail(masters, root):
     master = masters.start(
         jail(root, "attach-daemon2 = cmd=sh -c 'id; echo home $HOME; exec sleep 1000',uid=web")
     )
@@ -72,7 +72,7 @@ def test_user_of_the_host_is_an_error(masters, root):
     assert master.wait() == 78
 
 
-def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
+def test_missing_root_is_a_configuration_error(masters, tmp_path):
     master = masters.begin(jail(tmp_path / "none", "attach-daemon = sleep 1000"))
     master.wait_line(
         r"test.ini:2: error: namespace=.*: directory .*/none does not exist; create it first"
@@ -80,7 +80,7 @@ def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
     assert master.wait() == 78
 
 
-def test_failed_mount_is_fatal_and_named(masters, root):
+def test_failed_mount_is_fatal_and_reported(masters, root):
     keep = f"namespace-keep-mount = {root}/none:/x"
     master = masters.begin(jail(root, keep, "attach-daemon = sleep 1000"))
     master.wait_line("jail: open_tree .*/none: No such file or directory; create it, or specify")
@@ -101,7 +101,7 @@ def test_kept_mount_is_visible_with_its_contents(masters, root, tmp_path):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_no_descriptor_of_before_the_pivot_is_left_but_the_named(masters, root):
+def test_only_listed_descriptors_survive_pivot_root(masters, root):
     show = "cd /proc/1/fd; ls -l; echo over"
     master = masters.start(jail(root, f"exec-as-root = {show}", "attach-daemon = sleep 1000"))
     master.wait_output("^over$")
@@ -203,7 +203,7 @@ def test_third_stop_kills_a_jail_that_hangs(masters, root):
     assert master.wait() == 137
 
 
-def test_reload_makes_a_new_jail_from_the_new_file(masters, root):
+def test_reload_creates_a_new_jail_from_the_new_file(masters, root):
     text = jail(root, "attach-daemon = sleep 1000")
     master = masters.start(text)
     first = find_jail_init(master)
@@ -237,7 +237,7 @@ def test_reload_of_a_bad_file_changes_nothing(masters, root, bad, reason):
     assert master.stop() == 0
 
 
-def test_reload_cannot_leave_the_jail(masters, root):
+def test_reload_cannot_remove_the_jail(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     masters.write("attach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)
@@ -246,7 +246,7 @@ def test_reload_cannot_leave_the_jail(masters, root):
     assert master.stop() == 0
 
 
-def test_reload_cannot_make_a_jail(masters, root):
+def test_reload_cannot_add_a_jail(masters, root):
     master = masters.start("attach-daemon = sleep 1000\n")
     masters.write(jail(root, "attach-daemon = sleep 1000"))
     master.signal(signal.SIGHUP)
@@ -328,7 +328,7 @@ def test_all_jail_processes_are_stopped_gracefully(masters, root):
     assert master.wait() == 0
 
 
-def test_pidfile_names_the_process_outside(masters, root, tmp_path):
+def test_pidfile_contains_the_pid_of_the_outer_process(masters, root, tmp_path):
     pidfile = tmp_path / "master.pid"
     master = masters.start(
         jail(root, f"pidfile = {pidfile}", "vacuum = true", "attach-daemon = sleep 1000")
@@ -361,7 +361,7 @@ def wait_text(path, text):
     wait_until(lambda: path.exists() and text in path.read_text())
 
 
-def test_touch_reload_is_a_file_outside(masters, root, tmp_path):
+def test_touch_reload_watches_a_file_on_the_host(masters, root, tmp_path):
     touched = tmp_path / "touched"
     touched.touch()
     master = masters.start(jail(root, f"touch-reload = {touched}", "attach-daemon = sleep 1000"))
@@ -436,7 +436,7 @@ for name in (
 
 
 @pytest.mark.parametrize("step", range(1, 12))
-def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
+def test_crash_at_a_mount_step_leaves_the_host_unchanged(masters, root, step):
     path = masters.write(
         jail(root, "namespace-keep-mount = /dev:/a/dev", "attach-daemon = sleep 1000")
     )
@@ -453,7 +453,7 @@ def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_process_outside_has_no_other_child(masters, root):
+def test_outer_process_has_no_other_child(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     assert children_of(master.pid) == [find_jail_init(master)]
     assert master.stop() == 0
@@ -468,7 +468,7 @@ def test_killing_the_outer_process_kills_a_jail_with_an_unprivileged_master(mast
     master.wait_family_gone()
 
 
-def test_hooks_run_outside_and_inside_each_time_the_jail_is_made(masters, root, tmp_path):
+def test_hooks_run_outside_and_inside_each_time_the_jail_is_created(masters, root, tmp_path):
     marks = tmp_path / "marks"
     master = masters.start(
         jail(
@@ -492,7 +492,7 @@ def test_hooks_run_outside_and_inside_each_time_the_jail_is_made(masters, root, 
     assert master.stop() == 0
 
 
-def test_root_may_be_made_by_a_hook(masters, root):
+def test_root_may_be_created_by_a_hook(masters, root):
     real = root.rename(root.with_name("real"))
     root.mkdir()
     (root / "x").touch()
@@ -501,7 +501,7 @@ def test_root_may_be_made_by_a_hook(masters, root):
     assert master.stop() == 0
 
 
-def test_user_that_is_unknown_in_a_root_made_by_a_hook_is_an_error(masters, root):
+def test_user_that_is_unknown_in_a_root_created_by_a_hook_is_an_error(masters, root):
     master = masters.begin(
         jail(root, "exec-pre-jail = true", "attach-daemon2 = name=a,cmd=sleep 1000,uid=wep")
     )

@@ -46,7 +46,7 @@ def namespace_of(pid, name):
 # Another root.
 
 
-def test_root_is_all_that_is_seen(masters, rooted, root):
+def test_only_the_new_root_is_visible(masters, rooted, root):
     show = "exec-as-root = ls /; cat /proc/self/mountinfo; echo over"
     master = masters.start(text_of(rooted, show, SLEEP))
     master.wait_output("^over$")
@@ -102,7 +102,7 @@ def test_nothing_is_imported_in_another_root(masters, rooted):
         wait_gone(pid)
 
 
-def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
+def test_missing_root_is_a_configuration_error(masters, tmp_path):
     for way in ("chroot", "pivot-root"):
         master = masters.begin(text_of(f"{way} = {tmp_path}/none", SLEEP))
         master.wait_line(rf"{way}=.*: directory .*/none does not exist; create it first")
@@ -147,7 +147,7 @@ def test_pivot_to_a_missing_directory_reports_the_path(masters, root):
         ("cgroup", "cgroup"),
     ],
 )
-def test_unshare_makes_that_namespace(masters, name, kind):
+def test_unshare_creates_the_namespace(masters, name, kind):
     master = masters.start(text_of(f"unshare = {name}", SLEEP))
     inner = find_inner(master)
     kinds = ("mnt", "ipc", "uts", "net", "pid", "cgroup")
@@ -158,7 +158,7 @@ def test_unshare_makes_that_namespace(masters, name, kind):
     assert master.stop() == 0
 
 
-def test_unshare_and_unshare2_add_up(masters, root):
+def test_unshare_and_unshare2_are_combined(masters, root):
     master = masters.start(
         text_of("unshare = ipc,uts", "unshare = net", f"chroot = {root}", "unshare2 = pid", SLEEP)
     )
@@ -259,7 +259,7 @@ def test_kill_leaves_nothing(masters, root, way, whom):
 
 
 @pytest.mark.parametrize("way", ["chroot = {root}", "unshare = net"])
-def test_kill_of_the_process_outside_of_a_master_that_is_another_user(masters, root, way):
+def test_killing_the_outer_process_kills_an_unprivileged_master(masters, root, way):
     # Changing the user clears the parent-death signal.
     user = "web" if "root" in way else "nobody"
     (root / "dev").mkdir()
@@ -303,7 +303,7 @@ def test_reload_may_change_the_jail_mode(masters, root):
     assert master.stop() == 0
 
 
-def test_daemons_have_cgroups_where_they_are_seen(masters):
+def test_daemons_have_cgroups_if_the_hierarchy_is_visible(masters):
     master = masters.start(text_of("unshare = net", SLEEP))
     if master.has_line("one shim process per daemon"):
         pytest.skip("needs: cgroup v2")
@@ -311,7 +311,7 @@ def test_daemons_have_cgroups_where_they_are_seen(masters):
     assert master.stop() == 0
 
 
-def test_control_daemon_gives_the_exit_status(masters, rooted):
+def test_control_daemon_sets_the_exit_status(masters, rooted):
     master = masters.begin(text_of(rooted, "attach-control-daemon = sh -c 'exit 7'"))
     assert master.wait() == 7
 

@@ -92,7 +92,7 @@ def test_bridge_link_exists_from_first_hook_until_shutdown(masters, host, root):
     assert host.links() == before  # removed immediately, not by deferred kernel cleanup
 
 
-def test_two_jails_on_one_bridge_talk(masters, host, tmp_path):
+def test_two_jails_on_one_bridge_can_communicate(masters, host, tmp_path):
     before = host.links()
     first = masters.start(
         jail(
@@ -154,7 +154,7 @@ def test_macvlan_is_on_a_link_of_the_host(masters, hosts, root):
     assert host.links() == {"lo", "lan0", "far0"}
 
 
-def test_master_that_unshares_its_network_alone_gets_a_link(masters, host):
+def test_master_that_unshares_only_its_network_gets_a_link(masters, host):
     before = host.links()
     hook = f"exec-as-root = {PING} 10.9.0.1 && {PING} 127.0.0.1 && echo over"
     text = f"unshare = net\n{ON_BRIDGE}\n{hook}\n{DAEMON}\n"
@@ -202,7 +202,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         assert host.links() == before
 
 
-def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, root):
+def test_missing_bridge_is_fatal_and_leaves_no_link(masters, hosts, root):
     host = hosts()
     master = masters.begin(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
     master.wait_line(
@@ -409,7 +409,7 @@ def test_jail_and_daemon_join_a_network_by_name(masters, hosts, root):
         ("/proc/self/ns/uts", "setns /proc/self/ns/uts: Invalid argument; not a network"),
     ],
 )
-def test_network_that_is_none_is_fatal_and_named(masters, hosts, root, path, reason):
+def test_invalid_network_namespace_is_fatal_and_reported(masters, hosts, root, path, reason):
     master = masters.begin(jail(root, DAEMON, net=path), prefix=hosts().prefix)
     master.wait_line(f"jail: {re.escape(reason)}")
     assert master.wait() == 125
@@ -422,7 +422,7 @@ def test_network_that_is_none_is_fatal_and_named(masters, hosts, root, path, rea
         ("/proc/self/ns/uts", r"web: netns /proc/self/ns/uts \(setns: .*\): Invalid argument"),
     ],
 )
-def test_daemon_in_a_network_that_is_none_does_not_start(masters, path, reason):
+def test_daemon_with_an_invalid_network_namespace_does_not_start(masters, path, reason):
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,netns={path}")
     master.wait_line(reason)
     master.stop()

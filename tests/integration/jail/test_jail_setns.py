@@ -52,7 +52,7 @@ def uwsgi():
     return str(found)
 
 
-def test_join_the_network_of_another_while_both_live_and_after_it_has_ended(masters, path):
+def test_joined_network_outlives_the_master_that_shared_it(masters, path):
     first = masters.start(text_of("unshare = net", f"setns-socket = {path}", SLEEP), name="a.ini")
     second = masters.start(text_of(f"setns = {path}", SLEEP), name="b.ini")
     inner = find_inner(second)
@@ -198,7 +198,7 @@ class Descriptors(list):
             os.close(fd)
 
 
-def test_socket_is_for_root_alone(masters, path):
+def test_socket_accepts_only_root(masters, path):
     master = masters.start(text_of("unshare = uts", f"setns-socket = {path}", SLEEP))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     path.parent.chmod(0o755)
@@ -301,7 +301,7 @@ def answer(kind):
         (count(100), ["net"] * 100, "too much data|expected a uwsgi-setns message"),
     ],
 )
-def test_wrong_answer_is_refused(masters, path, serve, text, kinds, reason):
+def test_invalid_response_is_refused(masters, path, serve, text, kinds, reason):
     master = masters.begin(text_of(f"setns = {path}", SLEEP))
     fds = [answer(kind) for kind in kinds]
     serve(text, fds)

@@ -161,7 +161,7 @@ def test_file_system_that_cannot_map_is_refused():
     os.close(fd)
 
 
-def test_container_without_the_right_is_refused(masters, root):
+def test_container_without_the_privilege_is_refused(masters, root):
     inner = root / "inner"
     make_root(inner)
     text = jail(inner)
@@ -200,7 +200,7 @@ def test_bind_mount_below_the_root_keeps_host_ownership(masters, root, tmp_path)
             subprocess.run(["umount", root / "tmp/own", root / "tmp/host"], check=True)
 
 
-def test_low_port_of_the_host_is_had_by_listen(masters, root):
+def test_listen_binds_a_low_port_of_the_host(masters, root):
     daemon = "cmd=sh -c 'echo $LISTEN_FDS; cat /proc/net/tcp; exec sleep 9',listen=0.0.0.0:80"
     # The simulated host has a private network namespace, so the port is free.
     master = masters.start(jail(root, f"attach-daemon2 = {daemon}"), prefix=("unshare", "--net"))
@@ -251,12 +251,12 @@ def test_choice_is_stable_and_does_not_overlap():
     assert list(ids.candidate_ranges("one", 1 << 32)) == []
 
 
-def test_ids_of_the_machines_users_are_refused():
+def test_ids_of_host_users_are_refused():
     with pytest.raises(KernelError, match="65534 belongs to a host user"):
         ids.reserve((60000, 65536), "")
 
 
-def test_ids_of_subuid_are_left_alone(tmp_path, monkeypatch):
+def test_subuid_ranges_are_avoided(tmp_path, monkeypatch):
     first, second = list(ids.candidate_ranges("one", 65536))[:2]
     file = tmp_path / "subuid"
     file.write_text(f"# a comment\nanna:{first[0] + 65535}:1\n")
@@ -266,7 +266,7 @@ def test_ids_of_subuid_are_left_alone(tmp_path, monkeypatch):
     assert found == second
 
 
-def test_namespace_has_the_ids_and_is_gone_with_its_descriptor():
+def test_namespace_has_the_id_map_and_is_freed_with_its_descriptor():
     fd = users.create_namespace((700000, 10))
     pid = os.fork()
     if pid == 0:

@@ -62,7 +62,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.timing
-def test_takeover_when_the_lord_stops_is_at_once(legion, way):
+def test_takeover_is_immediate_when_the_lord_stops(legion, way):
     begin(legion, **WAYS[way])
     begun = time.monotonic()
     assert legion.nodes[1].stop() == 0
@@ -72,7 +72,7 @@ def test_takeover_when_the_lord_stops_is_at_once(legion, way):
     legion.journal.check()
 
 
-def test_lord_that_is_killed_is_followed(legion):
+def test_killed_lord_is_replaced(legion):
     pid = begin(legion)
     legion.nodes[1].kill()
     wait_gone(pid)
@@ -107,7 +107,7 @@ def test_lord_in_an_asymmetric_partition(legion, direction):
     assert legion.lord() == 2
 
 
-def test_daemon_that_does_not_end_is_killed_before_another_starts(legion):
+def test_daemon_that_ignores_sigterm_is_killed_before_another_starts(legion):
     pid = begin(legion, words="")
     legion.wire.isolate(1)
     wait_gone(pid)
@@ -123,7 +123,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_daemon_of_any_kind_ends_with_leadership(legion, kind):
+def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     """uWSGI signals only a process group, which these daemons do not lead.
 
     It never sends SIGKILL.
@@ -150,7 +150,7 @@ def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who
 
 
 @pytest.mark.parametrize("fault", ["killed", "hung"])
-def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, fault):
+def test_replacement_guard_enforces_the_deadline(legion, fault):
     pid = begin(legion, words="")
     node = legion.nodes[1]
     guard = node.guard()
@@ -168,7 +168,7 @@ def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, f
     thaw(node.pid)
 
 
-def test_agent_that_is_killed_is_started_again(legion):
+def test_agent_that_is_killed_is_restarted(legion):
     begin(legion)
     agent = legion.agent_of(1)
     os.kill(agent, signal.SIGKILL)
@@ -184,7 +184,7 @@ def test_smart_daemon_does_not_survive_a_stop(legion):
     expect_takeover(legion, 1)
 
 
-def test_smart_daemon_of_a_lord_that_was_killed_is_gone_in_time(legion):
+def test_smart_daemon_of_a_killed_lord_is_killed_in_time(legion):
     legion.masters.allow_survivors()
     pid = begin(legion, smart=True)
     legion.nodes[1].kill()
@@ -192,7 +192,7 @@ def test_smart_daemon_of_a_lord_that_was_killed_is_gone_in_time(legion):
     expect_takeover(legion, 1)
 
 
-def test_smart_daemon_is_ended_when_its_node_comes_back(legion):
+def test_smart_daemon_is_stopped_when_its_node_restarts(legion):
     legion.masters.allow_survivors()
     pid = begin(legion, smart=True, tolerance=30)
     legion.nodes[1].kill()
@@ -226,7 +226,7 @@ def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
     legion.journal.check()
 
 
-def test_reload_with_another_quorum_makes_a_new_agent(legion):
+def test_reload_with_another_quorum_starts_a_new_agent(legion):
     begin(legion)
     before = legion.agent_of(1)
     legion.masters.write(legion.configure(1, valor=30, quorum=3), "node1.ini")
@@ -285,7 +285,7 @@ def test_unlord_hook_runs_also_when_the_agent_was_killed(legion):
     legion.journal.check()
 
 
-def test_secret_is_nowhere_to_be_seen(legion):
+def test_secret_is_never_exposed(legion):
     begin(legion)
     secret = b"that-is-long-enough"
     agent = legion.agent_of(1)
@@ -382,7 +382,7 @@ def read_socket(path, request=b""):
         return b"".join(iter(lambda: client.recv(65536), b"")).decode()
 
 
-def test_daemon_that_may_not_run_says_why(legion):
+def test_why_explains_that_the_node_is_not_the_lord(legion):
     legion.start(1)
     assert "starts when this node becomes the lord of legion l" in ask(legion, "why", DAEMON)
     assert "this node is not the lord of legion l" in ask(legion, "start", DAEMON)

@@ -211,7 +211,7 @@ def test_agent_exits_cleanly_while_its_threads_are_blocked(agents):
             assert agent.wait() == 0
 
 
-def test_hook_that_fails_keeps_the_node_out(agents):
+def test_failed_hook_suspends_the_node(agents):
     _, middle, high = start_unicast(agents, 3, death_on_lord_error=60 * SECOND)
     wait_lord(agents, high)
     high.say(messages.HookFailed("web"))
@@ -238,7 +238,7 @@ def test_scroll_that_is_too_long_is_not_shown(agents):
 # The agent's interfaces to the master and the network.
 
 
-def test_view_comes_every_freq_and_not_all_the_time(agents):
+def test_status_is_sent_once_per_freq(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 3)
@@ -252,7 +252,7 @@ def test_view_comes_every_freq_and_not_all_the_time(agents):
     assert now() - began >= 4 * FREQ
 
 
-def test_agent_ends_at_once_when_its_master_is_gone(agents):
+def test_agent_exits_immediately_when_its_master_exits(agents):
     low, high = start_unicast(agents)
     wait_lord(agents, high)
     high.channel.close()
@@ -276,7 +276,7 @@ def test_crash_is_a_traceback_and_exit_code_1(agents):
     assert SECRET not in errors
 
 
-def test_signals_of_a_terminal_are_for_the_master(agents):
+def test_agent_ignores_terminal_signals(agents):
     _, high = start_unicast(agents)
     wait_lord(agents, high)
     for signo in (1, 2, 15):
@@ -298,7 +298,7 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     agents.wait(lambda: agent.last(messages.Lease).until > before and agent.leads)
 
 
-def test_address_that_is_taken_is_reported_once_and_tried_again(agents):
+def test_address_in_use_is_reported_once_and_retried(agents):
     address, other = free_ports(*LOOPBACK[:2])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         holder.bind((address.host, address.port))
@@ -324,7 +324,7 @@ def test_agent_that_never_listened_exits_on_request(agents):
 
 
 @needs_root
-def test_node_that_cannot_be_sent_to_is_reported_once(agents, network):
+def test_unreachable_node_is_reported_once(agents, network):
     first, second = endpoint("127.0.0.1", 9191), endpoint("192.0.2.1", 9191)
     agent = agents.start(make_legion(first, (second,)), prefix=network.prefix)
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 8)
@@ -593,7 +593,7 @@ def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, ear,
     assert rss_of(high.pid) - began < 4 << 20
 
 
-def test_replays_do_not_keep_a_uwsgi_that_is_gone(agents, attacker):
+def test_replayed_packets_do_not_keep_a_departed_uwsgi_node_alive(agents, attacker):
     address, other = free_ports(*LOOPBACK[:2])
     legion = make_legion(address, (other,), cipher="aes-256-cbc")
     agent = agents.start(legion)
@@ -790,7 +790,7 @@ def make_two(address, other, now_used, taken, **fields):
 # With uWSGI.
 
 
-def test_cipher_that_uwsgi_cannot_share_is_named_with_the_way_out(agents, tmp_path):
+def test_cipher_incompatible_with_uwsgi_is_reported_with_a_remedy(agents, tmp_path):
     """The cipher's counter continues across packets, so it fails between uWSGI nodes too."""
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="aes-256-ctr"))
@@ -810,7 +810,7 @@ def test_cipher_that_uwsgi_cannot_share_is_named_with_the_way_out(agents, tmp_pa
 
 
 @pytest.mark.parametrize("cipher", ["aes-128-cbc", "aes-256-cbc"])
-def test_uwsgi_and_an_agent_know_each_other(agents, cipher, tmp_path):
+def test_uwsgi_and_an_agent_discover_each_other(agents, cipher, tmp_path):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher=cipher, valor=1, scroll="ours"))
     words_of_uwsgi = [

@@ -68,7 +68,7 @@ def end_of(contender):
     return [line["until"] for line in contender.drain() if line["kind"] == "Lease"][-1]
 
 
-def test_lord_has_hooks_a_token_and_a_view(arena):
+def test_lord_runs_hooks_and_reports_its_token_and_status(arena):
     first = arena.enter(node="first", valor=2, scroll="of the first")
     told = first.wait("Told")["text"]
     assert told.startswith("using etcd at http://127.0.0.1:")
@@ -95,7 +95,7 @@ def test_lord_has_hooks_a_token_and_a_view(arena):
     assert first.wait("Occurred", event="node-left")["node"] == "second"
 
 
-def test_lord_that_stops_hands_over_at_once(arena):
+def test_lord_that_stops_hands_over_immediately(arena):
     first, second = enter_two(arena)
     first.say("quit")
     first.wait("Resign", why="the master is stopping")
@@ -107,7 +107,7 @@ def test_lord_that_stops_hands_over_at_once(arena):
     assert second.drain()[-1]["kind"] != "Resign"
 
 
-def test_killed_lord_is_replaced_when_its_lease_is_over(arena):
+def test_killed_lord_is_replaced_when_its_lease_expires(arena):
     first, second = enter_two(arena)
     until = end_of(first)
     first.signal(signal.SIGKILL)
@@ -116,7 +116,7 @@ def test_killed_lord_is_replaced_when_its_lease_is_over(arena):
     assert second.wait("Occurred", event="node-left")["node"] == "first"
 
 
-def test_stopped_lord_finds_itself_deposed(arena):
+def test_stopped_lord_detects_that_it_was_replaced(arena):
     first, second = enter_two(arena)
     first.signal(signal.SIGSTOP)
     assert arena.wait(2)["node"] == "second"
@@ -136,7 +136,7 @@ def test_three_contend_and_each_is_killed_in_turn(arena):
     assert len({entry["node"] for entry in arena.of("up")}) == 3
 
 
-def test_higher_valor_gets_leadership_when_the_daemon_has_ended(arena):
+def test_higher_valor_takes_over_after_the_daemon_has_exited(arena):
     low = arena.enter(node="low", valor=1)
     arena.wait(1)
     arena.enter(node="arbiter", valor=0).wait("Occurred", event="join")
@@ -157,7 +157,7 @@ def test_lord_hook_that_fails_yields_leadership(arena):
     assert second.wait("Occurred", event="node-left")["node"] == "first"
 
 
-def test_death_of_the_leader_costs_no_leadership(cluster, arena):
+def test_leadership_survives_the_death_of_the_etcd_leader(cluster, arena):
     first, _ = enter_two(arena, ttl=5.0)
     leader = cluster.find_leader()
     leader.kill()
@@ -199,7 +199,7 @@ def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
     arena.wait(2)
 
 
-def test_servers_that_are_deaf_or_gone_cost_no_leadership(cluster, arena):
+def test_leadership_survives_unresponsive_and_dead_servers(cluster, arena):
     deaf = FaultyProxy(cluster.members[0].port)
     deaf.is_deaf = True
     gone = FaultyProxy(cluster.members[0].port)
@@ -233,7 +233,7 @@ def test_leadership_survives_an_unresponsive_server(cluster, arena):
         proxy.close()
 
 
-def test_slow_server_is_no_lie(cluster, arena):
+def test_slow_server_does_not_extend_the_lease(cluster, arena):
     """The validity of a late response is counted from the time of the request."""
     proxy = FaultyProxy(cluster.members[0].port)
     try:
@@ -253,7 +253,7 @@ def test_slow_server_is_no_lie(cluster, arena):
         proxy.close()
 
 
-def test_deleted_key_ends_leadership_at_once(cluster, arena):
+def test_deleted_key_ends_leadership_immediately(cluster, arena):
     first = arena.enter(node="first")
     arena.wait(1)
     lease = first.wait("Lease")
@@ -346,7 +346,7 @@ def test_connection_error_is_reported(guarded, guarded_arena, changes, text):
     assert not guarded_arena.entries
 
 
-def test_token_that_has_run_out_is_renewed(guarded, guarded_arena):
+def test_expired_token_is_renewed(guarded, guarded_arena):
     first = guarded_arena.enter(**ways_in(guarded))
     guarded_arena.wait(1)
     member = guarded.members[0]

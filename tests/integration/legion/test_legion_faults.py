@@ -17,7 +17,7 @@ pytestmark = needs_root
 COUNT = int(os.environ.get("COUNT", "1"))
 
 
-def test_no_two_daemons_run_under_random_faults_on_real_nodes_from_the_chosen_seed(tmp_path):
+def test_random_faults_on_real_nodes_never_cause_two_daemons(tmp_path):
     print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):
         directory = tmp_path / str(number)

@@ -146,7 +146,7 @@ def token_of(pid):
     return int(token.partition(b"=")[2])
 
 
-def test_token_of_each_lord_by_etcd_is_greater(legion, servers):
+def test_etcd_token_increases_with_each_lord(legion, servers):
     first = begin_with_etcd(legion, servers)
     token, count = token_of(first), len(legion.journal.pids)
     assert legion.nodes[1].stop() == 0
@@ -158,7 +158,7 @@ def test_token_of_each_lord_by_etcd_is_greater(legion, servers):
 
 
 @pytest.mark.parametrize("who", ["master", "agent"])
-def test_stopped_lord_by_etcd_loses_its_daemon_in_time(legion, servers, who):
+def test_stopped_etcd_lord_loses_its_daemon_in_time(legion, servers, who):
     pid = begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)
     stopped = legion.nodes[1].pid if who == "master" else legion.agent_of(1)
@@ -194,7 +194,7 @@ def test_multicast_membership_follows_a_route_change(legion):
     legion.journal.check()
 
 
-def test_lord_that_is_restarted_while_another_node_is_away_need_not_listen_first(legion):
+def test_restarted_lord_does_not_wait_for_an_absent_node(legion):
     """The restarted node remembers the promises of its previous run."""
     for number in (1, 2, 3):
         legion.start(number, valor=40 - number, freq=3, tolerance=15)

@@ -36,7 +36,7 @@ def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
 
 
 @pytest.mark.parametrize("kinds", ["ull", "lul", "uul", "luu", "ulu", "llu"])
-def test_takeover_when_the_lord_stops_in_order(legion, kinds):
+def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)
     assert legion.lord() == 1
@@ -103,21 +103,21 @@ def test_node_that_a_uwsgi_does_not_reach_starts_nothing_without_a_quorum(legion
     legion.journal.check()
 
 
-def test_arbiter_of_lowsuper_makes_the_quorum_of_a_uwsgi(legion):
+def test_lowsuper_arbiter_completes_the_quorum_of_uwsgi(legion):
     legion.start_uwsgi(1, valor=10)
     legion.start(2, valor=0)
     legion.journal.wait(1, 30)
     assert legion.lord() == 1
 
 
-def test_arbiter_of_uwsgi_makes_the_quorum_of_a_lowsuper(legion):
+def test_uwsgi_arbiter_completes_the_quorum_of_lowsuper(legion):
     legion.start(1, valor=10)
     legion.start_uwsgi(2, valor=0)
     legion.journal.wait(1, 30)
     assert legion.lord() == 1
 
 
-def test_hooks_of_both(legion):
+def test_hooks_match_those_of_uwsgi(legion):
     hooks = "\n".join(
         f"legion-{event} = l log:HOOK {event}"
         for event in ("setup", "join", "lord", "unlord", "node-joined", "node-left", "death")

@@ -145,7 +145,7 @@ def test_file_may_be_touch_file_and_pidfile(bench, tmp_path, first):
     bench.wait_call("touch")
 
 
-def test_pidfile_rewritten_at_once_with_as_many_bytes_is_reported(bench, tmp_path):
+def test_immediate_rewrite_of_a_pidfile_with_the_same_size_is_reported(bench, tmp_path):
     """Before Linux 6.13, file timestamps have a granularity of several milliseconds."""
     path = tmp_path / "pid"
     path.write_text("1000\n")
@@ -170,7 +170,7 @@ def test_pidfile_that_is_a_link_is_not_followed(bench, tmp_path):
     bench.expect_call("pid", path.unlink)
 
 
-def test_pidfile_in_directories_that_are_made_later(bench, tmp_path):
+def test_pidfile_in_directories_that_are_created_later(bench, tmp_path):
     bench.watch("a/b/pid")
     directory = tmp_path / "a" / "b"
 

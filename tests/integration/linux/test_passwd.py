@@ -47,7 +47,7 @@ def start(masters, tmp_path):
 
 
 @needs_root
-def test_reload_leaves_users_to_the_process_that_reads_the_files(masters, tmp_path, start):
+def test_reload_resolves_users_in_the_config_reader(masters, tmp_path, start):
     report = tmp_path / "asked"
     text = "control-allow = nobody status\n[daemon:web]\ncommand = sleep 1000\nuid = USER\n"
     master = start(text.replace("USER", "nobody"))

@@ -101,7 +101,7 @@ def test_identity_of_an_ordinary_process():
         os.close(pidfd)
 
 
-def test_inode_is_of_this_process_alone_or_unknown():
+def test_inode_is_unique_to_the_process_or_unknown():
     with running(SLEEP, "9", lines=0) as (one, _), running(SLEEP, "9", lines=0) as (other, _):
         inodes = {look(pid).id.inode for pid in (one.pid, other.pid, os.getpid())}
         assert len(inodes) == 3 or inodes == {0}
@@ -154,7 +154,7 @@ ctypes.CDLL(None).syscall(number, 0)
 """
 
 
-def test_process_whose_first_thread_has_ended_is_alive():
+def test_process_whose_main_thread_has_exited_is_alive():
     with running(sys.executable, "-c", LEADER_ENDS) as (program, said):
         assert said == ["ready"]
         process = look(program.pid)
@@ -232,13 +232,13 @@ def test_long_command_line_is_cut_between_words():
         assert look(program.pid).argv == (sys.executable, "-c", PY_SAYS, "1" * 1800, "1" * 1800)
 
 
-def test_words_of_any_bytes_are_kept():
+def test_arguments_keep_arbitrary_bytes():
     odd = ["", "\udcff", "ä\n", " "]
     with running(sys.executable, "-c", PY_SAYS, *odd) as (program, _):
         assert list(look(program.pid).argv[3:]) == odd
 
 
-def test_process_of_another_user_is_known_but_not_its_program():
+def test_program_of_another_users_process_is_unknown():
     if os.geteuid() != 0:
         process = look(1)
         assert (process.uid, process.exe, process.exe_id) == (0, "", None)
@@ -382,7 +382,7 @@ os.wait()
 
 @needs_root
 @pytest.mark.parametrize("search", [False, True])
-def test_number_of_an_inner_namespace_is_translated(search, monkeypatch):
+def test_pid_of_an_inner_namespace_is_translated(search, monkeypatch):
     if search:
         from errno import ENOTTY
 
@@ -513,7 +513,7 @@ def test_compiled_program_needs_no_arguments():
         "timeout 9 sleep 9",
     ],
 )
-def test_interpreter_without_a_certain_script_proves_nothing(place, text):
+def test_interpreter_without_a_known_script_does_not_match(place, text):
     program = look_up_program(parse_command(text), (str(place), *PATH), str(place))
     assert program is not None
     assert program.script == NO_SCRIPT
@@ -546,7 +546,7 @@ def test_interpreter_without_a_certain_script_proves_nothing(place, text):
         "./socket/x",
     ],
 )
-def test_command_that_only_running_it_would_explain_has_no_program(place, text):
+def test_command_that_needs_shell_evaluation_has_no_known_program(place, text):
     (place / "directory").mkdir()
     os.mkfifo(place / "fifo")
     put(place / "empty", "")
@@ -558,7 +558,7 @@ def test_command_that_only_running_it_would_explain_has_no_program(place, text):
     assert look_up_program(parse_command(text), (str(place), *PATH), str(place)) is None
 
 
-def test_program_that_may_not_be_read_is_the_program_itself(tmp_path):
+def test_unreadable_program_is_treated_as_a_binary(tmp_path):
     with contextlib.ExitStack() as stack:
         directory = tmp_path
         if os.geteuid() == 0:

@@ -52,7 +52,7 @@ def test_rotation_and_rings_in_a_jail_are_refused(masters, tmp_path, keys, key):
     assert master.wait() == 78
 
 
-def test_output_to_the_masters_own(masters):
+def test_daemon_output_goes_to_the_masters_output(masters):
     master = masters.start(
         "attach-daemon2 = name=one,cmd=sh -c 'echo to-stdout >&2; exec sleep 100',log=stdout\n"
         "attach-daemon2 = name=two,cmd=sh -c 'echo unheard; exec sleep 100',log=null\n"

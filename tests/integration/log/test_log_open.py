@@ -79,7 +79,7 @@ def say(spawner, path: Path, **fields):
         return outcome
 
 
-def test_log_when_missing_is_made_for_its_owner_and_group(spawner, place):
+def test_missing_log_is_created_with_its_owner_and_group(spawner, place):
     path = place / "new.log"
     before = os.umask(0o022)
     try:
@@ -91,7 +91,7 @@ def test_log_when_missing_is_made_for_its_owner_and_group(spawner, place):
     assert path.stat().st_uid == 0
 
 
-def test_log_when_it_exists_is_appended_to_and_keeps_owner_and_mode(spawner, place):
+def test_existing_log_is_appended_to_and_keeps_owner_and_mode(spawner, place):
     path = place / "old.log"
     path.write_text("old\n")
     path.chmod(0o604)
@@ -129,7 +129,7 @@ def test_log_in_a_trusted_place_follows_links(spawner, place):
     assert (place / "real" / "web.log").read_text() == "out\nerr\n"
 
 
-def test_log_with_links_in_a_circle_fails(spawner, place):
+def test_log_with_a_symlink_loop_fails(spawner, place):
     (place / "a").symlink_to("b")
     (place / "b").symlink_to("a")
     assert outcome_of(spawner, plan_for(place / "a")) == StepFailed("log", ELOOP, 0)
@@ -171,7 +171,7 @@ def test_log_is_created_in_a_user_owned_directory(spawner, shared):
     assert path.stat().st_uid == 0
 
 
-def test_log_of_another_user_is_refused_and_one_of_the_daemons_own_taken(spawner, shared):
+def test_log_of_another_user_is_refused_unless_it_is_the_daemons_user(spawner, shared):
     path = shared / "web.log"
     path.write_text("")
     os.chown(path, OTHER, OTHER)
@@ -182,7 +182,7 @@ def test_log_of_another_user_is_refused_and_one_of_the_daemons_own_taken(spawner
     assert path.read_text() == "out\nerr\n"
 
 
-def test_log_with_another_name_is_refused(spawner, place, shared):
+def test_log_with_a_second_hard_link_is_refused(spawner, place, shared):
     secret = place / "secret"
     secret.write_text("")
     os.link(secret, shared / "web.log")
@@ -191,7 +191,7 @@ def test_log_with_another_name_is_refused(spawner, place, shared):
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o1777])
-def test_log_where_a_group_or_everybody_can_write_is_shared(spawner, place, mode):
+def test_log_in_a_group_or_world_writable_directory_is_shared(spawner, place, mode):
     place.chmod(mode)
     (place / "web.log").symlink_to(place / "target")
     expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
@@ -250,14 +250,14 @@ print(native.lib.lowsuper_log_open(log, 0, native.lib.LOWSUPER_LOG_READ, reason)
     assert output.split() == [b"%d" % -ELOOP, b"%d" % LIB.LOWSUPER_LOG_SYMLINK]
 
 
-def test_log_that_is_a_fifo_of_a_user_is_refused_at_once(spawner, shared, reading):
+def test_log_that_is_a_fifo_of_a_user_is_refused_immediately(spawner, shared, reading):
     os.mkfifo(shared / "fifo")
     reading(shared / "fifo")
     expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_TYPE)
     assert outcome_of(spawner, plan_for(shared / "fifo")) == expected
 
 
-def test_log_that_is_a_fifo_in_a_sticky_directory_is_for_its_owner_to_say(spawner, sticky, reading):
+def test_fifo_in_a_sticky_directory_is_accepted_depending_on_its_owner(spawner, sticky, reading):
     path = sticky / "fifo"
     os.mkfifo(path)
     reader = reading(path)

@@ -92,7 +92,7 @@ def test_rotation_at_full_speed_loses_and_splits_no_line(masters, tmp_path, done
     assert max(sizes) <= 3 << 20 < min(sizes) + 200
 
 
-def test_rotation_keeps_so_many_and_the_mode(masters, tmp_path, done):
+def test_rotation_keeps_the_configured_backups_and_the_mode(masters, tmp_path, done):
     path = tmp_path / "web.log"
     path.write_text("old\n")
     path.chmod(0o600)
@@ -120,7 +120,7 @@ def test_line_that_is_longer_than_a_file_stays_whole(masters, tmp_path, done):
     assert numbers_of(wait_lines(path, 20)) == list(range(20))
 
 
-def test_age_rotates(masters, tmp_path, done):
+def test_log_is_rotated_by_age(masters, tmp_path, done):
     path = tmp_path / "web.log"
     keys = {"log": path, "log_max_age": "200ms", "log_backups": 3}
     start(masters, writer("web", 0, 5, 100, done, **keys))
@@ -130,7 +130,7 @@ def test_age_rotates(masters, tmp_path, done):
     assert not Path(f"{path}.2").exists()  # an empty file is not rotated by age
 
 
-def test_output_survives_the_log_process(masters, tmp_path, done):
+def test_output_survives_the_logger(masters, tmp_path, done):
     path, count = tmp_path / "web.log", 300_000
     keys = {"log": path, "log_maxsize": "2M", "log_backups": 99}
     master = start(masters, writer("web", 0, count, 100, done, **keys))
@@ -257,7 +257,7 @@ def test_master_log_is_rotated_with_daemon_output(masters, tmp_path, done):
     assert len(list(tmp_path.glob("all.log.*"))) > 5
 
 
-def test_last_words_are_kept_when_the_log_process_was_killed(masters, tmp_path):
+def test_final_output_is_kept_when_the_logger_was_killed(masters, tmp_path):
     path = tmp_path / "all.log"
     text = f"logto = {path}\nlog-maxsize = 64k\nattach-daemon = sleep 1000\n"
     master = masters.begin(f"state-dir = {{T}}/state\n{text}")

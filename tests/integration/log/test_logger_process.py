@@ -211,7 +211,7 @@ def test_rotation_of_a_long_log_waits_for_the_end_of_the_line(bench, place):
     assert old.read_bytes().endswith(b"y\none and half\n")
 
 
-def test_daemons_with_one_file_lose_no_line_of_each_other(bench, place):
+def test_daemons_that_share_a_file_lose_no_lines(bench, place):
     path = place / "all.log"
     keys = {"log_maxsize": 50_000, "log_backups": 99}
     names = ("a", "b")
@@ -229,7 +229,7 @@ def test_daemons_with_one_file_lose_no_line_of_each_other(bench, place):
     assert len(list(place.glob("all.log.*"))) >= 8000 * 65 // 50_000 - 1
 
 
-def test_line_of_an_operator_stays_in_the_log(bench, place):
+def test_line_appended_by_another_process_stays_in_the_log(bench, place):
     path = place / "web.log"
     bench.use(daemon("web", file(path), log_maxsize=1 << 20))
     bench.write("web", b"one\n")
@@ -240,7 +240,7 @@ def test_line_of_an_operator_stays_in_the_log(bench, place):
     bench.wait_content(path, b"one\n-- deployed --\ntwo\n")
 
 
-def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
+def test_renamed_daemon_keeps_writing_to_its_file(bench, place):
     """The instance with the old name still writes its final output to that file."""
     path = place / "web.log"
     bench.use(daemon("web", file(path), log_maxsize=1 << 20))
@@ -383,7 +383,7 @@ def test_next_master_takes_over_and_closes_unconfigured_logs(bench, place):
 
 
 @pytest.mark.timing
-def test_log_process_that_hangs_holds_up_no_new_master(bench, place):
+def test_hung_logger_does_not_block_a_new_master(bench, place):
     names = [f"d{number}" for number in range(8)]
     daemons = [daemon(name, file(place / f"{name}.log"), log_maxsize=1 << 20) for name in names]
     bench.use(*daemons)
@@ -407,7 +407,7 @@ def test_log_process_that_hangs_holds_up_no_new_master(bench, place):
         bench.wait_content(place / f"{name}.log", b"two\n")
 
 
-def test_second_master_at_once_is_refused(bench, place):
+def test_concurrent_second_master_is_refused(bench, place):
     bench.use(daemon("web", file(place / "web.log"), log_backups=2))
     other = bench.make()
     bench.logger, first = other, bench.logger

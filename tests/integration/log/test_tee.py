@@ -95,7 +95,7 @@ def test_final_output_precedes_the_exit_message(masters, shell, out):
     assert shell.pipe("logs", "web").stdout == "first\nsecond\nthird\n"
 
 
-def test_logs_of_all_are_there_before_all_have_written(masters, shell, out):
+def test_logs_are_available_before_every_daemon_has_written(masters, shell, out):
     """Neither a waiting daemon without output nor a daemon without a log causes an error."""
     text = (
         "attach-daemon2 = name=db,cmd=sh -c 'echo one; exec sleep 1000',ready=file:/nope/x\n"
@@ -137,7 +137,7 @@ def test_name_prefixes_are_added_on_request(masters, out, tmp_path):
     assert lines.index(b"web    | end") < told
 
 
-def test_half_a_line_holds_up_nothing_with_names(masters, tmp_path):
+def test_partial_line_does_not_block_prefixed_output(masters, tmp_path):
     """A partial line delays neither the other stream nor the rest of a very long line."""
     out, err = tmp_path / "out", tmp_path / "err"
     command = "printf half; head -c 300000 /dev/zero | tr '\\\\0' x >&2; echo . >&2; echo done"
@@ -162,7 +162,7 @@ def test_name_prefixes_follow_the_configuration(masters, shell, out, tmp_path):
         wait_until(lambda: lines_of(out)[-1:] == [line.encode()], f"no {line}")  # noqa: B023
 
 
-def test_output_and_errors_go_where_the_masters_go(masters, shell, tmp_path):
+def test_stdout_and_stderr_follow_those_of_the_master(masters, shell, tmp_path):
     out, err = tmp_path / "out", tmp_path / "err"
     text = "attach-daemon2 = name=web,cmd=sh -c 'echo one; echo two >&2; exec sleep 1000'\n"
     with out.open("wb") as first, err.open("wb") as second:
@@ -199,7 +199,7 @@ def test_tee_that_exits_immediately_is_not_restarted_in_a_busy_loop(masters, out
     assert out.read_bytes().count(b"restarting it in 1 s") == 1
 
 
-def test_reader_that_has_gone_ends_no_daemon(masters, shell, tmp_path):
+def test_closed_reader_does_not_terminate_daemons(masters, shell, tmp_path):
     go = tmp_path / "go"
     os.mkfifo(go)
     command = f"sh -c 'echo one; read x < {go}; echo two; echo three; exec sleep 1000'"
@@ -232,7 +232,7 @@ def test_silent_daemons_use_few_resources(masters, out):
     assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) <= 8
 
 
-def test_some_write_to_the_masters_output_themselves(masters, out, tmp_path):
+def test_some_daemons_write_directly_to_the_masters_output(masters, out, tmp_path):
     masters.allow_survivors()
     text = (
         "attach-daemon2 = name=direct,cmd=sleep 1000,log=stderr\n"
@@ -286,7 +286,7 @@ def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_pa
     assert max(len(re.sub("\x1b\\[[\\d;]*m", "", line)) for line in text.splitlines()) <= 80
 
 
-def test_names_have_colours_where_a_terminal_is(masters, shell, tmp_path):
+def test_names_are_colored_on_a_terminal(masters, shell, tmp_path):
     """Standard output is a terminal, and standard error is a file."""
     err = tmp_path / "err"
     path = masters.write(

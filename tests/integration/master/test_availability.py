@@ -79,7 +79,7 @@ def test_overloaded_master_obeys_and_releases_descriptors(masters):
 
 
 @pytest.mark.parametrize("order", ["", "after = d0\n"])
-def test_running_daemons_keep_their_descriptors_over_a_reload(masters, order):
+def test_running_daemons_keep_their_descriptors_across_a_reload(masters, order):
     section = "[daemon:d{}]\ncommand = sleep 1000\nbackoff = 100ms..100ms\n"
     sections = [section.format(number) for number in range(40)]
     sections[1] += order

@@ -181,7 +181,7 @@ class FullEpoll:
         return getattr(self._real, name)
 
 
-def test_descriptor_that_epoll_has_no_room_for_is_watched_later(pipe, monkeypatch):
+def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
     monkeypatch.setattr(loops, "SUSPEND_TIME", 20_000_000)
     told, calls = [], []
     loop = EventLoop(told.append)

@@ -46,7 +46,7 @@ def fifo(tmp_path):
     return tmp_path / "fifo0"
 
 
-def test_fifo_is_a_pipe_for_its_owner_only(masters, fifo):
+def test_fifo_is_accessible_only_to_its_owner(masters, fifo):
     master = start(masters)
     mode = os.stat(fifo).st_mode
     assert stat.S_ISFIFO(mode)
@@ -89,7 +89,7 @@ def test_s_logs_daemon_states(masters, fifo):
     assert master.stop() == 0
 
 
-def test_l_opens_the_log_again_and_capital_l_rotates(masters, fifo):
+def test_l_reopens_the_log_and_capital_l_rotates_it(masters, fifo):
     log = masters.directory / "log"
     master = masters.begin(
         "master-fifo = {T}/fifo0\nlogto = {T}/log\nattach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -126,14 +126,14 @@ def test_capital_p_writes_the_pidfile_again(masters, fifo):
     assert master.stop() == 0
 
 
-def test_p_is_ignored_in_words(masters, fifo):
+def test_p_is_ignored_with_a_message(masters, fifo):
     master = start(masters)
     write(fifo, b"p")
     master.wait_event("RequestIgnored", request="master-fifo p")
     assert master.stop() == 0
 
 
-def test_several_commands_in_one_write_are_all_obeyed(masters, fifo):
+def test_several_commands_in_one_write_are_all_executed(masters, fifo):
     master = start(masters)
     write(fifo, b"sps")
     master.wait_line("one: up")
@@ -169,7 +169,7 @@ def test_slots_are_switched(masters, fifo):
     assert master.stop() == 0
 
 
-def test_old_pipe_in_its_place_is_replaced(masters, fifo):
+def test_stale_fifo_is_replaced(masters, fifo):
     os.mkfifo(fifo)
     inode = os.stat(fifo).st_ino
     master = start(masters)
@@ -178,7 +178,7 @@ def test_old_pipe_in_its_place_is_replaced(masters, fifo):
     assert master.wait() == 0
 
 
-def test_file_in_its_place_is_not_removed(masters, fifo):
+def test_regular_file_at_the_fifo_path_is_not_removed(masters, fifo):
     fifo.write_text("precious")
     master = masters.begin("master-fifo = {T}/fifo0\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 125

@@ -78,7 +78,7 @@ def test_reload_keeps_the_pidfile(masters):
 
 
 @pytest.mark.parametrize("key", ["logto", "logto2"])
-def test_log_file_takes_the_lines_of_all(masters, key):
+def test_log_file_receives_the_output_of_master_and_daemons(masters, key):
     log = masters.directory / "log"
     master = masters.begin(
         f"{key} = {log}\nattach-daemon2 = cmd=sh -c 'echo from daemon; exec sleep 1000',name=one\n"
@@ -107,7 +107,7 @@ def test_log_open_failure_is_reported(masters):
     assert master.has_line(r"logto .*/no/such/log: No such file or directory")
 
 
-def test_reload_takes_another_log_file(masters):
+def test_reload_switches_to_another_log_file(masters):
     first, second = masters.directory / "first", masters.directory / "second"
     master = masters.begin(f"logto = {first}\n" + ONE)
     wait_text(first, "ready: ")
@@ -119,7 +119,7 @@ def test_reload_takes_another_log_file(masters):
     assert "reloaded" not in first.read_text()
 
 
-def test_reload_opens_a_log_file_again_that_was_moved_away(masters):
+def test_reload_reopens_a_moved_log_file(masters):
     log, old = masters.directory / "log", masters.directory / "log.1"
     master = masters.begin(f"logto = {log}\n" + ONE)
     wait_text(log, "ready: ")
@@ -151,14 +151,14 @@ def test_reload_with_a_log_file_that_cannot_be_opened_changes_nothing(masters):
     assert master.stop() == 0
 
 
-def test_log_date_begins_the_lines(masters):
+def test_log_date_prefixes_the_lines(masters):
     master = masters.start("log-date = %%Y-%%m-%%d %%H:%%M\n" + ONE)
     assert master.stop() == 0
     for line in master.lines:
         assert re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d - lowsuper: ", line), line
 
 
-def test_log_date_alone_is_ctimes(masters):
+def test_log_date_defaults_to_the_ctime_format(masters):
     master = masters.start("log-date = true\n" + ONE)
     assert re.match(r"\w{3} \w{3} [ \d]\d \d\d:\d\d:\d\d \d{4} - lowsuper: ", master.lines[0])
     assert master.stop() == 0
@@ -211,7 +211,7 @@ def test_bad_configuration_is_reported_before_daemonizing(masters, key):
     assert not (masters.directory / "log").exists()
 
 
-def test_failure_in_the_background_is_the_callers_status(masters):
+def test_background_failure_sets_the_exit_status_of_the_caller(masters):
     log = masters.directory / "log"
     caller = masters.begin(f"daemonize2 = {log}\nexec-asap = exit 3\n" + ONE)
     assert caller.wait() == 125

@@ -26,7 +26,7 @@ def mount_points():
     return [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
 
 
-def test_files_are_made_changed_and_removed(masters):
+def test_files_are_created_changed_and_removed(masters):
     (masters.directory / "gone").touch()
     (masters.directory / "log").write_text("before\n")
     master = masters.start(
@@ -208,7 +208,7 @@ def test_environment_is_changed_for_later_hooks_and_daemons(masters):
 
 
 @needs_root
-def test_variables_of_the_user_last_over_a_reload_and_a_hook_can_change_them(open_masters):
+def test_user_variables_survive_a_reload_and_a_hook_can_change_them(open_masters):
     master = open_masters.start(
         "uid = www-data\nhook-as-user = putenv:LOGNAME=other\n"
         "exec-as-user = echo $HOME $USER $LOGNAME\n" + ONE
@@ -295,7 +295,7 @@ def test_touched_file_runs_its_hooks_once_for_each_change(masters):
     assert master.stop() == 0
 
 
-def test_touched_file_is_another_after_a_reload(masters):
+def test_reload_changes_the_touched_file(masters):
     first = "hook-touch = {T}/first appendn:{T}/log first\n"
     master = masters.start(first + ONE)
     masters.write("hook-touch = {T}/second appendn:{T}/log second\n" + ONE)
@@ -308,7 +308,7 @@ def test_touched_file_is_another_after_a_reload(masters):
     assert master.stop() == 0
 
 
-def test_touch_hook_that_runs_may_see_a_reload(masters):
+def test_reload_during_a_running_touch_hook(masters):
     path = masters.directory / "touched"
     os.mkfifo(masters.directory / "fifo")
     path.touch()
@@ -330,7 +330,7 @@ def test_touch_hook_that_runs_may_see_a_reload(masters):
 
 
 @needs_root
-def test_mounts_are_made_and_unmounted(masters):
+def test_mounts_are_created_and_unmounted(masters):
     before = mount_points()
     for name in ("a", "b b", "c"):
         (masters.directory / name).mkdir()
@@ -405,14 +405,14 @@ def test_child_of_failed_hook_is_killed_in_any_session(masters):
     assert not master.family()
 
 
-def test_killed_master_takes_all_of_its_hook_along(masters):
+def test_all_hook_processes_die_with_a_killed_master(masters):
     master = masters.begin("exec-asap = setsid -f sleep 998; echo up; sleep 999")
     master.wait_output("up")
     master.kill()
     master.wait_family_gone()
 
 
-def test_child_that_a_hook_leaves_running_lives_on(masters):
+def test_background_child_of_a_hook_keeps_running(masters):
     """As in uWSGI, where hooks are used to start things."""
     pid_file = masters.directory / "pid"
 

@@ -37,7 +37,7 @@ def test_hooks_run_in_order_before_and_after_the_daemons(masters):
     assert len(said) == len(before) + 2
 
 
-def test_atexit_hooks_run_when_nothing_of_the_daemons_is_left(masters):
+def test_atexit_hooks_run_after_all_daemon_processes_have_exited(masters):
     master = masters.start(
         "exec-as-user-atexit = kill -0 $(cat {T}/pid) && exit 33\n"
         "attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=200ms"
@@ -51,7 +51,7 @@ def test_atexit_hooks_run_when_nothing_of_the_daemons_is_left(masters):
 
 
 @pytest.mark.parametrize("phase", PHASES)
-def test_failing_hook_is_fatal_and_named(masters, phase):
+def test_failing_hook_is_fatal_and_reported(masters, phase):
     master = masters.begin(
         f"exec-{phase} = exit 42\nattach-daemon2 = cmd=sleep 1000,name=one\n"
         "exec-as-user-atexit = touch {T}/atexit"
@@ -64,7 +64,7 @@ def test_failing_hook_is_fatal_and_named(masters, phase):
     assert (masters.directory / "atexit").exists()
 
 
-def test_hook_killed_by_a_signal_is_named(masters):
+def test_hook_killed_by_a_signal_is_reported(masters):
     master = masters.begin("exec-asap = kill -KILL $$")
     assert master.wait() == 1
     assert master.has_event(
@@ -76,7 +76,7 @@ def test_hook_killed_by_a_signal_is_named(masters):
     )
 
 
-def test_hook_that_cannot_be_run_is_named(masters):
+def test_hook_that_cannot_be_run_is_reported(masters):
     master = masters.begin("exec-asap = /nonexistent/hook --now")
     assert master.wait() == 1
     assert master.has_line("/nonexistent/hook: No such file or directory")
@@ -85,7 +85,7 @@ def test_hook_that_cannot_be_run_is_named(masters):
     )
 
 
-def test_failing_atexit_hook_is_named_and_changes_nothing(masters):
+def test_failing_atexit_hook_is_reported_and_changes_nothing(masters):
     master = masters.start("exec-as-user-atexit = exit 9\nattach-daemon2 = cmd=sleep 99,name=one")
     assert master.stop() == 0
     assert master.has_event(
@@ -111,7 +111,7 @@ def test_stop_during_a_hook_kills_it(masters):
     master.expect_no_event("DaemonStarted", name="one")
 
 
-def test_children_of_a_killed_hook_do_not_stay(masters):
+def test_children_of_a_killed_hook_are_killed(masters):
     master = masters.begin("exec-asap = sleep 998 & echo up; sleep 999; true")
     master.wait_output("up")
     assert master.stop() == 0
@@ -135,7 +135,7 @@ def test_hook_has_the_environment_and_only_0_1_2(masters):
 
 
 @needs_root
-def test_hooks_as_root_and_as_user_when_the_master_drops(open_masters):
+def test_root_and_user_hooks_run_before_and_after_dropping_privileges(open_masters):
     text = "".join(
         f"exec-{phase} = echo {phase} $(id -u) $(id -g) >> {{T}}/who\n"
         for phase in (*PHASES, "as-user-atexit")

@@ -31,7 +31,7 @@ def dropped(open_masters):
     return start
 
 
-def test_master_really_becomes_the_user(dropped):
+def test_master_switches_all_ids_to_the_user(dropped):
     master = dropped("attach-daemon2 = cmd=sleep 1000,name=one")
     for pid in (master.pid, master.pid_of("one")):
         status = status_of(pid)
@@ -78,7 +78,7 @@ def test_unprivileged_master_kills_process_trees(dropped, open_masters, rung, pr
 
 
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_killed_dropped_master_leaves_nothing(dropped, rung):
+def test_killed_unprivileged_master_leaves_no_processes(dropped, rung):
     if rung == "cgroup":
         need(has_cgroups(), "cgroup v2 that can be written")
     master = dropped(
@@ -101,7 +101,7 @@ def test_unprivileged_master_uses_and_removes_its_cgroup(dropped, open_masters):
     # Teardown waits for the guard, which is still root and removes the directories.
 
 
-def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
+def test_guard_of_an_unprivileged_master_is_replaced(dropped, open_masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     master = dropped("kill-domain = cgroup\nattach-daemon2 = cmd={D}/setsid_children.sh,name=one")
     for _ in range(3):
@@ -119,7 +119,7 @@ def test_guard_of_a_dropped_master_is_replaced(dropped, open_masters):
     assert again.stop() == 0
 
 
-def test_daemon_of_the_dropped_user_restarts_after_a_crash(dropped):
+def test_daemon_of_an_unprivileged_master_restarts_after_a_crash(dropped):
     master = dropped("attach-daemon2 = cmd=sleep 1000,name=one")
     send(master.pid_of("one"), signal.SIGKILL)
     master.wait_event("DaemonDied", name="one", status=killed(signal.SIGKILL))
@@ -148,14 +148,14 @@ def test_daemon_with_another_identity_is_a_configuration_error(open_masters):
     )
 
 
-def test_master_that_only_has_another_group_gives_its_daemons_any(open_masters):
+def test_root_master_with_another_gid_runs_daemons_as_any_user(open_masters):
     master = open_masters.start("gid = www-data\nattach-daemon2 = cmd=sleep 1000,name=one,gid=1")
     assert status_of(master.pid)["Gid"].split() == ["33"] * 4
     assert status_of(master.pid_of("one"))["Gid"].split() == ["1"] * 4
     assert master.stop() == 0
 
 
-def test_master_as_root_drops_only_the_daemons(open_masters):
+def test_master_as_root_drops_privileges_only_for_daemons(open_masters):
     master = open_masters.start(
         "uid = www-data\nmaster-as-root = true\n"
         "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -167,7 +167,7 @@ def test_master_as_root_drops_only_the_daemons(open_masters):
     assert master.stop() == 0
 
 
-def test_user_by_number_without_an_entry_needs_a_group(open_masters):
+def test_master_uid_without_a_passwd_entry_needs_a_group(open_masters):
     master = open_masters.begin("uid = 4242\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 78
     assert master.has_line("uid=4242: .*no passwd entry.*set gid")
@@ -193,7 +193,7 @@ def test_files_of_root_and_of_the_user(open_masters):
     assert master.stop() == 0
 
 
-def test_dropped_master_needs_no_file_that_only_root_can_read(open_masters):
+def test_unprivileged_master_needs_no_file_that_only_root_can_read(open_masters):
     """Lazy imports must stay available after the privilege drop, or the master would fail late."""
     master = open_masters.start(
         "uid = 4242\ngid = 4343\nattach-daemon2 = cmd={D}/exits.sh 1,name=one\n"

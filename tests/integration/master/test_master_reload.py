@@ -64,7 +64,7 @@ def test_reload_changes_a_daemon(masters):
     assert master.stop() == 0
 
 
-def test_reload_from_and_to_nothing(masters):
+def test_reload_from_and_to_an_empty_daemon_list(masters):
     master = masters.start("master = true")
     masters.write(ONE)
     reload(master)
@@ -105,7 +105,7 @@ def test_reload_rejects_invalid_file(masters):
     assert master.stop() == 0
 
 
-def test_reload_of_a_file_that_is_just_being_written_changes_nothing(masters):
+def test_reload_of_a_partially_written_file_changes_nothing(masters):
     master = masters.start(ONE)
     one = master.pid_of("one")
     (masters.directory / "test.ini").write_text("\n")
@@ -203,7 +203,7 @@ def test_reload_does_not_wait_for_a_slow_daemon_to_start_another(masters):
     assert master.wait() == 0
 
 
-def test_reload_forgets_the_throttle(masters):
+def test_reload_resets_the_backoff(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
     masters.write(ONE)
@@ -250,7 +250,7 @@ def test_touch_reload_reloads_when_the_file_changes(masters):
 
 
 @needs_root
-def test_touch_reload_works_where_the_kernel_gives_no_more_watches(masters):
+def test_touch_reload_works_at_the_inotify_watch_limit(masters):
     limit = "echo 0 >/proc/sys/user/max_inotify_watches"
     prefix = ("unshare", "--user", "--map-root-user", "sh", "-c", f'{limit}; exec "$@"', "sh")
     trigger = masters.directory / "trigger"
@@ -293,7 +293,7 @@ def test_reload_keeps_a_relative_chdir(masters):
 
 
 @needs_root
-def test_reload_of_a_dropped_master_that_was_started_in_a_closed_directory(masters, open_masters):
+def test_unprivileged_master_started_in_an_inaccessible_directory_reloads(masters, open_masters):
     """As after `cd /root; lowsuper /etc/x.ini`, the new user cannot enter the directory."""
     masters.directory.parent.chmod(0o700)
     master = open_masters.start("uid = www-data\n" + ONE, cwd=masters.directory)
@@ -303,7 +303,7 @@ def test_reload_of_a_dropped_master_that_was_started_in_a_closed_directory(maste
     assert master.stop() == 0
 
 
-def test_reload_after_the_directory_of_the_start_was_removed(masters):
+def test_reload_after_the_initial_directory_was_removed(masters):
     gone = masters.directory / "gone"
     gone.mkdir()
     master = masters.start(ONE, cwd=gone)

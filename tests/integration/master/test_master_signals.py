@@ -81,7 +81,7 @@ def test_usr2_changes_nothing(masters):
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.timing
-def test_second_signal_kills_at_once(masters, second):
+def test_second_signal_kills_immediately(masters, second):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=600")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)

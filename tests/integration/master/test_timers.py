@@ -14,7 +14,7 @@ from tests.support.events import exited, killed
 BEAT = "[daemon:beat]\nevery = 1s\ncommand = "
 
 
-def test_daemon_runs_every_so_often_and_is_seen(masters):
+def test_periodic_daemon_runs_and_is_reported(masters):
     master = masters.start(BEAT + "sh -c 'echo beat'\n[daemon:web]\ncommand = sleep 1000\n")
     first, second = master.wait_started("beat"), master.wait_started("beat")
     assert first != second
@@ -100,7 +100,7 @@ def test_wait_ignores_scheduled_daemons(masters):
     assert master.stop() == 0
 
 
-def test_command_runs_beside_a_daemon_that_waits_for_its_time(masters):
+def test_command_runs_while_a_scheduled_daemon_waits(masters):
     file = masters.directory / "run.ini"
     cron = "[uwsgi]\ncron = -1 -1 -1 -1 -1 false\n"  # its failure must not stop the command
     file.write_text(cron + WEB + BACKUP)

@@ -92,7 +92,7 @@ def test_manual_adoption_overrides_a_refused_pidfile_and_persists(scene):
         wait_text(scene.record, "got SIGTERM")
 
 
-def test_next_try_is_not_waited_for(scene):
+def test_adoption_does_not_wait_for_the_restart_delay(scene):
     """A daemon in backoff is adopted immediately, and its pending restart is cancelled."""
     scene.start(keys="backoff=60s..60s")
     with scene.client() as client:
@@ -102,7 +102,7 @@ def test_next_try_is_not_waited_for(scene):
         assert client.daemon("web")["pid"] == scene.pid
 
 
-def test_its_death_is_noticed(scene):
+def test_death_of_a_manually_adopted_daemon_is_noticed(scene):
     master = scene.start()
     with scene.client() as client:
         wait_failed(client)
@@ -115,7 +115,7 @@ def test_its_death_is_noticed(scene):
     assert master.has_line(rf"requested by uid {os.getuid()}, though .* contains pid 1$")
 
 
-def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):
+def test_pidfile_is_written_for_an_adopted_daemonize_daemon(scene):
     """A pidfile written by lowsuper names the adopted process."""
     scene.start(keys="restart=never,daemonize=1")
     with scene.client() as client:
@@ -159,7 +159,7 @@ def test_manual_adoption_has_limits(scene, which):
         assert client.refused("adopt", name="web")[0] == "bad-request"
 
 
-def test_daemon_of_another_pidfile_is_not_this_one(scene):
+def test_daemon_of_another_pidfile_is_not_adopted(scene):
     """This applies to daemons of both the current master and a master that has exited."""
     other = scene.masters.directory / "other.pid"
     text = scene.text(more=f"attach-daemon2 = name=other,cmd={OTHER},pidfile={other},daemonize=1\n")
@@ -178,7 +178,7 @@ def test_daemon_of_another_pidfile_is_not_this_one(scene):
 
 
 @needs_root
-def test_owner_gives_away_no_more_than_own_processes(open_masters):
+def test_socket_owner_can_adopt_only_its_own_processes(open_masters):
     scene = Scene(open_masters)
     own = scene.open(scene.masters.directory / "own", user=NOBODY, group=NOBODY, extra_groups=[])
     try:

@@ -248,7 +248,7 @@ def test_relative_path_is_relative_to_the_current_directory(tmp_path, monkeypatc
 
 
 @needs_root
-def test_file_that_may_not_be_read_is_reported(safe, not_root):
+def test_file_that_cannot_be_read_is_reported(safe, not_root):
     (safe / "sub/x.pid").chmod(0o600)
     not_root()
     reading = read_pidfile(f"{safe}/sub/x.pid")
@@ -256,7 +256,7 @@ def test_file_that_may_not_be_read_is_reported(safe, not_root):
 
 
 @needs_root
-def test_directory_that_may_not_be_entered_is_reported(tmp_path, path, not_root):
+def test_directory_that_cannot_be_entered_is_reported(tmp_path, path, not_root):
     path.write_text("123\n")
     tmp_path.chmod(0o700)
     not_root()
@@ -320,7 +320,7 @@ def test_missing_proc_is_reported(path):
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o755])
-def test_file_that_was_replaced_meanwhile_is_looked_up_again(path, monkeypatch, mode):
+def test_concurrently_replaced_file_is_looked_up_again(path, monkeypatch, mode):
     path.parent.chmod(mode)
     path.write_text("1\n")
     look = _open_entry
@@ -338,7 +338,7 @@ def test_file_that_was_replaced_meanwhile_is_looked_up_again(path, monkeypatch, 
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o755])
-def test_file_that_is_replaced_again_and_again_is_reported(path, monkeypatch, mode):
+def test_repeatedly_replaced_file_is_reported(path, monkeypatch, mode):
     path.parent.chmod(mode)
     look = _open_entry
 
@@ -384,7 +384,7 @@ def test_name_that_looks_like_a_removed_file_is_read(tmp_path, name):
     assert read_pidfile(str(tmp_path / name)).pid == 123
 
 
-def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
+def test_changing_file_types_are_never_misread(tmp_path, path):
     """Another process puts a link, FIFO, hard link or file in place as fast as it can."""
     secret = tmp_path / "secret"
     secret.write_text(SECRET)
@@ -427,7 +427,7 @@ def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
     assert sum(found.values()) > 1000
 
 
-def test_reading_while_another_writes_sees_one_or_the_other(path):
+def test_concurrent_read_sees_the_old_or_the_new_pid(path):
     """lowsuper writes atomically, so a reader always sees a complete file."""
     write_pidfile(str(path), 1111111)
 
@@ -489,7 +489,7 @@ def test_file_that_others_could_have_written_is_not_safe(safe, what, owner, grou
 
 
 @needs_root
-def test_group_of_others_may_read(safe):
+def test_group_read_permission_is_safe(safe):
     for what in ("sub/x.pid", "sub", "."):
         os.chown(safe / what, 0, NOBODY)
     assert is_safe(safe / "sub/x.pid")
@@ -528,14 +528,14 @@ def test_link_of_a_user_to_a_safe_place_is_not_safe(safe):
 
 
 @needs_root
-def test_way_up_through_a_users_directory_is_not_safe(safe):
+def test_path_with_dot_dot_through_a_users_directory_is_not_safe(safe):
     (safe / "theirs").mkdir()
     os.chown(safe / "theirs", NOBODY, NOBODY)
     assert not is_safe(safe / "theirs/../sub/x.pid")
 
 
 @needs_root
-def test_path_that_means_another_directory_by_now_is_not_safe(safe):
+def test_path_that_now_resolves_to_another_directory_is_not_safe(safe):
     fd = os.open(safe / "sub", os.O_PATH)
     try:
         assert safepath.is_trusted(str(safe / "sub"), fd)

@@ -95,7 +95,7 @@ def test_record_is_read_as_it_was_written(store, recorded):
     assert record_of(store, recorded.pidfile).stat().st_mode & 0o7777 == 0o600
 
 
-def test_any_text_goes_through_a_record():
+def test_record_preserves_arbitrary_text():
     rng = random.Random(3)
     for _ in range(2000):
         texts = ["".join(rng.choices("\\n\n\r end/1\u2028\0", k=rng.randrange(8))) for _ in "1234"]
@@ -116,7 +116,7 @@ def test_record_has_every_field():
     assert records.parse(records.render(record)) == record
 
 
-def test_record_cut_short_anywhere_is_ignored(store):
+def test_truncated_record_is_ignored(store):
     store.save(RUNNING)
     path = record_of(store)
     whole = path.read_bytes()
@@ -187,7 +187,7 @@ def test_record_of_another_pidfile_is_ignored(store):
     assert store.load(PIDFILE) == (None, "")
 
 
-def test_paths_that_mean_the_same_have_the_same_record(store, monkeypatch):
+def test_equivalent_paths_have_the_same_record(store, monkeypatch):
     store.save(RUNNING.replace(pidfile="/run//x/../web.pid"))
     assert store.load(PIDFILE)[0] is not None
     monkeypatch.chdir("/run")
@@ -306,7 +306,7 @@ def test_full_disk_leaves_the_old_record(tmp_path):
     assert in_child(act) == (ENOSPC, True, [f"{make_key(PIDFILE)}.record"])
 
 
-def test_killed_at_any_moment_leaves_the_old_or_the_new(store):
+def test_killed_writer_leaves_the_old_or_the_new_record(store):
     both = (LAUNCHED, RUNNING.replace(exe="/" + "x" * 3000))
 
     def save(ready):
@@ -340,7 +340,7 @@ def test_directory_is_named_after_the_user():
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o077])
-def test_missing_directories_are_made(tmp_path, umask):
+def test_missing_directories_are_created(tmp_path, umask):
     before = os.umask(umask)
     try:
         open_store(f"{tmp_path}/run/lowsuper/state//").close()
@@ -368,7 +368,7 @@ def test_invalid_state_directory_is_refused(path):
     refuse(path, "Invalid argument; state-dir must be the absolute path of a directory")
 
 
-def test_other_than_a_directory_in_its_place_is_refused(tmp_path):
+def test_non_directory_at_the_state_path_is_refused(tmp_path):
     (tmp_path / "real").mkdir(mode=0o700)
     (tmp_path / "link").symlink_to("real")
     (tmp_path / "dangling").symlink_to("made")
@@ -408,7 +408,7 @@ def test_directory_that_others_could_replace_is_refused(safe, owner, mode, why, 
 
 
 @needs_root
-def test_sticky_directory_above_will_do(safe):
+def test_sticky_parent_directory_is_accepted(safe):
     safe.chmod(0o1777)
     open_store(f"{safe}/a/state").close()
     (safe / "mine").symlink_to(safe / "a")
@@ -417,7 +417,7 @@ def test_sticky_directory_above_will_do(safe):
 
 @needs_root
 @pytest.mark.parametrize("target", ["a", "nowhere"])
-def test_link_of_another_in_a_sticky_directory_is_refused(safe, target):
+def test_symlink_of_another_user_in_a_sticky_directory_is_refused(safe, target):
     safe.chmod(0o1777)
     (safe / "a").mkdir()
     (safe / "theirs").symlink_to(safe / target)
@@ -432,7 +432,7 @@ def test_link_of_another_in_a_sticky_directory_is_refused(safe, target):
 
 @needs_root
 @pytest.mark.parametrize("owner", [NOBODY, NOBODY - 1])
-def test_directory_of_another_is_refused(safe, owner):
+def test_directory_of_another_user_is_refused(safe, owner):
     (safe / "state").mkdir(mode=0o700)
     os.chown(safe / "state", owner, owner)
     refuse(safe / "state", f"the directory belongs to uid {owner}")
@@ -484,7 +484,7 @@ def test_root_hands_over_only_an_empty_root_owned_directory(safe):
 
 
 @needs_root
-def test_root_makes_nothing_where_the_user_could_swap_it(safe, not_root):
+def test_root_creates_nothing_where_the_user_could_replace_it(safe, not_root):
     home = safe / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
@@ -515,7 +515,7 @@ def test_removed_directory_is_reported(store):
     store.remove(PIDFILE)
 
 
-def test_descriptors_are_not_for_children(store):
+def test_descriptors_are_close_on_exec(store):
     before = set(os.listdir("/proc/self/fd"))
     lock = store.lock(PIDFILE, "x")
     made = {int(fd) for fd in set(os.listdir("/proc/self/fd")) - before}
@@ -557,7 +557,7 @@ def test_held_lock_identifies_its_holder(store):
     store.lock(PIDFILE, "two").release()
 
 
-def test_lock_is_held_against_ourselves_too(store):
+def test_lock_also_excludes_the_same_process(store):
     lock = store.lock(PIDFILE, "one")
     error = refuse_lock(store)
     assert (error.pid, error.holder) == (os.getpid(), "one")
@@ -662,7 +662,7 @@ def test_release_is_reported_and_an_attempt_is_not(store):
     again.release()
 
 
-def test_end_of_a_killed_holder_is_reported_when_its_lock_is_free(store):
+def test_death_of_a_holder_is_reported_when_its_lock_is_free(store):
     store.lock(PIDFILE, "first").release()
     for _ in range(100):
         with other(hold(store)) as pid, watched(store) as is_told:
@@ -671,7 +671,7 @@ def test_end_of_a_killed_holder_is_reported_when_its_lock_is_free(store):
             store.lock(PIDFILE, "two").release()
 
 
-def test_two_processes_never_have_it_both(store, tmp_path):
+def test_two_processes_never_hold_the_lock_simultaneously(store, tmp_path):
     """Each process repeatedly takes the lock, creates a file exclusively, and unlocks."""
     inside, failed = tmp_path / "inside", tmp_path / "failed"
 

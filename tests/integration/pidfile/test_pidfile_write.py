@@ -61,7 +61,7 @@ def test_relative_path_is_relative_to_the_current_directory(path, monkeypatch):
     assert not path.exists()
 
 
-def test_name_as_long_as_can_be_is_written(tmp_path):
+def test_name_of_maximum_length_is_written(tmp_path):
     path = tmp_path / ("\u00e4" * 127)
     write_pidfile(str(path), 123)
     assert path.read_text() == "123\n"
@@ -82,7 +82,7 @@ def test_existing_file_is_replaced_not_overwritten(path):
     assert read_pidfile(str(path)).pid == 123
 
 
-def test_directory_in_its_place_is_an_error_and_stays(path):
+def test_directory_at_the_pidfile_path_is_an_error_and_is_kept(path):
     path.mkdir()
     with pytest.raises(KernelError, match=r"^pidfile /.*/some\.pid: Is a directory$"):
         write_pidfile(str(path), 123)
@@ -96,7 +96,7 @@ def test_missing_directory_is_an_error(path):
         write_pidfile(f"{path}/x", 123)
 
 
-def test_names_that_others_took_are_left_to_them(path):
+def test_existing_temporary_files_are_not_overwritten(path):
     mine = [path.with_name(f".some.pid.{os.getpid()}.{number}") for number in range(100)]
     victim = path.with_name("victim")
     victim.write_text("precious")
@@ -191,7 +191,7 @@ def test_owner_of_the_directory_cannot_make_it_write_elsewhere(open_directory):
 # Removal.
 
 
-def test_own_number_is_removed(path):
+def test_pidfile_with_the_expected_pid_is_removed(path):
     write_pidfile(str(path), 123)
     remove_pidfile(str(path), 123)
     assert os.listdir(path.parent) == []
@@ -203,7 +203,7 @@ def test_removing_a_missing_file_succeeds(path):
     remove_pidfile(f"{path}/none", 123)
 
 
-def test_other_number_stays(path):
+def test_pidfile_with_another_pid_is_kept(path):
     for text in ("124\n", "1234\n", "12\n", "", "123 4\n", "garbage"):
         path.write_text(text)
         remove_pidfile(str(path), 123)
@@ -233,7 +233,7 @@ def test_removal_without_a_pid_is_unconditional(path):
 
 
 @needs_root
-def test_file_that_may_not_be_removed_is_reported(open_directory, not_root):
+def test_file_that_cannot_be_removed_is_reported(open_directory, not_root):
     path = open_directory / "some.pid"
     write_pidfile(str(path), 123)
     not_root()

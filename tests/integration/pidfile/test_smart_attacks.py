@@ -561,7 +561,7 @@ print("well", flush=True)
 
 
 @pytest.mark.parametrize("what", ["seen", "unseen"])
-def test_number_that_is_given_to_another(open_masters, what):
+def test_reused_pid(open_masters, what):
     """The daemon's pid is reused before the master notices, or while no master runs.
 
     The test runs as the reaper of a PID namespace, where it can choose pids.

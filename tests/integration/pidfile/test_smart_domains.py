@@ -230,7 +230,7 @@ def test_find_smart_returns_populated_leaves_of_that_daemon(tree, live):
         leaf.release()
 
 
-def test_sweep_kills_dumb_daemons_and_removes_empty_cgroups(tree, live):
+def test_sweep_kills_plain_daemons_and_removes_empty_cgroups(tree, live):
     dumb, smart = tree.create_leaf("web.1"), tree.create_leaf("db.1", smart=True)
     killed, kept = live(dumb), live(smart)
     empty = tree.create_leaf("old.1", smart=True)
@@ -346,7 +346,7 @@ def test_open_leaf_refuses_invalid_leaves(tree, tmp_path):
 
 @pytest.mark.usefixtures("root")
 @pytest.mark.parametrize("what", ["", "cgroup.procs"])
-def test_leaf_that_another_user_can_fill_is_not_ours(tree, what):
+def test_leaf_writable_by_another_user_is_not_trusted(tree, what):
     leaf = tree.create_leaf("web.1", smart=True)
     assert is_trusted(leaf.path)
     assert is_trusted(f"{leaf.path}/below/it")
@@ -362,7 +362,7 @@ def test_leaf_that_another_user_can_fill_is_not_ours(tree, what):
 
 
 @pytest.mark.usefixtures("root")
-def test_user_of_a_daemon_cannot_take_it_for_another(tree):
+def test_daemon_user_cannot_pass_off_its_leaf_as_another_daemons(tree):
     """Cgroups that the user creates in a delegated subtree of its leaf are ignored."""
     leaf = tree.create_leaf("web.1", smart=True)
     own = Path(leaf.path, "delegated", "lowsuper-x", "smart", "db.1")
@@ -499,7 +499,7 @@ def test_killed_master_leaves_smart_daemons_and_nothing_else(name, still, domain
 
 
 @needs_cgroups
-def test_master_without_dumb_daemons_starts_no_guard(name, still, domains):
+def test_master_without_plain_daemons_starts_no_guard(name, still, domains):
     spec = make_spec(name, "smart")
     with DomainMaster(spec, still, {"smart.1": True}) as master:
         text = Path(f"/proc/{master.pid}/task/{master.pid}/children").read_text()
@@ -550,7 +550,7 @@ def test_domains_without_cgroups_find_nothing(plain_spawner):
 
 @needs_cgroups
 @pytest.mark.usefixtures("root")
-def test_dropped_master_can_make_and_remove_smart_leaves(tree):
+def test_unprivileged_master_can_create_and_remove_smart_leaves(tree):
     """Runs in a subprocess, because it permanently changes its cgroup and user."""
     code = f"""
 import os
@@ -729,7 +729,7 @@ def test_signal_to_a_non_child_when_there_is_no_such_signal_raises():
         signal_non_child(stranger.pidfd, 999)
 
 
-def test_signal_to_a_non_child_that_is_not_ours_to_signal_raises():
+def test_signal_to_a_non_child_without_permission_raises():
     if os.geteuid() != 0:
         pytest.skip("needs: root")
 

@@ -107,7 +107,7 @@ each_kind = pytest.mark.parametrize("kind", KINDS)
 
 @each_rung
 @each_kind
-def test_one_start_for_many_masters(masters, rung, kind):
+def test_daemon_starts_once_across_many_masters(masters, rung, kind):
     """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
     case = Case(masters, rung, kind)
     named = "" if rung == "cgroup" else f", kill domain {rung}"
@@ -133,7 +133,7 @@ def test_one_start_for_many_masters(masters, rung, kind):
 
 @each_rung
 @each_kind
-def test_death_of_an_adopted_daemon_is_noticed_at_once(masters, rung, kind):
+def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, rung, kind):
     """Detection depends on neither a timeout nor a polling interval."""
     case = Case(masters, rung, kind, freq=1000, stop_timeout=1000)
     case.start().kill()
@@ -177,7 +177,7 @@ def test_master_killed_at_any_moment_of_a_start(masters, rung, kind):
 
 @each_rung
 @each_kind
-def test_touch_restarts_it_with_all_that_belongs_to_it(masters, rung, kind):
+def test_touch_restarts_the_daemon_and_all_its_processes(masters, rung, kind):
     case = Case(masters, rung, kind)
     touch = masters.directory / "touch"
     touch.write_text("")
@@ -391,7 +391,7 @@ def test_attempts_do_not_overlap(masters, rung):
 
 @pytest.mark.parametrize("text", ["", "nonsense\n", "1\n", None])
 @each_kind
-def test_pidfile_spoiled_under_a_live_daemon(masters, kind, text):
+def test_pidfile_corrupted_while_the_daemon_runs(masters, kind, text):
     """No instance is started; a pidfile written by lowsuper is rewritten."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim", kind)
     master = case.start()
@@ -441,7 +441,7 @@ def test_smart2_pidfile(masters):
 
 
 @each_rung
-def test_daemon_taken_out_of_the_file_runs_on(masters, rung):
+def test_daemon_removed_from_the_file_keeps_running(masters, rung):
     case = Case(masters, rung)
     master = case.start()
     pid = master.pid_of("web")
@@ -575,7 +575,7 @@ def test_upgrade_in_place(masters, rung):
 
 @needs_root
 @pytest.mark.parametrize("configured", [False, True])
-def test_master_that_becomes_another_user(open_masters, configured):
+def test_master_that_drops_privileges(open_masters, configured):
     """Records are that user's; stop, death and adoption are as for root."""
     case = Case(open_masters, "cgroup" if has_cgroups() else "shim")
     text = f"uid = {NOBODY}\ngid = {NOBODY}\n{case.config()}"
@@ -628,7 +628,7 @@ def test_state_directory_removed_while_it_runs(masters):
 
 
 @pytest.mark.parametrize("what", ["file", "link", "writable"])
-def test_state_directory_that_cannot_be_trusted(masters, what):
+def test_untrusted_state_directory(masters, what):
     """The master refuses to start and logs the reason."""
     case = Case(masters)
     state = masters.directory / "state"
@@ -647,7 +647,7 @@ def test_state_directory_that_cannot_be_trusted(masters, what):
 
 
 @needs_root
-def test_master_in_another_cgroup_than_the_last(masters):
+def test_next_master_in_another_cgroup(masters):
     """The daemon stays in its leaf cgroup, which identifies it and is killed along with it."""
     need(has_cgroups(), "cgroup v2 that can be written")
     case = Case(masters)

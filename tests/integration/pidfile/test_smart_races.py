@@ -102,7 +102,7 @@ def test_daemon_that_dies_during_reload_is_restarted(masters, adopted, children)
     ("rung", "before"),
     [*((domain_type, "") for domain_type in DOMAIN_TYPES), ("cgroup", "rm {T}/state/*")],
 )
-def test_full_state_directory_keeps_no_daemon_from_being_supervised(masters, rung, before):
+def test_full_state_directory_does_not_prevent_supervision(masters, rung, before):
     masters.allow_survivors()
     master = start(masters, "itself", "", rung)
     first = master.pid_of("web")
@@ -119,7 +119,7 @@ def test_full_state_directory_keeps_no_daemon_from_being_supervised(masters, run
 
 
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_daemon_that_ends_before_its_pidfile_is_written_has_its_pid(masters, rung):
+def test_daemon_that_exits_before_its_pidfile_is_written_is_logged_with_its_pid(masters, rung):
     masters.allow_survivors()
     keys = "daemonize = true\nbackoff = 1ms\nmax_restarts = 1000/1s\n"
     text = f"[daemon:web]\ncommand = false\npidfile = {{T}}/web.pid\n{keys}"

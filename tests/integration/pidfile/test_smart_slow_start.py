@@ -185,7 +185,7 @@ def test_launcher_fails_after_a_reload_or_reexec(masters, domain, verb):
     assert app.finish_start() == 2
 
 
-def test_stale_pidfile_and_successful_exit_of_the_launcher_are_no_crash(masters):
+def test_stale_pidfile_after_a_successful_launcher_is_not_a_crash(masters):
     replace_file(masters.directory / "app.pid", "4194000\n")
     replace_file(masters.directory / "server.sh", SCRIPT)
     script = "touch app.pid; sh server.sh & exit 0"

@@ -31,7 +31,7 @@ def serve(port, name="web"):
     return f"[daemon:{name}]\ncommand = {command} --directory /proc/self/fdinfo\n{QUICK}"
 
 
-def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
+def test_stopped_server_fails_the_http_check_but_not_the_tcp_check(masters):
     first, second = free_port(), free_port()
     text = serve(first) + f"health = http://127.0.0.1:{first}/\nready = http://127.0.0.1:{first}/\n"
     text += serve(second, "blind") + f"health = tcp:{second}\nready = tcp:{second}\n"
@@ -49,7 +49,7 @@ def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
     assert master.stop() == 0
 
 
-def test_answer_that_is_an_error_fails_and_is_named(masters):
+def test_error_response_fails_the_check_and_is_reported(masters):
     port = free_port()
     text = serve(port) + f"ready = tcp:{port}\nhealth = http://localhost:{port}/none\n"
     master = masters.start(text)
@@ -76,7 +76,7 @@ def test_failed_check_restarts_a_daemon_that_exits_with_0(masters):
     assert master.stop() == 0
 
 
-def test_checks_that_change_restart_nothing(masters):
+def test_changing_the_checks_restarts_nothing(masters):
     port = free_port()
     head = f"[daemon:web]\ncommand = sleep 1000\nhealth = tcp:{port}\n"
     master = masters.start(head + "health_every = 1h\n")

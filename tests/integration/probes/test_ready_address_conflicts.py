@@ -55,7 +55,7 @@ def expect_held(master, address):
         ("::", "[::1]", r"\[::1\]"),
     ],
 )
-def test_port_of_another_is_not_the_daemons(masters, puppet, host, target, address):
+def test_port_of_another_process_does_not_count_as_ready(masters, puppet, host, target, address):
     both = {"dualstack_ipv6": True} if host in ("::", "::ffff:127.0.0.1") else {}
     with serve(host, **both) as other:
         port = other.getsockname()[1]
@@ -63,7 +63,7 @@ def test_port_of_another_is_not_the_daemons(masters, puppet, host, target, addre
         expect_held(master, f"{address}:{port}")
 
 
-def test_daemon_is_ready_when_it_gets_the_port_after_all(masters, puppet):
+def test_daemon_is_ready_once_it_acquires_the_port(masters, puppet):
     with serve("127.0.0.1") as other:
         port = other.getsockname()[1]
         master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
@@ -97,7 +97,7 @@ def test_later_listener_on_behalf_of_the_daemon_counts(masters, puppet):
         expect_ready(master)
 
 
-def test_socket_that_another_hands_over_is_the_daemons(masters, puppet):
+def test_socket_passed_by_another_process_counts_as_ready(masters, puppet):
     path = os.fspath(masters.directory / "pass")
     with serve("127.0.0.1") as other, socket.socket(socket.AF_UNIX) as passing:
         passing.bind(path)
@@ -111,14 +111,14 @@ def test_socket_that_another_hands_over_is_the_daemons(masters, puppet):
     expect_ready(master)
 
 
-def test_socket_that_lowsuper_has_opened_is_the_daemons(masters, puppet):
+def test_socket_opened_by_lowsuper_counts_as_ready(masters, puppet):
     address = f"127.0.0.1:{free_port()}"
     expect_ready(begin(masters, puppet, f"listen={address},ready=tcp:{address}"))
 
 
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
 @pytest.mark.parametrize("way", ["tcp", "unix", "file"])
-def test_smart_daemon_that_is_found_is_ready(masters, puppet, rung, way):
+def test_adopted_smart_daemon_is_ready(masters, puppet, rung, way):
     if rung == "cgroup" and not has_cgroups():
         pytest.skip("needs: cgroup v2")
     masters.allow_survivors()
@@ -156,7 +156,7 @@ def test_host_port_does_not_conflict_with_a_private_network(masters, puppet):
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_unix_socket_of_another_is_not_the_daemons(masters, puppet, is_abstract):
+def test_unix_socket_of_another_process_does_not_count_as_ready(masters, puppet, is_abstract):
     path = os.fspath(masters.directory / "sock")
     name = f"@{path}" if is_abstract else path
     with socket.socket(socket.AF_UNIX) as other:
@@ -194,7 +194,7 @@ def test_file_from_a_previous_run_is_ignored(masters, puppet):
     master.wait_event("DaemonReady", name="puppet", pid=pid)
 
 
-def test_file_of_an_earlier_life_is_named(masters):
+def test_file_from_a_previous_run_is_reported(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:{T}/flag\nstart_timeout = 200ms\n"
     (masters.directory / "flag").touch()
     masters.begin(text).wait_event(
@@ -258,7 +258,7 @@ def test_listener_lookup_follows_kernel_precedence():
         assert found == {os.getpid()}
 
 
-def test_sockets_of_datagrams_are_found(tmp_path):
+def test_datagram_sockets_are_found(tmp_path):
     path = tmp_path / "sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(os.fspath(path))

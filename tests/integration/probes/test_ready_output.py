@@ -70,7 +70,7 @@ def test_runaway_regular_expression_is_abandoned(masters):
     master.wait_event("StartTimedOut", name="web", detail=detail)
 
 
-def test_next_release_of_the_master_still_waits_for_the_line(masters, puppet):
+def test_master_keeps_waiting_for_the_line_after_reexec(masters, puppet):
     text = f"[daemon:puppet]\ncommand = {puppet.command}\nready = log:^done variable\n"
     program = Path(sys.executable).with_name("lowsuper")
     prefix = ("sh", "-c", f'shift 3; exec {program} "$@"', "sh")

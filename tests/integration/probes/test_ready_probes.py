@@ -151,7 +151,7 @@ def test_command_is_run_as_the_daemon_runs(open_masters):
     assert (place / "seen").read_text().splitlines() == ["65534", f"{place}/home", "x"]
 
 
-def test_command_that_fails_is_quoted_when_it_is_too_late(masters, puppet):
+def test_output_of_a_failing_command_is_quoted_on_timeout(masters, puppet):
     probe = quote("sh", "-c", "echo no such luck >&2; echo more >&2; exit 3")
     text = f"[daemon:web]\ncommand = sleep 1000\nready = exec:{probe}\nstart_timeout = 200ms\n"
     master = masters.begin(text)
@@ -209,7 +209,7 @@ def test_pidfile(masters):
     assert path.exists()
 
 
-def test_daemon_that_dies_before_it_is_ready_is_started_again(masters, puppet):
+def test_daemon_that_dies_before_it_is_ready_is_restarted(masters, puppet):
     path = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
     puppet.tell("exit 3")
@@ -224,7 +224,7 @@ def test_daemon_that_dies_before_it_is_ready_is_started_again(masters, puppet):
 @pytest.mark.parametrize(
     "way", ["file:{T}/none", "unix:{T}/none", "tcp:{P}", "exec:false", "fd:9", "notify"]
 )
-def test_restarts_while_it_is_waited_for_leave_nothing(masters, puppet, way):
+def test_restarts_before_readiness_leak_nothing(masters, puppet, way):
     touched = masters.directory / "touched"
     touched.write_text("")
     way = way.replace("{T}", str(masters.directory)).replace("{P}", str(free_port()))
@@ -292,7 +292,7 @@ def test_file_and_socket_below_a_private_root(masters):
     assert master.has_event("DaemonReady", name="cmd")
 
 
-def test_stop_while_it_is_waited_for(masters, puppet):
+def test_stop_before_readiness(masters, puppet):
     master = begin(masters, puppet, f"ready=tcp:{free_port()}")
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
@@ -314,7 +314,7 @@ def test_waiting_daemons_share_a_watcher(masters):
 
 
 @needs_root
-def test_every_way_in_a_jail(masters):
+def test_every_probe_type_in_a_jail(masters):
     """No module can be imported inside the jail."""
     root = make_root(masters.directory / "root")
     (root / "proc").mkdir()

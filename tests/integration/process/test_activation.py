@@ -143,7 +143,7 @@ def test_reload_and_reexec_keep_waiting_daemons_and_sockets(masters, server):
     assert master.stop() == 0
 
 
-def test_daemon_is_started_by_hand_only_and_survives_a_reload(masters):
+def test_manual_daemon_starts_only_on_request_and_survives_a_reload(masters):
     text = "[daemon:chore]\ncommand = sleep 1000\nstart = manual\n"
     master = masters.start(text + "[daemon:web]\ncommand = sleep 1000\n")
     with Client(socket_of(masters)) as client:
@@ -170,7 +170,7 @@ def test_latch_records_an_accepted_connection_and_releases_the_socket():
     socket.create_server(address).close()
 
 
-def test_health_checks_are_not_use(masters, server):
+def test_health_checks_do_not_count_as_activity(masters, server):
     path = f"{masters.directory}/socket"
     text = server(path, "idle_stop = 2s", f"health = unix:{path}", "health_every = 500ms")
     tolerant = SERVER.replace(

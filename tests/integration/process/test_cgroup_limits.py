@@ -31,7 +31,7 @@ def test_v1_controller_is_reported_and_other_daemons_run(masters):
 
 
 @pytest.mark.parametrize("pid_namespace", ["", ",ns_pid"])
-def test_limit_without_cgroups_is_an_error_of_the_start(masters, pid_namespace):
+def test_limit_without_cgroups_is_a_start_error(masters, pid_namespace):
     # Where /sys is not mounted there is no hierarchy.
     prefix = ("unshare", "--mount", "sh", "-c", 'umount -Rl /sys && exec "$@"', "sh")
     master = masters.begin(
@@ -58,7 +58,7 @@ def test_master_refuses_a_cgroup_of_version_1(masters):
     assert not (place / "lowsuper-test").exists()
 
 
-def test_master_makes_enters_and_removes_its_cgroup(masters):
+def test_master_creates_enters_and_removes_its_cgroup(masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     place = own_cgroup() / masters.directory.name
     master = masters.start(f"cgroup = {place}\ncgroup-dir-mode = 700\nattach-daemon = sleep 3600\n")

@@ -34,7 +34,7 @@ def list_places():
 
 
 @pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_daemon_alone_finds_its_file(open_masters, key, rung):
+def test_only_the_daemon_can_read_its_credential(open_masters, key, rung):
     keys = f"uid = {NOBODY}\ngid = {NOBODY}\ncredential = key:{key}\n"
     keys += "ns_pid = true\n" if rung == "pidns" else ""
     before = list_places()
@@ -76,7 +76,7 @@ def test_smart_daemon_keeps_its_credential_after_the_master_exits(masters):
 
 
 @pytest.mark.parametrize("way", ["link", "size", "missing"])
-def test_file_that_is_not_to_be_given_is_refused(open_masters, way):
+def test_unsafe_credential_file_is_refused(open_masters, way):
     """A user who can swap a path must not be able to make root read another file."""
     place = open_masters.directory / "theirs"
     place.mkdir()

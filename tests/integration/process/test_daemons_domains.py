@@ -127,7 +127,7 @@ def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
 
 @each_rung
 @pytest.mark.parametrize("status", [0, 4])
-def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
+def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, rung, status):
     """The main process has exited.
 
     The remaining processes ignore SIGTERM and are being watched or stopped.
@@ -254,7 +254,7 @@ def start_guarded(masters, text):
     return masters.start("kill-domain = cgroup\n" + text)
 
 
-def test_guard_that_is_killed_is_replaced_at_once(masters):
+def test_guard_that_is_killed_is_replaced_immediately(masters):
     master = start_guarded(masters, "attach-daemon2 = cmd={D}/setsid_children.sh,name=web")
     for _ in range(3):
         master.wait_output("settled")
@@ -421,7 +421,7 @@ def test_masters_without_a_file_do_not_hinder_each_other(masters):
         assert master.stop() == 0
 
 
-def test_empty_tree_of_a_killed_master_goes_with_the_next_of_any_name(masters):
+def test_empty_cgroup_tree_of_a_killed_master_is_removed_by_any_later_master(masters):
     need(has_cgroups(), "cgroup v2")
     first = masters.start("attach-daemon = sleep 1000")
     (left,) = masters.cgroups()

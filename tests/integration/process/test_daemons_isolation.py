@@ -37,7 +37,7 @@ def limits_of(pid):
 # Resource limits.
 
 
-def test_limits_are_the_daemons_own(masters):
+def test_limits_apply_only_to_the_daemon(masters):
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     master = masters.start(
         f"""
@@ -87,7 +87,7 @@ def test_limits_are_the_daemons_own(masters):
 
 
 @needs_root
-def test_limit_that_cannot_be_set_is_named(masters):
+def test_limit_that_cannot_be_set_is_reported(masters):
     most = int(Path("/proc/sys/fs/nr_open").read_text()) + 1
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,rlimit_nofile=16:{most}")
     master.wait_event(
@@ -102,7 +102,7 @@ def test_limit_that_cannot_be_set_is_named(masters):
 
 
 @needs_root
-def test_master_that_is_not_root_any_more_limits_its_daemons(masters):
+def test_unprivileged_master_limits_its_daemons(masters):
     master = masters.start(
         f"uid = {NOBODY}\ngid = {NOBODY}\n"
         "attach-daemon2 = cmd=sleep 1000,name=web,rlimit_core=0,nice=3,umask=077,no_new_privs,"
@@ -126,7 +126,7 @@ def test_bad_limit_starts_nothing(masters, key):
 
 
 @needs_root
-def test_unlimited_files_are_as_many_as_there_may_be(masters):
+def test_unlimited_open_files_means_the_kernel_maximum(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=web,rlimit_nofile=unlimited")
     most = int(Path("/proc/sys/fs/nr_open").read_text())
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # without CAP_SYS_RESOURCE
@@ -240,7 +240,7 @@ def test_root_is_limited_to_the_configured_capabilities(masters):
 
 
 @needs_root
-def test_capability_that_lowsuper_does_not_have_is_named(masters):
+def test_capability_that_lowsuper_does_not_have_is_reported(masters):
     bounding = caps_of(os.getpid())[3]
     missing = [name for number, name in enumerate(CAPABILITIES) if not bounding >> number & 1]
     name = missing[0] if missing else "chown"
@@ -307,7 +307,7 @@ def root(tmp_path):
 
 
 @needs_root
-def test_namespaces_are_those_that_were_asked_for(masters):
+def test_only_the_requested_namespaces_are_created(masters):
     master = masters.start(
         """
         attach-daemon2 = cmd=sleep 1000,name=none
@@ -395,7 +395,7 @@ def test_smart_daemon_in_a_root_is_adopted_by_the_next_master(masters, root, pid
 
 
 @needs_root
-def test_pid_and_mount_namespace_bring_a_proc_of_their_own(masters):
+def test_pid_and_mount_namespaces_get_a_private_proc(masters):
     master = masters.start(
         "attach-daemon2 = cmd=sh -c 'echo pids /proc/[0-9]*; exec sleep 1000',name=web,"
         "namespaces=pid;mount"
@@ -416,7 +416,7 @@ def test_pid_and_mount_namespace_bring_a_proc_of_their_own(masters):
         ("root={R},name=web", "web: execve sleep: No such file or directory"),
     ],
 )
-def test_step_that_fails_is_named_and_tried_again(masters, tmp_path, keys, said):
+def test_step_that_fails_is_reported_and_retried(masters, tmp_path, keys, said):
     empty = tmp_path / "empty"
     empty.mkdir()
     name = "" if "name=web" in keys else ",name=web"
@@ -429,7 +429,7 @@ def test_step_that_fails_is_named_and_tried_again(masters, tmp_path, keys, said)
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="needs: root")
-def test_namespace_for_another_than_root_is_refused(masters):
+def test_namespace_without_root_is_refused(masters):
     master = masters.begin(
         f"uid = {NOBODY}\ngid = {NOBODY}\nattach-daemon2 = cmd=sleep 1000,name=web,namespaces=net"
     )
@@ -439,7 +439,7 @@ def test_namespace_for_another_than_root_is_refused(masters):
     assert master.stop() == 0
 
 
-def test_check_finds_a_root_that_is_not_there(masters, tmp_path):
+def test_check_finds_a_missing_root(masters, tmp_path):
     (tmp_path / "root").mkdir()
     path = masters.write(
         "attach-daemon2 = cmd=/bin/only-there,name=web,root=/nonexistent\n"

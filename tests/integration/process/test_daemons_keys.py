@@ -33,7 +33,7 @@ def show(masters, text, **keywords):
 
 @pytest.mark.parametrize(("word", "code"), [("0", 0), ("7", 7), ("-s KILL", 137), ("-s INT", 130)])
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_control_daemon_ends_the_master_with_its_status(masters, word, code, rung):
+def test_control_daemon_stops_the_master_with_its_status(masters, word, code, rung):
     """uWSGI exits with 0 regardless of the daemon's status."""
     if rung == "cgroup" and not IS_ROOT:
         pytest.skip("needs: root")
@@ -47,7 +47,7 @@ def test_control_daemon_ends_the_master_with_its_status(masters, word, code, run
     assert not master.family()
 
 
-def test_control_key_is_the_same(masters):
+def test_control_key_is_equivalent_to_attach_control_daemon(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 5,control")
     assert master.wait() == 5
 
@@ -65,7 +65,7 @@ def test_master_exits_after_the_leftovers_of_a_control_daemon(masters):
     assert not master.family()
 
 
-def test_control_daemon_that_cannot_start_is_tried_again(masters):
+def test_control_daemon_that_cannot_start_is_retried(masters):
     master = masters.begin("attach-control-daemon = /nonexistent/program")
     master.wait_event(
         "StartFailed",
@@ -107,7 +107,7 @@ def test_realtime_stopsignal(masters):
     assert master.has_event("DaemonStopped", status=killed(signal.SIGRTMIN + 3))
 
 
-def test_stop_timeout_is_the_daemons_own(masters):
+def test_stop_timeout_is_set_per_daemon(masters):
     master = masters.start(
         "reload-mercy = 600\nattach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=200ms"
     )
@@ -168,7 +168,7 @@ def test_touch_restarts_the_daemon_for_every_kind_of_change(masters):
     assert master.stop() == 0
 
 
-def test_touch_of_a_file_whose_directory_is_made_later(masters):
+def test_touch_of_a_file_whose_directory_is_created_later(masters):
     directory = masters.directory / "later" / "deep"
     master = masters.start(f"attach-daemon2 = cmd=sleep 1000,name=web,touch={directory}/file")
     directory.mkdir(parents=True)
@@ -276,7 +276,7 @@ def test_daemon_keeps_the_limit_of_open_files(masters):
         "honour-stdin = true\ndaemons-honour-stdin = true\nattach-daemon2 = cmd=SHOW",
     ],
 )
-def test_stdin_is_the_masters_when_asked_for(masters, text):
+def test_stdin_is_inherited_on_request(masters, text):
     read_fd, write_fd = os.pipe()
     try:
         inode = os.fstat(read_fd).st_ino
@@ -288,7 +288,7 @@ def test_stdin_is_the_masters_when_asked_for(masters, text):
     assert master.stop() == 0
 
 
-def test_daemons_output_is_the_masters(masters):
+def test_daemon_inherits_the_masters_output(masters):
     master = masters.start("attach-daemon2 = cmd=sh -c 'echo to out; echo to err >&2; sleep 1000'")
     master.wait_output("to out")
     master.wait_output("to err")
@@ -338,7 +338,7 @@ def test_environment_is_inherited_except_for_master_variables(masters):
     assert master.stop() == 0
 
 
-def test_umask_of_the_instance_is_the_daemons(masters):
+def test_daemon_inherits_the_umask_of_the_instance(masters):
     master, found = show(masters, "umask = 027\nattach-daemon2 = cmd=SHOW")
     assert found["umask"] == 0o027
     assert stat.S_IMODE((masters.directory / "shown").stat().st_mode) == 0o640
@@ -387,7 +387,7 @@ def test_compound_command_is_a_tree_under_its_shell(masters):
     assert not master.family()
 
 
-def test_options_of_the_command_line_are_enough(masters):
+def test_command_line_options_need_no_file(masters):
     master = masters.launch("--attach-daemon", "sleep 1000", "--die-on-term").wait_ready()
     assert is_alive(master.pid_of("sleep"))
     assert master.stop() == 0
@@ -407,7 +407,7 @@ def test_max_throttle_bounds_the_restart_delay(masters):
     assert master.stop() == 0
 
 
-def test_pause_grows_as_in_uwsgi(masters):
+def test_restart_delay_grows_as_in_uwsgi(masters):
     began = time.monotonic()
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     starts = []
@@ -449,7 +449,7 @@ def identity(found):
         ("uid=www-data,ns_pid", (33, 33, {33})),
     ],
 )
-def test_daemon_becomes_its_user(open_masters, keys, wanted):
+def test_daemon_runs_as_its_user(open_masters, keys, wanted):
     """uWSGI keeps root's supplementary groups and parses a user name as uid 0."""
     master, found = show(open_masters, f"attach-daemon2 = cmd=SHOW,name=one,{keys}")
     uid, gid, groups = identity(found)

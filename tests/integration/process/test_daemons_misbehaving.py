@@ -111,7 +111,7 @@ def test_each_attempt_is_one_line(masters):
     assert all("execve /no/such: No such file or directory" in line for line in lines[:5])
 
 
-def test_daemon_that_exits_at_once_does_not_spin(masters):
+def test_daemon_that_exits_immediately_does_not_spin(masters):
     """Three starts in the first three seconds: the pauses are 1 and 2 s."""
     began = time.monotonic()
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 0,name=bad\n" + FINE)
@@ -305,7 +305,7 @@ def test_dropped_lines_are_counted(masters):
     assert text.endswith(b"exit status 0\n")
 
 
-def test_reader_of_the_log_that_goes_away_does_not_matter(masters):
+def test_master_survives_a_closed_log_reader(masters):
     read_fd, write_fd = os.pipe()
     master = masters.begin(
         "pidfile = {T}/pid\nmaster-fifo = {T}/fifo\n" + FINE,
@@ -430,7 +430,7 @@ def test_master_without_root_uses_shims(open_masters):
 
 
 @needs_root
-def test_read_only_cgroups_mean_shims_and_one_line(masters):
+def test_read_only_cgroups_fall_back_to_shims_with_one_message(masters):
     master = masters.start(
         "attach-daemon2 = cmd={D}/double_fork.sh,name=one\n" + FINE,
         prefix=in_mounts(READ_ONLY),
@@ -453,7 +453,7 @@ def test_forcing_an_unavailable_cgroup_kill_domain_is_an_error(masters):
 
 
 @needs_root
-def test_full_disk_of_the_log_does_not_matter(masters):
+def test_master_survives_a_full_log_disk(masters):
     """logto on a file system of 64 kB, filled by a daemon's output."""
     disk = masters.directory / "disk"
     disk.mkdir()

@@ -100,7 +100,7 @@ def test_non_terminal_is_reported(masters):
     master.stop()
 
 
-def test_terminal_and_log_contradict_each_other(masters):
+def test_tty_conflicts_with_log(masters):
     master = masters.begin("[daemon:console]\ncommand = sh\ntty = ttyS0\nlog = /tmp/x\n")
     master.wait_line("log=/tmp/x: conflicts with tty")
     assert master.wait() == 78

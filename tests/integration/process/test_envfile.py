@@ -69,13 +69,13 @@ def test_value_without_quotes_stays_whole_and_its_comment_is_found():
         ('A="x\0y"\n', "f:1: .*NUL byte|f:1: .*NAME=value"),
     ],
 )
-def test_wrong_line_is_named_and_not_shown(text, reason):
+def test_invalid_line_is_reported_without_its_contents(text, reason):
     with pytest.raises(KernelError, match=reason) as caught:
         parse(text.encode(), "f")
     assert "x" not in str(caught.value).replace("exp", "").replace("text", "")
 
 
-def test_marks_of_other_encodings_are_understood():
+def test_byte_order_marks_are_recognized():
     assert parse("\ufeff# top\r\nA=1\r\n".encode(), "f")[0].value == "1"
     with pytest.raises(KernelError, match="encoding UTF-16"):
         parse("A=1\n".encode("utf-16"), "f")

@@ -150,7 +150,7 @@ def test_guard_when_master_is_killed_kills_and_removes_all(helper, instance, sti
         assert not instance.exists()
 
 
-def test_guard_kills_only_dumb_daemons_when_master_is_killed(helper, instance):
+def test_guard_kills_only_plain_daemons_when_master_is_killed(helper, instance):
     kept, empty = instance / "smart/db.1/made", instance / "smart/web.2/made"
     kept.mkdir()
     empty.mkdir(parents=True)
@@ -182,7 +182,7 @@ def test_guard_waits_for_processes_exiting_from_the_masters_cgroup(helper, insta
         assert not instance.exists()
 
 
-def test_guard_lives_apart_from_its_master(guard):
+def test_guard_is_isolated_from_its_master(guard):
     assert os.getsid(guard.pid) == guard.pid != os.getsid(0)
     assert os.readlink(f"/proc/{guard.pid}/cwd") == "/"
     assert Path(f"/proc/{guard.pid}/comm").read_text() == "lowsuper-guard\n"
@@ -192,14 +192,14 @@ def test_guard_lives_apart_from_its_master(guard):
     wait_fds(guard.pid, lambda fds: len(fds) == 7)
 
 
-def test_guard_does_not_heed_signals(guard, harmless):
+def test_guard_ignores_signals(guard, harmless):
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         pidfd.send_signal(guard.pidfd, number)
     synchronize(guard, harmless)
 
 
 @pytest.mark.parametrize("survives", [False, True])
-def test_guard_when_deadline_passes_kills_though_the_master_lives(guard, domain, survives):
+def test_guard_kills_at_the_deadline_while_the_master_runs(guard, domain, survives):
     guard.add(7, domain.kill_fd, survives=survives, deadline=later(0.05))
     wait_for(guard.channel_fd)
     assert guard.receive() == KillDeadlineExpired(7)
@@ -278,7 +278,7 @@ def test_guard_counts_suspended_time(guard):
     assert [text for text in texts if f"clockid: {time.CLOCK_BOOTTIME}\n" in text]
 
 
-def test_guard_when_renewed_in_time_does_not_kill_though_it_was_late_to_read(guard, domain):
+def test_guard_does_not_kill_if_it_reads_a_timely_renewal_late(guard, domain):
     guard.add(7, domain.kill_fd, deadline=later(0.1), acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)

@@ -41,7 +41,7 @@ def parent_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-def test_role_tells_pid_pidfd_and_exit_code(spawner, role):
+def test_role_reports_pid_pidfd_and_exit_code(spawner, role):
     with RoleRun(spawner, role, "printf x >&3; exit 9") as run:
         pid = run.start()
         assert pid not in (run.child.pid, 0)
@@ -80,7 +80,7 @@ def test_role_passes_signals_to_the_group_of_the_daemon(spawner, role):
             os.close(fd)
 
 
-def test_role_when_step_fails_says_so_and_ends(spawner, role):
+def test_role_reports_a_failed_step_and_exits(spawner, role):
     with RoleRun(spawner, role, "", programs=(b"/missing",)) as run:
         assert run.outcome() == StepFailed("execve", ENOENT, 0)
         run.main_pidfd = run.receive().pidfd
@@ -88,7 +88,7 @@ def test_role_when_step_fails_says_so_and_ends(spawner, role):
         assert run.wait() == 127 << 8
 
 
-def test_role_stays_with_what_the_daemon_left_until_it_is_killed(spawner, role, tmp_path):
+def test_role_supervises_leftover_processes_until_it_is_killed(spawner, role, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     env = {"envp": (b"PATH=/usr/bin:/bin", b"FIFO=" + os.fsencode(fifo))}
@@ -121,7 +121,7 @@ def test_role_signals_everything_in_the_domain(spawner, role):
         assert run.wait() == (128 + signal.SIGUSR1) << 8
 
 
-def test_role_reaps_orphans_and_ends_only_without_children(spawner, role):
+def test_role_reaps_orphans_and_exits_only_without_children(spawner, role):
     script = "for n in 1 2 3 4 5; do (sh -c 'exit 1' &); done; printf x >&3; exec sleep 1000"
     with RoleRun(spawner, role, script) as run:
         pid = run.start()
@@ -238,7 +238,7 @@ def wait_until_told(pid):
         os.sched_yield()
 
 
-def test_role_when_told_to_survive_outlives_the_master(helper, role):
+def test_role_in_survive_mode_outlives_the_master(helper, role):
     with SpawnMaster(helper=helper, role=role, echo=True, survive=True) as master:
         master.ask()
         child = master.open_pidfd(master.child)
@@ -265,7 +265,7 @@ def test_shim_honors_the_last_message_of_a_dead_master(helper):
         wait_for(child)
 
 
-def test_role_that_survives_lets_go_of_the_master(spawner, role):
+def test_surviving_role_releases_the_master(spawner, role):
     with RoleRun(spawner, role, ANSWERING) as run:
         run.start()
         run.expect(b"x")
@@ -283,7 +283,7 @@ def test_role_that_survives_lets_go_of_the_master(spawner, role):
         assert run.wait() == (128 + SIGKILL) << 8
 
 
-def test_role_that_survives_and_is_left_stays_until_its_domain_is_empty(spawner, role):
+def test_orphaned_surviving_role_runs_until_its_domain_is_empty(spawner, role):
     script = "setsid sh -c 'printf x >&3; exec sleep 1000' & printf x >&3; exit 3"
     with RoleRun(spawner, role, script) as run:
         run.start()
@@ -300,7 +300,7 @@ def test_role_that_survives_and_is_left_stays_until_its_domain_is_empty(spawner,
             assert run.wait() == 3 << 8
 
 
-def test_shim_that_is_left_without_having_to_survive_kills_all(spawner):
+def test_orphaned_shim_without_survive_mode_kills_all_processes(spawner):
     with RoleRun(spawner, SHIM, DEEP + "exec sleep 1000") as run:
         run.start()
         run.expect(b"xx")
@@ -333,7 +333,7 @@ def test_shim_ignores_signals_until_it_is_an_orphan(spawner):
 
 
 @pytest.mark.parametrize("number", [SIGTERM, SIGQUIT])
-def test_orphaned_shim_takes_a_signal_for_all_below_it(spawner, number):
+def test_orphaned_shim_forwards_a_signal_to_all_descendants(spawner, number):
     with RoleRun(spawner, SHIM, DEEP + "exec sleep 1000") as run:
         run.start()
         run.expect(b"xx")
@@ -396,7 +396,7 @@ def test_orphaned_shim_when_killed_takes_the_daemon_with_it(spawner):
         assert run.wait() == SIGKILL
 
 
-def test_survive_to_a_role_that_is_gone_reports_an_error(spawner, role):
+def test_survive_request_to_an_exited_role_reports_an_error(spawner, role):
     with RoleRun(spawner, role, "exit 0") as run:
         run.start()
         assert run.wait() == 0
@@ -410,7 +410,7 @@ def test_exec_when_master_is_killed_kills_the_daemon_itself(helper):
         master.expect_end()
 
 
-def test_exec_when_daemon_survives_the_master_lives_on(helper):
+def test_exec_in_survive_mode_outlives_the_master(helper):
     with SpawnMaster(helper=helper, echo=True, dies=False) as master:
         master.ask()
         master.kill()

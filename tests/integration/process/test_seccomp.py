@@ -49,7 +49,7 @@ def answers(masters):
     return ask
 
 
-def test_daemon_outside_of_jails_has_no_filter(answers):
+def test_daemon_outside_jails_has_no_filter(answers):
     found, status = answers("")
     assert status["Seccomp"] == status_of(os.getpid())["Seccomp"]
     assert found["clone3"] == EINVAL
@@ -113,7 +113,7 @@ def test_file_lists_the_denied_calls(answers, tmp_path):
     assert found == {**plain, "setns": EPERM}
 
 
-def test_master_that_is_not_root_gives_no_new_privs(answers):
+def test_unprivileged_master_sets_no_new_privs(answers):
     found, status = answers("seccomp = default", "uid = 65534\ngid = 65534")
     assert (status["Seccomp"], status["NoNewPrivs"]) == ("2", "1")
     assert found["kexec_load"] == EPERM
@@ -140,7 +140,7 @@ def daemon_of(master, first, name):
         (("uid = web", "namespace-seccomp = default"), ("2", "1")),
     ],
 )
-def test_daemons_of_a_jail_have_it_and_its_master_has_not(masters, tmp_path, lines, expected):
+def test_jail_filters_its_daemons_but_not_its_master(masters, tmp_path, lines, expected):
     root = make_root(tmp_path / "root")
     (tmp_path / "calls").write_text("@default\n-mount\n")
     text = "\n".join(

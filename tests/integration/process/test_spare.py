@@ -124,7 +124,7 @@ def test_spare_is_invisible(masters):
     assert not is_alive(spare)
 
 
-def test_reload_and_a_kill_drop_it(masters):
+def test_reload_and_kill_discard_the_spare(masters):
     master = masters.start(daemon("one") + "[lowsuper]\nenv = A=1\n")
     (spare,) = wait_spares(master, "one")
     os.kill(spare, signal.SIGKILL)
@@ -139,7 +139,7 @@ def test_reload_and_a_kill_drop_it(masters):
     assert master.stop() == 0
 
 
-def test_it_dies_with_the_master(masters):
+def test_spare_dies_with_the_master(masters):
     master = masters.start(daemon("one"))
     (spare,) = wait_spares(master, "one")
     master.kill()
@@ -147,7 +147,7 @@ def test_it_dies_with_the_master(masters):
 
 
 @pytest.mark.parametrize("line", ["", "quick_restart = false"])
-def test_a_daemon_that_never_died_has_none(masters, line):
+def test_daemon_that_never_died_has_no_spare(masters, line):
     text = f"[daemon:one]\ncommand = sleep 1000\n{line}\n"
     master = masters.start(text + daemon("two"))
     wait_spares(master, "two")

@@ -77,7 +77,7 @@ def share_everything():
 
 
 @pytest.mark.parametrize("kind", NAMESPACES)
-def test_namespace_is_the_daemons_own_and_no_other(spawner, still, kind):
+def test_only_the_requested_namespace_is_private(spawner, still, kind):
     plan = make_plan(still, namespaces=NAMESPACES[kind])
     with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
@@ -86,7 +86,7 @@ def test_namespace_is_the_daemons_own_and_no_other(spawner, still, kind):
             assert (there != os.readlink(f"/proc/self/ns/{file}")) == (name == kind)
 
 
-def test_hostname_is_the_daemons_own(spawner, still):
+def test_hostname_is_private(spawner, still):
     before = socket.gethostname()
     lines, outcome = output_of(
         spawner, "hostname", namespaces=NAMESPACES["uts"], hostname=b"jail-1.example"
@@ -103,7 +103,7 @@ def test_loopback_of_a_network_namespace_is_up(spawner):
 
 
 @pytest.mark.parametrize("role", ["exec", NSINIT])
-def test_proc_is_of_the_pid_namespace(spawner, role):
+def test_proc_belongs_to_the_pid_namespace(spawner, role):
     lines, outcome = output_of(
         spawner,
         "echo $$; cd /proc; echo [0-9]*; readlink /proc/self/ns/pid",
@@ -138,7 +138,7 @@ ROOTS = ("directory", "mount", "tmpfs", "read-only")
 
 @pytest.mark.parametrize("kind", ROOTS)
 @pytest.mark.parametrize("role", ["exec", NSINIT, SHIM])
-def test_root_is_all_that_is_there_and_the_host_is_as_before(busybox, tmp_path, kind, role):
+def test_only_the_root_is_visible_and_the_host_is_unchanged(busybox, tmp_path, kind, role):
     libc = ctypes.CDLL(None, use_errno=True)
 
     def mount(source, target, fstype, flags):
@@ -198,7 +198,7 @@ def test_root_leaves_no_descriptor_of_the_host(spawner, still, open_directory, b
         assert all(top == "/" or top.startswith("/proc") for top in tops)
 
 
-def test_root_with_chdir_uid_and_caps_is_entered_before_them(spawner, busybox):
+def test_root_is_entered_before_chdir_uid_and_caps(spawner, busybox):
     lines, outcome = output_of(
         spawner,
         "pwd; id -u; grep CapEff /proc/self/status",
@@ -226,7 +226,7 @@ def places(tmp_path):
 
 
 @pytest.mark.parametrize("read_only", [False, True])
-def test_mounts_are_recursive_and_the_daemons_alone(places, busybox, read_only):
+def test_mounts_are_recursive_and_private(places, busybox, read_only):
     source, target = places
     libc = ctypes.CDLL(None, use_errno=True)
 
@@ -283,7 +283,7 @@ def failure(spawner, **fields):
     return outcome_of(spawner, make_plan("/bin/true", namespaces=NEWNS, **fields))
 
 
-def test_steps_that_fail_are_named(spawner, places, busybox, tmp_path):
+def test_steps_that_fail_are_reported(spawner, places, busybox, tmp_path):
     source, target = (os.fsencode(path) for path in places)
     root, missing = os.fsencode(busybox), os.fsencode(tmp_path / "missing")
     file = os.fsencode(places[0] / "file")
@@ -308,7 +308,7 @@ def test_steps_that_fail_are_named(spawner, places, busybox, tmp_path):
     assert failure(spawner, root=target) == StepFailed("execve", ENOENT, 0)
 
 
-def test_step_that_fails_leaves_the_host_as_it_was(places, busybox):
+def test_step_that_fails_leaves_the_host_unchanged(places, busybox):
     source, target = (os.fsencode(path) for path in places)
     root = os.fsencode(busybox)
     good = SpawnMount(source, b"/data")
@@ -334,7 +334,7 @@ def test_step_that_fails_leaves_the_host_as_it_was(places, busybox):
     assert in_child(act) == (steps, True)
 
 
-def test_namespace_that_is_unavailable_is_named(spawner):
+def test_namespace_that_is_unavailable_is_reported(spawner):
     for flag in NAMESPACES.values():
         outcome = in_child(
             lambda flag=flag: outcome_of(spawner, make_plan("/bin/true", namespaces=flag)),
@@ -343,12 +343,12 @@ def test_namespace_that_is_unavailable_is_named(spawner):
         assert outcome == StepFailed("namespaces", EPERM, flag)
 
 
-def test_hostname_that_is_too_long_is_named(spawner):
+def test_hostname_that_is_too_long_is_reported(spawner):
     plan = make_plan("/bin/true", namespaces=NAMESPACES["uts"], hostname=b"x" * 65)
     assert outcome_of(spawner, plan) == StepFailed("hostname", EINVAL, 0)
 
 
-def test_nothing_is_left_after_many(spawner, places, busybox):
+def test_many_spawns_leak_nothing(spawner, places, busybox):
     source, _ = places
     before = own_table(), sorted(os.listdir("/proc/self/fd"))
     for _ in range(20):

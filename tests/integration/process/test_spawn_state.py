@@ -91,7 +91,7 @@ def test_fds_when_source_is_used_twice_keeps_it_close_on_exec(plain_spawner, sti
     os.close(writer)
 
 
-def test_fds_when_path_is_made_has_flags_and_mode(plain_spawner, tmp_path):
+def test_fds_created_from_a_path_have_their_flags_and_mode(plain_spawner, tmp_path):
     path = tmp_path / "out"
     source = FdSource(1, path=os.fsencode(path), flags=os.O_WRONLY | os.O_CREAT, mode=0o640)
     with SpawnedChild(plain_spawner, make_plan("/bin/echo", "hello", fds=(NULL, source))) as run:
@@ -147,7 +147,7 @@ int main(void)
 
 @pytest.mark.usefixtures("root")
 @pytest.mark.parametrize("dies", [False, True])
-def test_identity_is_changed_for_good_and_pdeathsig_set_after_it(spawner, compiled, dies):
+def test_identity_is_changed_permanently_before_pdeathsig_is_set(spawner, compiled, dies):
     reader, writer = os.pipe()
     plan = make_plan(
         compiled("identity", IDENTITY),
@@ -177,7 +177,7 @@ def test_identity_when_groups_are_empty_clears_them(plain_spawner, still):
     assert int(status["CapEff"], 16) == int(status["CapPrm"], 16) == 0
 
 
-def test_environment_directory_umask_and_limits_are_the_plans(spawner, tmp_path):
+def test_environment_directory_umask_and_limits_follow_the_plan(spawner, tmp_path):
     reader, writer = os.pipe()
     plan = make_plan(
         "/bin/sh",
@@ -265,7 +265,7 @@ def test_caps_leave_the_parent_death_signal(spawner, compiled):
 
 
 @pytest.mark.parametrize("uid", [None, 65534])
-def test_nice_oom_score_and_no_new_privs_are_the_plans(spawner, still, uid):
+def test_nice_oom_score_and_no_new_privs_follow_the_plan(spawner, still, uid):
     if os.geteuid() != 0 and uid is not None:
         pytest.skip("needs: root")
     plan = make_plan(
@@ -282,7 +282,7 @@ def test_nice_oom_score_and_no_new_privs_are_the_plans(spawner, still, uid):
     assert "nice 7" not in Path("/proc/self/autogroup").read_text()
 
 
-def test_nice_when_many_start_at_once_is_each_ones(plain_spawner, still):
+def test_concurrent_spawns_each_get_their_nice_value(plain_spawner, still):
     # A user may set the nice value of an autogroup once in 0.1 s only.
     def act():
         spawner = spawn.Spawner()
@@ -294,7 +294,7 @@ def test_nice_when_many_start_at_once_is_each_ones(plain_spawner, still):
     assert in_child(act, uid=NOBODY if os.geteuid() == 0 else None) == [ExecOk()] * 4
 
 
-def test_session_is_the_daemons_own(spawner, still):
+def test_daemon_leads_a_new_session(spawner, still):
     with SpawnedChild(spawner, make_plan(still)) as run:
         assert run.outcome() == ExecOk()
         assert os.getsid(run.child.pid) == os.getpgid(run.child.pid) == run.child.pid
@@ -334,7 +334,7 @@ def test_new_pid_namespace_without_init_makes_the_daemon_pid_1(spawner):
 
 @pytest.mark.parametrize("way", [spawn.AUTO, spawn.CLONE3, spawn.CLONE])
 @pytest.mark.parametrize("self_write", [False, True])
-def test_cgroup_is_entered_on_every_way(cgroup, still, way, self_write):
+def test_cgroup_is_entered_by_every_spawn_method(cgroup, still, way, self_write):
     leaf = cgroup / "web.1"
     leaf.mkdir()
     directory = os.open(leaf, os.O_RDONLY | os.O_DIRECTORY)
@@ -412,7 +412,7 @@ def test_probe_detects_clone_into_cgroup(cgroup, still):
     os.close(directory)
 
 
-def test_error_pipe_has_hung_up_only_once_all_is_known(plain_spawner, tmp_path):
+def test_error_pipe_closes_only_after_the_result_is_known(plain_spawner, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     plan = make_plan("/bin/true", fds=(FdSource(0, path=os.fsencode(fifo)),))

@@ -369,7 +369,7 @@ def test_steps_each_have_a_case():
     ("fail", "expected"), CASES, ids=[case.__name__.removeprefix("fail_") for case, _ in CASES]
 )
 @pytest.mark.usefixtures("root")
-def test_step_when_it_fails_says_step_errno_and_index(spawner, helper, tmp_path, fail, expected):
+def test_failed_step_reports_step_errno_and_index(spawner, helper, tmp_path, fail, expected):
     more = (helper,) if fail is fail_setsid else ()
     assert fail(spawner, tmp_path, *more) == expected
 
@@ -379,7 +379,7 @@ def test_step_name_when_out_of_range_is_unknown():
         assert native.ffi.string(native.lib.lowsuper_step_name(step)) == b"unknown"
 
 
-def test_spawn_when_step_fails_child_ends_with_127(spawner):
+def test_child_exits_with_127_when_a_step_fails(spawner):
     with SpawnedChild(spawner, make_plan("/missing")) as run:
         assert run.wait() == 127 << 8
         assert run.outcome() == StepFailed("execve", ENOENT, 0)

@@ -99,7 +99,7 @@ def let_everybody_in(*paths):
 
 @needs_root
 @pytest.mark.usefixtures("own_mounts")
-def test_master_that_is_no_root_any_more(masters):
+def test_unprivileged_master_can_reexec(masters):
     """Daemons started after the re-exec still run as the unprivileged user."""
     command = "sh -c 'echo I am $USER; exec sleep 1000'"
     text = f"uid = nobody\ngid = nogroup\n[daemon:web]\ncommand = {command}\n"
@@ -257,7 +257,7 @@ def test_shutdown_takes_precedence_over_reexec(masters, program):
     masters.wait_orphans()
 
 
-def test_clients_and_connections_wait_on(masters):
+def test_clients_and_connections_survive_reexec(masters):
     text = """
 [daemon:web]
 command = sleep 1000

@@ -33,7 +33,7 @@ def look(legion, number):
 
 
 @pytest.mark.parametrize("kind", [{}, {"smart": True, "words": "end=TERM background"}])
-def test_no_node_notices(legion, kind):
+def test_other_nodes_do_not_notice_a_reexec(legion, kind):
     """A re-exec of the lord or a follower goes unnoticed, even after a full lease period."""
     legion.masters.allow_survivors()
     for number in (1, 2, 3):
@@ -81,7 +81,7 @@ def test_etcd_lord_keeps_leadership(legion):
             server.kill()
 
 
-def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lord(
+def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(
     legion, monkeypatch
 ):
     monkeypatch.setattr(Master, "program", ("./installed",))
@@ -106,7 +106,7 @@ def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lo
 
 
 @pytest.mark.parametrize("more", ["", "kill-domain = shim"])
-def test_master_that_hangs_as_another_program_is_no_lord_for_ever(legion, more):
+def test_master_that_hangs_during_reexec_loses_leadership(legion, more):
     """This holds whether the guard or the daemon's shim enforces the deadline."""
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, words="", more=more)
@@ -148,7 +148,7 @@ def test_smart_legion_daemon_without_cgroup_prevents_reexec(legion):
     assert node.stop() == 0
 
 
-def test_master_that_has_no_legion_any_more(legion):
+def test_reexec_after_the_legion_was_removed(legion):
     node = legion.start(1, quorum=1)
     wanted, agent = legion.journal.wait(1), legion.agent_of(1)
     path = legion.masters.directory / "node1.ini"

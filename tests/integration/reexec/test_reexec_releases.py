@@ -31,7 +31,7 @@ stats = {T}/stats.socket
 
 
 @pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
-def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factory, commit):
+def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, tmp_path_factory, commit):
     masters.allow_survivors()
     source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
     release = install_release(source, tmp_path / "old")

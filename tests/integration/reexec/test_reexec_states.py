@@ -147,7 +147,7 @@ start = manual
 
 
 @from_each_release
-def test_unavailable_addresses_are_no_obstacle(start, masters):
+def test_unavailable_addresses_do_not_prevent_reexec(start, masters):
     with start(STEADY) as client, socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         masters.write(f"metrics = {address}\nmaster-fifo = {{T}}/none/fifo\n{STEADY}")
@@ -212,7 +212,7 @@ def test_start_command_keeps_waiting(start, masters, tmp_path):
         started.result()
 
 
-def test_clients_learn_of_an_exit_between_the_programs(start, masters, tmp_path):
+def test_clients_learn_of_an_exit_during_reexec(start, masters, tmp_path):
     text = """
 [daemon:smart]
 command = sh -c 'sleep 1000 & exec sleep 1000'
@@ -268,7 +268,7 @@ def test_error_after_the_dry_run_affects_one_part(start, tmp_path):
         client.wait("ready", "steady", past={"steady": 1})
 
 
-def test_noise_is_no_reason_to_refuse(start, tmp_path):
+def test_extra_output_does_not_prevent_reexec(start, tmp_path):
     with start("logto = {T}/log\n" + STEADY) as client:
         noise = "import atexit, os\nos.write(2, b'x' * 200_000)\natexit.register(print, 'bye')\n"
         install(tmp_path, noise + BEGIN + RUN)

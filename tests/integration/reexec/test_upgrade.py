@@ -124,7 +124,7 @@ def use_everything(masters, master: Master) -> None:
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_installing_leaves_running_masters_whole(
+def test_installation_does_not_break_running_masters(
     masters, tmp_path, tmp_path_factory, own_system, commit
 ):
     masters.allow_survivors()
@@ -165,7 +165,7 @@ def test_installing_leaves_running_masters_whole(
     assert ask(tmp_path, "--version").startswith("lowsuper ")
 
 
-def test_other_modules_in_its_place_leave_a_master_whole(masters, tmp_path, monkeypatch):
+def test_replaced_modules_do_not_break_a_running_master(masters, tmp_path, monkeypatch):
     """As with pip, the old modules are replaced by different ones with the same names."""
     monkeypatch.setattr(sys.modules[__name__], "COMMAND", Path(sys.executable).parent / "lowsuper")
     masters.allow_survivors()

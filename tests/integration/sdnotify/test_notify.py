@@ -90,7 +90,7 @@ def test_child_may_notify_in_a_pid_namespace_without_init(open_masters, puppet, 
     expect_ready(master)
 
 
-def test_child_that_has_ended_is_known_by_its_cgroup(open_masters, puppet):
+def test_exited_child_is_identified_by_its_cgroup(open_masters, puppet):
     need(has_cgroups() and LINUX >= (6, 15), "cgroup v2 and Linux 6.15")
     master = begin(open_masters, puppet, "ready=notify,notify_access=all")
     master.signal(signal.SIGSTOP)
@@ -100,7 +100,7 @@ def test_child_that_has_ended_is_known_by_its_cgroup(open_masters, puppet):
     expect_ready(master)
 
 
-def test_child_that_has_ended_is_nobodys_without_one(open_masters, puppet):
+def test_exited_child_without_a_cgroup_is_rejected(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,notify_access=all", rung="shim")
     master.signal(signal.SIGSTOP)
     puppet.tell("hasty READY=1")
@@ -110,7 +110,7 @@ def test_child_that_has_ended_is_nobodys_without_one(open_masters, puppet):
     expect_unready(master)
 
 
-def test_other_main_process_is_trusted_if_it_is_the_daemons(open_masters, puppet):
+def test_new_main_process_is_trusted_if_it_belongs_to_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
     puppet.tell("notify MAINPID=1")
     master.wait_line("puppet: ignored MAINPID=1:")
@@ -120,7 +120,7 @@ def test_other_main_process_is_trusted_if_it_is_the_daemons(open_masters, puppet
     assert master.has_line(r"puppet: reported pid \d+ as its main process$")
 
 
-def test_other_main_process_in_a_pid_namespace_has_its_number_there(open_masters, puppet):
+def test_new_main_pid_is_relative_to_the_pid_namespace(open_masters, puppet):
     if os.geteuid():
         pytest.skip("needs: root")
     master = begin(open_masters, puppet, "ready=notify", rung="pidns")
@@ -264,7 +264,7 @@ def test_master_receives_notifications_after_dropping_privileges(open_masters, p
     assert master.stop() == 0
 
 
-def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, puppet):
+def test_daemon_can_extend_its_start_timeout_but_not_its_stop_timeout(open_masters, puppet):
     puppet.tell("notify EXTEND_TIMEOUT_USEC=3000000")  # the first thing that it does
     keys = "ready=notify,start_timeout=2s,stop_timeout=300ms,stopsignal=CONT"
     master = begin(open_masters, puppet, keys)
@@ -278,7 +278,7 @@ def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, pup
 
 
 @pytest.mark.timing  # the daemon must start within the watchdog timeout
-def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, puppet):
+def test_watchdog_expires_only_without_pings(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1500ms,stopsignal=TERM")
     for _ in range(8):
         puppet.do(master, "notify", "WATCHDOG=1")
@@ -324,7 +324,7 @@ def test_watchdog_pid_is_relative_to_the_pid_namespace(open_masters, puppet):
     assert number == status_of(master.pid_of("puppet"))["NSpid"].split()[-1]
 
 
-def test_any_process_feeds_where_all_may_notify(open_masters, puppet):
+def test_any_process_can_ping_the_watchdog_with_notify_access_all(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h,notify_access=all")
     assert puppet.do(master, "variable", "WATCHDOG_PID") == "-"
 
@@ -332,7 +332,7 @@ def test_any_process_feeds_where_all_may_notify(open_masters, puppet):
 # Hostile senders.
 
 
-def test_nonsense_changes_nothing(open_masters, puppet):
+def test_invalid_notifications_are_ignored(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
     before = len(read_idle_fds(master.pid))
     for text in (

@@ -125,7 +125,7 @@ def test_watchdog_meant_for_another_process_is_not_fed(masters):
         manager.close()
 
 
-def test_master_in_the_background_names_itself(masters, manager):
+def test_background_master_reports_its_main_pid(masters, manager):
     log, pidfile = masters.directory / "log", masters.directory / "pid"
     text = f"daemonize = {log}\npidfile = {pidfile}\nattach-daemon = sleep 1000\n"
     master = masters.begin(text, env=manager.env)
@@ -137,7 +137,7 @@ def test_master_in_the_background_names_itself(masters, manager):
 
 
 @needs_root
-def test_jailer_sends_the_notifications(masters, manager):
+def test_outer_process_of_a_jail_sends_the_notifications(masters, manager):
     root = masters.directory / "root"
     root.mkdir()
     text = f"namespace = {root}:jailed\nnamespace-keep-mount = /usr\nnamespace-keep-mount = /lib\n"
@@ -190,7 +190,7 @@ def front(masters, manager):
     return begin
 
 
-def test_process_in_front_speaks_for_its_master(manager, front):
+def test_front_process_relays_the_notifications_of_its_master(manager, front):
     """A service manager that trusts only its child (NotifyAccess=main) accepts the message."""
     one = front("sh", "-c", "echo up; env; exec sleep 1000")
     fields = manager.get("READY")
@@ -204,7 +204,7 @@ def test_process_in_front_speaks_for_its_master(manager, front):
     assert manager.is_empty()
 
 
-def test_signs_of_life_are_those_of_the_master(manager, front):
+def test_watchdog_pings_come_from_the_master(manager, front):
     one = front("sleep", "1000", WATCHDOG_USEC="100000")
     for _ in range(3):
         manager.get("WATCHDOG")

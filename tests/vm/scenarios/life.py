@@ -35,7 +35,7 @@ def kill(pid):
 
 
 def fault(pid):
-    """Let an exception come out of nowhere: see FAULTY in test_life.py."""
+    """Let an exception come out of nowhere: see FAULTY in test_master_survives_random_faults.py."""
     os.kill(pid, signal.SIGVTALRM)
 
 
