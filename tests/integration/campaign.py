@@ -49,7 +49,7 @@ LINES = {
 }
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     print(text, flush=True)  # noqa: T201
 
 
@@ -90,7 +90,7 @@ def run_in_subprocess(what: str, kind: str, seed: int) -> dict[str, object] | No
     )
     if done.returncode == 0:
         return json.loads(done.stdout.splitlines()[-1])
-    say(f"{what}, {kind}, seed {seed} has failed:\n{done.stdout}")
+    print_line(f"{what}, {kind}, seed {seed} has failed:\n{done.stdout}")
     return None
 
 
@@ -108,24 +108,24 @@ def show(what: str, kind: str, results: list[dict]) -> None:
     if what == "simulation":
         daemons, overlaps = (sum(each[key] for each in results) for key in ("daemons", "overlaps"))
         count = 50 * len(results)
-        say(f"{what}: {count} schedules, {daemons} daemons, {overlaps} with two at once")
+        print_line(f"{what}: {count} schedules, {daemons} daemons, {overlaps} with two at once")
         share, seconds = (max(each[key] for each in results) for key in ("nobody", "seconds"))
-        say(f"  longest downtime after the faults stopped: {seconds:.1f} s,")
-        say(f"  at most {100 * share:.0f} % of the allowed downtime")
+        print_line(f"  longest downtime after the faults stopped: {seconds:.1f} s,")
+        print_line(f"  at most {100 * share:.0f} % of the allowed downtime")
         return
     clashes = sum(bool(each["clashes"]) for each in results)
-    say(f"{what}, {kind}: {len(results)} schedules, {clashes} with two daemons at once")
+    print_line(f"{what}, {kind}: {len(results)} schedules, {clashes} with two daemons at once")
     if what == "faults":
         sums = [sum(each[key] for each in results) for key in ("faults", "daemons")]
-        say(f"  {sums[0]} faults, {sums[1]} daemons")
+        print_line(f"  {sums[0]} faults, {sums[1]} daemons")
         if kind == "lowsuper":
             again = format_percentiles([each["recovered"] for each in results])
-            say(f"{'':20}{HEAD}\n{'  best node again':20}{again}")
+            print_line(f"{'':20}{HEAD}\n{'  best node again':20}{again}")
     else:
         title = "downtime, s" if what == "outages" else "fault on the lord"
-        say(f"  {title:18}{HEAD}")
+        print_line(f"  {title:18}{HEAD}")
         for fault in LINES[what]:
-            say(f"  {fault:18}{format_percentiles([each[fault] for each in results])}")
+            print_line(f"  {fault:18}{format_percentiles([each[fault] for each in results])}")
 
 
 def on_sigterm(*_: object) -> None:
@@ -140,7 +140,7 @@ def main() -> int:
         # Clean up nodes and networks when the campaign is terminated.
         signal.signal(signal.SIGTERM, on_sigterm)
         prctl.set_pdeathsig(signal.SIGTERM)
-        say(json.dumps(run_schedule(what, kind, int(seed))))
+        print_line(json.dumps(run_schedule(what, kind, int(seed))))
         return 0
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("what", nargs="*", choices=[*COUNTS, []])

@@ -20,7 +20,7 @@ NOBODY = 65534
 
 
 @pytest.fixture(scope="session", autouse=True)
-def nothing_is_left(tmp_path_factory):
+def check_leftovers(tmp_path_factory):
     """Check that the test session leaks no host resources."""
     before = Snapshot(tmp_path_factory.getbasetemp())
     yield

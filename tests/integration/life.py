@@ -101,7 +101,7 @@ def build(directory: Path) -> str:
     return str(path)
 
 
-class Life:
+class FaultRun:
     """One life. `play` raises AssertionError when the judge finds something."""
 
     def __init__(self, masters: Masters, bystanders: Bystanders, program: str, seed: int):
@@ -118,7 +118,7 @@ class Life:
         self.begun = time.monotonic()
         self.has_filled = False
         self.has_lost_count = False
-        self.rests: list[tuple[float, str]] = []  # how long each took to come, and what last
+        self.is_idle: list[tuple[float, str]] = []  # how long each took to come, and what last
         self.write()
         self.start()
         self.master.wait_ready()
@@ -215,7 +215,7 @@ class Life:
         self.clients.append(threading.Thread(target=run, daemon=True))
         self.clients[-1].start()
 
-    def steer(self) -> None:
+    def send_random_request(self) -> None:
         verbs = ("start", "stop", "restart", "restart", "try-restart")
         self.ask(self.dice.choice(verbs), *self.pick())
 
@@ -241,7 +241,7 @@ class Life:
         self.master.kill()
         self.start()
 
-    def end_master(self) -> None:
+    def shut_down(self) -> None:
         if self.has_master():
             self.master.signal(signal.SIGTERM)
             self.master.signal(signal.SIGCONT)
@@ -271,14 +271,14 @@ class Life:
     def remove_socket(self) -> None:
         Path(socket_of(self.masters)).unlink(missing_ok=True)
 
-    def crowd(self) -> None:
+    def send_partial_requests(self) -> None:
         """Have many clients come, say half of something, and go."""
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             for _ in range(30):
                 client = stack.enter_context(Client(socket_of(self.masters)))
                 client.send(b'{"do":"status"}\n{"do":"restart","names":["*')
 
-    def lie(self) -> None:
+    def corrupt_pidfile(self) -> None:
         """Remove a pidfile, or let it say something else."""
         name = self.dice.choice(list(SMART))
         path = self.place / "pids" / f"{name}.pid"
@@ -320,7 +320,7 @@ class Life:
 
     # The judge.
 
-    def calm(self) -> None:
+    def stop_faults(self) -> None:
         """End all trouble, and have everything run that is configured."""
         for disk in DISKS:
             (self.place / disk / ".full").unlink(missing_ok=True)
@@ -338,9 +338,9 @@ class Life:
             self.start()  # it may refuse to begin without a place for its socket
         self.has_filled = False
 
-    def judge(self) -> None:
+    def verify(self) -> None:
         """Wait until all is as it must be."""
-        self.calm()
+        self.stop_faults()
         begun, asks = time.monotonic(), 0.0
         wrong = last = "nobody has looked"
         while wrong:
@@ -352,7 +352,7 @@ class Life:
             wrong = self.find_wrong()
             last = wrong or last
             assert not wrong or time.monotonic() < begun + 2 * DEADLINE, wrong
-        self.rests.append((time.monotonic() - begun, last))
+        self.is_idle.append((time.monotonic() - begun, last))
         clashes = [name for name in ALL if "clash" in self.read(self.place / name)]
         assert not clashes, f"ran beside themselves: {clashes}"
 
@@ -386,7 +386,7 @@ class Life:
         left = processes.keys() - wanted - {*SMART}
         return f"{left} are not configured and run" if left else ""
 
-    def judge_log(self, name: str) -> None:
+    def verify_log(self, name: str) -> None:
         """See that no line is missing that the log does not say is missing."""
         path = self.place / "logs" / f"{name}.log"
         files = sorted(path.parent.glob(f"{path.name}.*"), key=lambda file: -int(file.suffix[1:]))
@@ -408,10 +408,11 @@ class Life:
 
     def play(self, rounds: int) -> None:
         choices = {
-            self.kill: 6, self.kill_all: 1, self.stop: 2, self.steer: 6, self.configure: 3,
-            self.load: 2, self.hang_up: 1, self.kill_master: 2, self.end_master: 1,
-            self.stop_master: 1, self.kill_helper: 3, self.stop_helper: 1, self.lie: 3,
-            self.fill: 2, self.remove_socket: 1, self.crowd: 1, self.pause: 12,
+            self.kill: 6, self.kill_all: 1, self.stop: 2, self.send_random_request: 6,
+            self.configure: 3,
+            self.load: 2, self.hang_up: 1, self.kill_master: 2, self.shut_down: 1,
+            self.stop_master: 1, self.kill_helper: 3, self.stop_helper: 1, self.corrupt_pidfile: 3,
+            self.fill: 2, self.remove_socket: 1, self.send_partial_requests: 1, self.pause: 12,
         }  # fmt: skip
         for number in range(rounds):
             self.note("round", number)
@@ -420,7 +421,7 @@ class Life:
                 if act != self.pause:
                     self.note(act.__name__)
                 act()
-            self.judge()
+            self.verify()
         self.end()
 
     def end(self) -> None:
@@ -436,7 +437,7 @@ class Life:
             assert time.monotonic() < end, "the log process stays"
             self.wait(0.02)
         for name in LOGGED:
-            self.judge_log(name)
+            self.verify_log(name)
         for master in self.all:
             assert not master.has_line("Traceback"), master.text[-4000:]
         left = [file.name for file in (self.place / ".run").iterdir()]
@@ -471,10 +472,10 @@ def live(place: Path, program: str, seed: int, rounds: int = ROUNDS) -> tuple[fl
     try:
         with small_disks(place):
             try:
-                daemon_run = Life(masters, bystanders, program, seed)
+                daemon_run = FaultRun(masters, bystanders, program, seed)
                 try:
                     daemon_run.play(rounds)
-                    return max(daemon_run.rests)
+                    return max(daemon_run.is_idle)
                 except BaseException as error:
                     text = "\n".join(master.text[-4000:] for master in daemon_run.all[-3:])
                     error.add_note("\n".join((f"SEED={seed}", *daemon_run.story[-80:], text)))

@@ -206,9 +206,9 @@ C_PARSERS = {
 
 
 @pytest.fixture(scope="session")
-def parsers_program(give_program, needs_compiler) -> Path:
+def parsers_program(public_program, needs_compiler) -> Path:
     """The parsers in C, with sanitizers."""
-    return give_program("sanitized", "parsers", build_parsers)
+    return public_program("sanitized", "parsers", build_parsers)
 
 
 def build_parsers(path: Path) -> None:

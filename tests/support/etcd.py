@@ -350,7 +350,7 @@ class Contender:
     def signal(self, number: int) -> None:
         signal.pidfd_send_signal(self.pidfd, number)
 
-    def say(self, text: str) -> None:
+    def send(self, text: str) -> None:
         self.process.stdin.write(f"{text}\n".encode())
         self.process.stdin.flush()
 
@@ -525,10 +525,10 @@ class MinimalMaster:
             if self.pidfd in fds:
                 self.reap()
             if 0 in fds:
-                self.hear_command()
-        self.tell({"kind": "Over"})
+                self.read_command()
+        self.report({"kind": "Over"})
 
-    def tell(self, line: dict) -> None:
+    def report(self, line: dict) -> None:
         os.write(1, (json.dumps(line) + "\n").encode())
 
     def take(self, message) -> None:
@@ -541,7 +541,7 @@ class MinimalMaster:
             elif field == "node":
                 value = value.name
             line[field] = value
-        self.tell(line)
+        self.report(line)
         if line["kind"] == "Lease":
             self.renew(message)
         elif line["kind"] == "Resign":
@@ -564,7 +564,7 @@ class MinimalMaster:
             self.pidfd = os.pidfd_open(self.daemon.pid)
             self.poll.register(self.pidfd, select.POLLIN)
         self.order(f"until {self.until}")
-        self.say_busy()
+        self.report_busy()
 
     def lapse(self) -> None:
         if self.is_lord and now_boot() >= self.until - self.timeout:
@@ -573,7 +573,7 @@ class MinimalMaster:
     def lose(self) -> None:
         self.is_lord = False
         self.order("stop")
-        self.say_busy()
+        self.report_busy()
 
     def order(self, text: str) -> None:
         if self.daemon is not None:
@@ -588,13 +588,13 @@ class MinimalMaster:
         self.daemon.stdin.close()
         self.daemon.wait()
         self.daemon = None
-        self.say_busy()
+        self.report_busy()
 
-    def say_busy(self) -> None:
+    def report_busy(self) -> None:
         # Deferred because the engine is in the middle of a step.
         self.commands.append("busy")
 
-    def hear_command(self) -> None:
+    def read_command(self) -> None:
         data = os.read(0, 4096)
         if not data:
             os._exit(1)

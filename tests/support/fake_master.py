@@ -93,18 +93,18 @@ class FakeMaster:
         self.daemons |= {each["name"]: each for each in daemons}
         return self
 
-    def asked(self, do: str) -> list[dict]:
+    def requests_of(self, do: str) -> list[dict]:
         """Return the received requests of one type, in order."""
         with self._lock:
             return [each for each in self.requests if each["do"] == do]
 
-    def wait_asked(self, do: str, count: int = 1) -> list[dict]:
+    def wait_request(self, do: str, count: int = 1) -> list[dict]:
         with self._lock:
             found = self._lock.wait_for(
                 lambda: len([each for each in self.requests if each["do"] == do]) >= count, 20
             )
         assert found, f"no {do} request was received"
-        return self.asked(do)
+        return self.requests_of(do)
 
     def close(self) -> None:
         """Stop the server. Safe to call more than once."""

@@ -83,24 +83,24 @@ class RoleRun(SpawnedChild):
         os.close(self.child.channel_fd)
         self.child.channel_fd = -1
 
-    def expect_answer(self) -> None:
+    def expect_response(self) -> None:
         """Wait until the helper has drained its channel and the daemon has responded."""
         assert spawn.send_signal(self.child.channel_fd, int(signal.SIGUSR1))
         self.expect(b"u")
-        self.expect_rest()
+        self.expect_idle()
 
-    def expect_rest(self) -> None:
+    def expect_idle(self) -> None:
         """Wait until the helper has handled all pending signals and is idle.
 
         The helper also reads its channel while handling a signal. A response therefore does not
         prove that it is idle, and using the channel then would affect how that signal is handled.
         """
         deadline = time.monotonic() + DEADLINE_MS / 1000
-        while not self.rests():
+        while not self.is_idle():
             assert time.monotonic() < deadline, "the helper did not become idle"
             assert not poll_fd(self.child.pidfd, timeout_ms=1), "the helper exited"
 
-    def rests(self) -> bool:
+    def is_idle(self) -> bool:
         text = Path(f"/proc/{self.child.pid}/status").read_text()
         fields = dict(line.split(":\t", 1) for line in text.splitlines())
         # Check pending signals before the state: a new signal wakes the helper.

@@ -49,10 +49,10 @@ class Master:
         credentials = self._door.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
         self.pidfd = os.pidfd_open(struct.unpack("3i", credentials)[0])
 
-    def tell(self, op, value=0, extra=0, *fds):
+    def send(self, op, value=0, extra=0, *fds):
         socket.send_fds(self.channel, [MESSAGE.pack(op, value, extra)], fds)
 
-    def hear(self, op):
+    def receive(self, op):
         """Return `value` and `extra` of the next message, which must have type `op`."""
         got, value, extra = MESSAGE.unpack(self.channel.recv(64))
         assert got == op, (got, value, extra)

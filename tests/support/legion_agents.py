@@ -73,7 +73,7 @@ class Agent:
         buffer: int = 0,
         program: tuple[str, ...] = PROGRAM,
     ):
-        self.said: list[Record] = []
+        self.received: list[Record] = []
         self.times: list[int] = []  # CLOCK_BOOTTIME of each message
         self._seen = 0
         self.is_closed = False
@@ -123,23 +123,23 @@ class Agent:
                 self.is_closed = True
                 return
             message = messages.decode(data, messages.FROM_AGENT)
-            self.said.append(message)
+            self.received.append(message)
             self.times.append(now())
             if self.answers and isinstance(message, messages.Lease):
-                self.say(messages.BusyReport(message.legion, True, message.until))
+                self.send(messages.BusyReport(message.legion, True, message.until))
             elif self.answers and isinstance(message, messages.Resign):
-                self.say(
+                self.send(
                     messages.BusyReport(message.legion, False, self.last(messages.Lease).until)
                 )
 
-    def say(self, message: Record) -> None:
+    def send(self, message: Record) -> None:
         self.channel.send(messages.encode(message))
 
     def of(self, kind: type, **fields: object) -> list[Record]:
         """Return the received messages of a type that have the given field values."""
         return [
             each
-            for each in self.said
+            for each in self.received
             if isinstance(each, kind)
             and all(getattr(each, name) == value for name, value in fields.items())
         ]
@@ -147,7 +147,7 @@ class Agent:
     def last(self, kind: type) -> Record:
         return self.of(kind)[-1]
 
-    def told(self) -> list[str]:
+    def log_lines(self) -> list[str]:
         return [each.text for each in self.of(messages.LogMessage)]
 
     def occurred(self) -> list[str]:
@@ -160,7 +160,9 @@ class Agent:
     @property
     def leads(self) -> bool:
         """Whether the agent holds an unexpired lease and has not resigned."""
-        titles = [each for each in self.said if isinstance(each, messages.Lease | messages.Resign)]
+        titles = [
+            each for each in self.received if isinstance(each, messages.Lease | messages.Resign)
+        ]
         return bool(titles) and isinstance(titles[-1], messages.Lease) and titles[-1].until > now()
 
     def status(self, name: str) -> str:
@@ -205,13 +207,13 @@ class Agents:
         deadline = time.monotonic() + timeout
         while not condition():
             left = deadline - time.monotonic()
-            assert left > 0, "\n".join(repr((each.pid, each.said[-6:])) for each in self.all)
+            assert left > 0, "\n".join(repr((each.pid, each.received[-6:])) for each in self.all)
             live = [each for each in self.all if not each.is_closed]
             ready, _, _ = select.select(live, [], [], min(left, 0.05))
             for each in ready:
                 each.read()
 
-    def hear(self, seconds: float) -> None:
+    def read_for(self, seconds: float) -> None:
         """Read messages for a fixed time, to check that an event does not occur."""
         deadline = time.monotonic() + seconds
         self.wait(lambda: time.monotonic() >= deadline)

@@ -54,7 +54,7 @@ class Schedule:
     unicast: bool
     smart: bool
     words: str  # daemon arguments
-    rung: str  # kill domain type
+    domain_type: str  # kill domain type
     delay: tuple[float, float]
     loss: float
     twice: float
@@ -84,7 +84,7 @@ def generate_schedule(seed: int) -> Schedule:
         unicast=rng.random() < 0.3,
         smart=rng.random() < 0.5,
         words=rng.choice(["end=TERM", "end=TERM", ""]),
-        rung=rng.choice(["cgroup", "cgroup", "shim"]),
+        domain_type=rng.choice(["cgroup", "cgroup", "shim"]),
         delay=rng.choice([(0.0, 0.0), (0.001, 0.02), (0.05, 0.3)]),
         loss=rng.choice([0.0, 0.02, 0.2]),
         twice=rng.choice([0.0, 0.1]),
@@ -167,7 +167,7 @@ class FaultRunner:
         wire.delay, wire.loss, wire.twice = schedule.delay, schedule.loss, schedule.twice
         self._start_time = time.monotonic()
         for fault in schedule.faults:
-            self.at(fault.at, lambda fault=fault: self.strike(fault))
+            self.at(fault.at, lambda fault=fault: self.inject(fault))
         while self._pending:
             at, _, act = heapq.heappop(self._pending)
             self.legion.pass_time(self._start_time + at - time.monotonic())
@@ -196,7 +196,7 @@ class FaultRunner:
     def note(self, text: str) -> None:
         self.story.append(f"{time.monotonic() - self._start_time:7.2f} {text}")
 
-    def tell(self) -> str:
+    def describe_failure(self) -> str:
         """Return a failure report with the timeline and all logs."""
         lines = [repr(self.schedule), *self.story, str(self.legion.journal.lines)]
         for number, node in self.legion.nodes.items():
@@ -221,7 +221,7 @@ class FaultRunner:
             smart=schedule.smart and not self.uwsgi,
             # uWSGI is known not to kill a daemon that ignores its stop signal.
             words="end=TERM" if self.uwsgi else schedule.words,
-            more="" if self.uwsgi else f"kill-domain = {schedule.rung}",
+            more="" if self.uwsgi else f"kill-domain = {schedule.domain_type}",
         )
 
     def is_up(self, number: int) -> bool:
@@ -249,7 +249,7 @@ class FaultRunner:
 
     # Faults.
 
-    def strike(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
         number = fault.node or self.find_lord() or 1
         node = self.legion.nodes[number]
         self.note(f"{fault.kind}, node {number}, for {fault.lasts:.2f} s")
@@ -269,7 +269,7 @@ class FaultRunner:
             case "stop master" if self.is_up(number):
                 end = self.stop(node.pid)
             case "stop agent" | "kill agent" if self.is_up(number):
-                end = self.strike_agent(number, fault.kind)
+                end = self.inject_into_agent(number, fault.kind)
             case "isolate" | "mute" | "deafen":
                 others = [other for other in self.places if other != number]
                 cuts = [(number, other) for other in others if fault.kind != "deafen"]
@@ -293,7 +293,7 @@ class FaultRunner:
             with contextlib.suppress(ProcessLookupError):
                 send(pid, signal.SIGCONT)
 
-    def strike_agent(self, number: int, kind: str) -> Callable[[], None] | None:
+    def inject_into_agent(self, number: int, kind: str) -> Callable[[], None] | None:
         """Suspend or kill a node's agent. uWSGI has no agent, so suspend its master."""
         if self.uwsgi:
             return self.stop(self.legion.nodes[number].pid)
@@ -362,7 +362,7 @@ class FaultRunner:
             if time.monotonic() >= (limit if lord else soon):
                 waited = (read_pressure() - pressure) / (time.monotonic() - begun)
                 self.note(f"CPU pressure during recovery: {100 * waited:.0f} %")
-                raise AssertionError(f"legion did not recover:\n{self.tell()}")
+                raise AssertionError(f"legion did not recover:\n{self.describe_failure()}")
             self.legion.pass_time(0.1)
         elapsed = time.monotonic() - begun
         self.legion.journal.check()
@@ -396,7 +396,7 @@ def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object
         try:
             elapsed = runner.play()
         except AssertionError as error:
-            raise AssertionError(f"seed {seed}: {error}\n{runner.tell()}") from None
+            raise AssertionError(f"seed {seed}: {error}\n{runner.describe_failure()}") from None
         finally:
             runner.resume_agents()
             for server in runner.servers.values():

@@ -51,11 +51,11 @@ class Machine(Master):
         )
         theirs.close()
 
-    def say(self, op: int, value: int = 0, extra: int = 0) -> None:
+    def send(self, op: int, value: int = 0, extra: int = 0) -> None:
         """Send a message to the master as lowsuper-init."""
         self.channel.send(MESSAGE.pack(op, value, extra))
 
-    def hear(self, op: int, timeout: float = DEADLINE) -> tuple[int, int]:
+    def receive(self, op: int, timeout: float = DEADLINE) -> tuple[int, int]:
         """Return `value` and `extra` of the next `op` message, skipping other messages."""
         deadline = time.monotonic() + timeout
         while True:
@@ -74,7 +74,7 @@ class Machine(Master):
         """Shut down gracefully if still running, then release resources."""
         try:
             if self._process.poll() is None:
-                self.say(SHUTDOWN, POWEROFF, 10_000)
+                self.send(SHUTDOWN, POWEROFF, 10_000)
                 self.wait()
         finally:
             self.close()

@@ -742,18 +742,18 @@ DOMAIN_TYPES = {"pidns": "ns_pid=true", "cgroup": "", "shim": ""}
 """The attach-daemon2 key that each kill domain type requires."""
 
 
-def domain_type_options(rung: str) -> str:
+def domain_type_options(domain_type: str) -> str:
     """Return the option that selects a kill domain type; skip the test if unavailable."""
-    if rung == "pidns":
+    if domain_type == "pidns":
         need(IS_ROOT, "root")
-    elif rung == "cgroup":
+    elif domain_type == "cgroup":
         need(has_cgroups(), "cgroup v2 that can be written")
-    return "" if rung == "pidns" else f"kill-domain = {rung}\n"
+    return "" if domain_type == "pidns" else f"kill-domain = {domain_type}\n"
 
 
-def daemon_line(rung: str, command: str, **keys: object) -> str:
+def daemon_line(domain_type: str, command: str, **keys: object) -> str:
     """Return an attach-daemon2 line for a daemon with this kill domain type."""
     words = [f"cmd={command}", *(f"{key}={value}" for key, value in keys.items())]
-    if DOMAIN_TYPES[rung]:
-        words.append(DOMAIN_TYPES[rung])
+    if DOMAIN_TYPES[domain_type]:
+        words.append(DOMAIN_TYPES[domain_type])
     return f"attach-daemon2 = {','.join(words)}\n"

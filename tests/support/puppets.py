@@ -25,13 +25,13 @@ class Puppet:
         keys = f",{keys}" if keys else ""
         return f"attach-daemon2 = name={self.name},cmd={command or self.command}{keys}\n"
 
-    def tell(self, *words):
+    def send(self, *words):
         """Send a command without waiting for its result."""
         os.write(self._fd, f"{' '.join(map(str, words))}\n".encode())
 
     def do(self, master, *words):
         """Send a command and return the result that the daemon prints."""
-        self.tell(*words)
+        self.send(*words)
         return master.wait_output(rf"^done {words[0]} (.*)$")[1]
 
     def close(self):

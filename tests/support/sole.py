@@ -19,7 +19,7 @@ options = {key: value for key, _, value in (word.partition("=") for word in word
 ends = {value for key, _, value in (word.partition("=") for word in words) if key == "end"}
 
 
-def say(*what):
+def record(*what):
     fd = os.open(journal, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     os.write(fd, f"{os.getpid()} {' '.join(map(str, what))}\n".encode())
     os.close(fd)
@@ -38,15 +38,15 @@ lock = os.open(f"{journal}.lock", os.O_RDWR | os.O_CREAT, 0o600)
 try:
     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 except BlockingIOError:
-    say("clash")
+    record("clash")
     os._exit(9)
-say("up")
+record("up")
 if "pidfile" in options:
     with open(options["pidfile"], "w") as file:
         file.write(f"{os.getpid()}\n")
 while True:
     info = signal.sigwaitinfo(signals)
     name = signal.Signals(info.si_signo).name[3:]
-    say(name, info.si_pid)
+    record(name, info.si_pid)
     if name in ends:
         os._exit(0)

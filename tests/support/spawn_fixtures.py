@@ -44,7 +44,7 @@ def needs_compiler() -> None:
 
 
 @pytest.fixture(scope="session")
-def give_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory):
+def public_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory):
     """Return a function that builds a world-executable program once per test run."""
 
     def give(kind: str, name: str, build: Callable[[Path], object]) -> Path:
@@ -60,7 +60,7 @@ def give_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory)
 
 
 @pytest.fixture(scope="session")
-def make_program(give_program, request: pytest.FixtureRequest):
+def make_program(public_program, request: pytest.FixtureRequest):
     """Return a function that provides a lowsuper C program in a `HELPERS` build variant."""
     from lowsuper.process import spawn
     from tests.support.spawning import build_program
@@ -73,7 +73,7 @@ def make_program(give_program, request: pytest.FixtureRequest):
         def build(path: Path) -> None:
             build_program(path, name, *HELPERS[kind])
 
-        return str(give_program(kind, name, build))
+        return str(public_program(kind, name, build))
 
     return make
 

@@ -65,7 +65,7 @@ class SpawnMaster:
         """Wait until daemon, child and grandchild run."""
         assert read_exactly(self.life, 3) == b"xxx"
 
-    def expect_end(self) -> None:
+    def expect_eof(self) -> None:
         """Wait for EOF on the pipe that the daemon and all its descendants hold."""
         assert read_all(self.life) == b""
 
@@ -74,7 +74,7 @@ class SpawnMaster:
         os.write(self._input_fd, b"y\n")
         assert read_exactly(self.life, 2) == b"y\n"
 
-    def stop_asking(self) -> None:
+    def close_input(self) -> None:
         """Close the echo daemon's input so that it exits."""
         os.close(self._input_fd)
         self._input_fd = -1

@@ -230,7 +230,7 @@ class Guest(Qemu):
         init: str = "/init",
         disk: Path | None = None,
         early: Mapping[str, Content] | None = None,
-        hears: bool = True,
+        reads_console: bool = True,
         memory: int = 320,
         cpus: int = 1,
         options: Iterable[str] = (),
@@ -250,7 +250,7 @@ class Guest(Qemu):
             init: The PID 1 program. A custom init must do all setup itself.
             disk: Root disk image, created if missing.
             early: If given, generate an early-boot plan and then overwrite these files.
-            hears: Whether console output is read. If not, the console blocks after 64 kB.
+            reads_console: If false, the console blocks after 64 kB of output.
             memory: RAM in MB; the unpacked root uses about 90.
             cpus: Number of CPUs.
             options: Additional QEMU arguments.
@@ -288,7 +288,9 @@ class Guest(Qemu):
                 *options,
             ]
             fds = (theirs.fileno(), *pass_fds)
-            super().__init__(directory, words, pass_fds=fds, hears=hears, deadline=deadline)
+            super().__init__(
+                directory, words, pass_fds=fds, reads_console=reads_console, deadline=deadline
+            )
         self._channel.setblocking(False)
 
     # Results.
@@ -343,7 +345,7 @@ class Guest(Qemu):
     # Control.
 
     def send(self, **values: object) -> None:
-        """Send a line to the script, which reads it by `inside.hear`."""
+        """Send a line to the script, which reads it by `inside.receive`."""
         self._channel.sendall(json.dumps(values).encode() + b"\n")
 
     def close(self) -> None:

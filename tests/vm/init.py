@@ -47,14 +47,14 @@ def main():
     os.environ |= {"LOWSUPER_VM_PORT": str(inside.PORT), "PYTHONPATH": "/opt/lowsuper"}
     with open("/scenario.json") as file:
         arguments = json.load(file)
-    inside.tell(booted=True)
+    inside.report(booted=True)
     words = ["python3", "-B", "/scenario.py", *arguments]
     child = os.posix_spawn("/usr/bin/python3", words, os.environ)
     while True:
         pid, status = os.wait()
         if pid == child:
             break
-    inside.tell(exit=os.waitstatus_to_exitcode(status))
+    inside.report(exit=os.waitstatus_to_exitcode(status))
     os.sync()
 
 

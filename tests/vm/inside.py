@@ -28,14 +28,14 @@ def open_port() -> None:
         time.sleep(0.01)
 
 
-def tell(**values: object) -> None:
+def report(**values: object) -> None:
     """Send results to the test, which reads them with `Guest.wait` or `Guest.finish`."""
     data = json.dumps(values).encode() + b"\n"
     while data:
         data = data[os.write(PORT, data) :]
 
 
-def hear() -> dict:
+def receive() -> dict:
     """Return the next line that the test sends."""
     line = b""
     while not line.endswith(b"\n"):
@@ -78,7 +78,7 @@ class Master:
             if not self._read(deadline - time.monotonic()):
                 raise AssertionError(f"no line with {pattern!r} in:\n" + "\n".join(self.lines))
 
-    def wait_said(self, pattern: str) -> re.Match:
+    def wait_logged(self, pattern: str) -> re.Match:
         """Wait for a match in any past or future line, without consuming output."""
         seen, self._seen = self._seen, 0
         try:
@@ -93,7 +93,7 @@ class Master:
     def pid_of(self, name: str) -> int:
         """Return the daemon's latest PID, waiting for its first start if necessary."""
         pattern = rf"lowsuper: {re.escape(name)}: started, pid (\d+)"
-        self.wait_said(pattern)
+        self.wait_logged(pattern)
         return int(re.findall(pattern, "\n".join(self.lines))[-1])
 
     def signal(self, number: int) -> None:

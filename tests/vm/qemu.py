@@ -36,7 +36,7 @@ class Qemu:
         arguments: Iterable[str],
         *,
         pass_fds: tuple[int, ...] = (),
-        hears: bool = True,
+        reads_console: bool = True,
         deadline: float = 300.0,
     ) -> None:
         """Start QEMU.
@@ -45,7 +45,7 @@ class Qemu:
             directory: Working directory; console output goes to the file `console`.
             arguments: QEMU arguments other than CPU, chipset, console and monitor.
             pass_fds: Descriptors referenced by `arguments`.
-            hears: Whether console output is read. If not, the console blocks after 64 kB.
+            reads_console: If false, the console blocks after 64 kB of output.
             deadline: Overall time limit in seconds.
         """
         self.directory = directory
@@ -66,7 +66,7 @@ class Qemu:
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,
-                stdout=console if hears else subprocess.PIPE,
+                stdout=console if reads_console else subprocess.PIPE,
                 stderr=log,
                 pass_fds=(theirs.fileno(), *pass_fds),
                 # With autogroup scheduling, each session gets an equal share of the CPUs. A guest

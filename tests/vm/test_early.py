@@ -87,7 +87,7 @@ inside.wait_until(lambda: Path("/tmp/facts1").exists(), "another run")
 runs = [Path(f"/tmp/facts{run}").read_text() for run in range(2)]
 log = Path("/run/log")
 log = log.read_text() if log.exists() else ""
-inside.tell(why=why, pids=pids, runs=runs, logs=logs, log=log)
+inside.report(why=why, pids=pids, runs=runs, logs=logs, log=log)
 subprocess.run(("lowsuper", "poweroff", "--no-block"), check=True)
 """
 SHORT_SCRIPT = """import subprocess
@@ -97,7 +97,7 @@ inside.open_port()
 count = int(Path("/count").read_text())
 paths = [Path(f"/tmp/facts{run}") for run in range(count)]
 inside.wait_until(lambda: all(path.exists() for path in paths), f"{count} runs")
-inside.tell(runs=[path.read_text() for path in paths])
+inside.report(runs=[path.read_text() for path in paths])
 subprocess.run(("lowsuper", "poweroff", "--no-block"), check=True)
 """
 POLITE = """#!/bin/sh

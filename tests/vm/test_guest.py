@@ -28,7 +28,7 @@ def test_guest_gets_files_and_modules_runs_a_master_and_powers_off(boot):
 
 
 def test_silent_guest_times_out_and_script_failure_is_reported(boot):
-    guest = boot("import inside, sys\ninside.hear()\nsys.exit('no good')\n")
+    guest = boot("import inside, sys\ninside.receive()\nsys.exit('no good')\n")
     guest.wait("booted")
     with pytest.raises(AssertionError, match="too slow"):
         guest.wait("anything", 0.2)

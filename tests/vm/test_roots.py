@@ -65,7 +65,7 @@ UPDATES = {
 """Each update's change to the configuration, and the final output of `update-root status`."""
 
 
-def ask(directory: Path, command: str) -> str:
+def run_command(directory: Path, command: str) -> str:
     """Run a command in the appliance; return its output, or "" if it is unreachable."""
     with contextlib.suppress(subprocess.TimeoutExpired):
         return subprocess.run(
@@ -116,10 +116,10 @@ def test_update_is_tried_once_and_kept_only_if_healthy(built, tmp_path, update):
     ):
         try:
             deadline = time.monotonic() + TIMEOUT
-            while expected not in (output := ask(directory, "update-root status")):
+            while expected not in (output := run_command(directory, "update-root status")):
                 assert time.monotonic() < deadline, output + (tmp_path / "console").read_text()
                 time.sleep(3)  # there is no event to wait for
             if update == "good":
-                assert ask(directory, INSTALL).endswith("\npassed\n")
+                assert run_command(directory, INSTALL).endswith("\npassed\n")
         finally:
             process.terminate()  # also terminates QEMU

@@ -38,7 +38,7 @@ for text in ("03:00:00", "04:29:59", "04:00:00", "06:00:00"):
     steps.append(turn())
     while text.endswith("59") and not owner.due:
         steps[-1] = turn()
-inside.tell(steps=steps, lines=owner.lines)
+inside.report(steps=steps, lines=owner.lines)
 """
 
 

@@ -289,7 +289,7 @@ def test_start_waits_until_the_daemon_is_ready(fake):
     fake.answers["start"] = start
 
     def come_up():
-        fake.wait_asked("status")
+        fake.wait_request("status")
         fake.change("db", state="running", ready=True, pid=1)
 
     thread = later(come_up)
@@ -333,9 +333,9 @@ def test_restart_waits_for_new_run(fake):
     fake.answers["restart"] = restart
 
     def come_up():
-        fake.wait_asked("status")
+        fake.wait_request("status")
         fake.change("web", state="stopping", ready=False)
-        fake.wait_asked("status", 2)
+        fake.wait_request("status", 2)
         fake.change("web", state="running", ready=True, run=2)
 
     thread = later(come_up)
@@ -349,8 +349,8 @@ def test_start_without_waiting_returns_immediately(fake):
     fake.answers["start"] = lambda request: {"schema": 1, "ok": True, "names": request["names"]}
     with lowsuper.connect() as master:
         master.start(["db"], wait=False)
-    assert fake.asked("start") == [{"do": "start", "names": ["db"]}]
-    assert fake.asked("status") == []
+    assert fake.requests_of("start") == [{"do": "start", "names": ["db"]}]
+    assert fake.requests_of("status") == []
 
 
 def test_try_restart_skips_stopped_daemons(fake):
@@ -365,7 +365,7 @@ def test_try_restart_skips_stopped_daemons(fake):
 def test_stop_waits_until_all_processes_have_exited(fake):
     with lowsuper.connect() as master:
         master.stop(iter(["web"]), timeout=20)
-    (request,) = fake.asked("wait")
+    (request,) = fake.requests_of("wait")
     assert request == {"do": "wait", "names": ["web"], "for": "stopped", "timeout": 20}
 
 

@@ -12,14 +12,14 @@ from lowsuper.config.instance import machine, options
 from tests.support.masters import ROOT
 
 
-def say(capfd, *words):
+def run_cli(capfd, *words):
     """Return the exit status, stdout and stderr of a command line."""
     status = cli.main(words)
     return status, *capfd.readouterr()
 
 
 def test_help_without_a_topic_prints_usage(capfd):
-    assert say(capfd, "help") == (0, usage.USAGE, "")
+    assert run_cli(capfd, "help") == (0, usage.USAGE, "")
 
 
 def test_every_key_and_option_has_an_entry():
@@ -28,7 +28,7 @@ def test_every_key_and_option_has_an_entry():
 
 
 def test_help_prints_type_default_and_page(capfd):
-    status, text, _ = say(capfd, "help", "stop-timeout")
+    status, text, _ = run_cli(capfd, "help", "stop-timeout")
     assert status == 0
     assert text.startswith("stop_timeout = time ")
     assert "Default: 8s" in text
@@ -58,23 +58,23 @@ def test_help_has_no_markup_and_fits_a_terminal():
     ],
 )
 def test_unknown_topic_gets_suggestions(capfd, word, near):
-    status, text, error = say(capfd, "help", word)
+    status, text, error = run_cli(capfd, "help", word)
     assert (status, text) == (1, "")
     assert near in error.partition("did you mean ")[2]
 
 
 def test_examples_are_listed_and_printed(capfd):
-    _, names, _ = say(capfd, "example")
+    _, names, _ = run_cli(capfd, "example")
     directory = ROOT / "lowsuper" / "examples"
     files = sorted(file.stem for file in directory.glob("*.ini"))
     assert [line.split()[0] for line in names.splitlines()] == files
     assert all(len(line.split()) > 3 for line in names.splitlines()), "each says what it is"
-    assert say(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
-    assert say(capfd, "example", "celary")[::2] == (
+    assert run_cli(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
+    assert run_cli(capfd, "example", "celary")[::2] == (
         1,
         "lowsuper: example: unknown example celary; did you mean celery?\n",
     )
-    assert say(capfd, "example", "../cli.py")[0] == 1
+    assert run_cli(capfd, "example", "../cli.py")[0] == 1
 
 
 @pytest.mark.parametrize("verb", ["convert", "example"])

@@ -176,12 +176,12 @@ def test_status_of_an_unknown_name_prints_a_suggestion(fake, shell):
 def test_watch_queries_and_redraws_only_on_events(fake, shell):
     with shell.terminal("status", "--watch") as session:
         session.wait_text("3 daemons: 1 running, 1 backoff, 1 stopped")
-        fake.wait_asked("events")
+        fake.wait_request("events")
         fake.change("old", state="starting")
         session.wait_text("1 running, 1 backoff, 1 starting")
         session.resize(60, 10)
         session.wait_text("1 running, 1 backoff, 1 starting")  # needs no request to the master
-        assert len(fake.asked("status")) == 2
+        assert len(fake.requests_of("status")) == 2
         session.process.send_signal(signal.SIGINT)
         code, text = session.wait()
     assert code == 0
@@ -195,7 +195,7 @@ def test_watch_handles_keys_and_restores_the_terminal(fake, shell):
         session.wait_text(r"restart db\?")
         os.write(session.fd, b"y")
         session.wait_text("restart db: requested")
-        assert [each["names"] for each in fake.asked("restart")] == [["db"]]
+        assert [each["names"] for each in fake.requests_of("restart")] == [["db"]]
         os.write(session.fd, b"l")
         session.wait_text("line 9")
         os.write(session.fd, b"\x1bw")
@@ -241,7 +241,7 @@ def test_watch_in_a_pipe_prints_each_change(fake, shell):
     )
     with process:
         assert json.loads(process.stdout.readline())["daemons"][2]["state"] == "stopped"
-        fake.wait_asked("events")
+        fake.wait_request("events")
         fake.change("old", state="running")
         assert json.loads(process.stdout.readline())["daemons"][2]["state"] == "running"
         process.terminate()
@@ -296,7 +296,7 @@ def test_logs_follow_until_the_end(fake, shell):
 def test_events_are_one_object_a_line(fake, shell):
     process = subprocess.Popen([*PROGRAM, "events"], env=shell.env, stdout=subprocess.PIPE)
     with process:
-        fake.wait_asked("events")
+        fake.wait_request("events")
         fake.change("web", state="stopped")
         event = json.loads(process.stdout.readline())
         assert (event["event"], event["daemon"]) == ("changed", "web")
@@ -338,7 +338,7 @@ def test_wait_returns_on_state_or_timeout(fake, shell):
     assert (done.returncode, done.stdout) == (124, "")
     assert shell.pipe("wait", "old", "--stopped").returncode == 0
     assert shell.pipe("wait", "old", "--stopped", "--ready").returncode == 2
-    assert {each["for"] for each in fake.asked("wait")} == {"ready", "stopped"}
+    assert {each["for"] for each in fake.requests_of("wait")} == {"ready", "stopped"}
 
 
 def test_instances_lists_masters(fake, shell):
@@ -403,12 +403,12 @@ def test_unsuccessful_start_times_out(fake, shell):
 def test_stop_waits_for_exit(fake, shell):
     done = shell.pipe("stop", "web")
     assert (done.returncode, done.stdout) == (0, "web: down\n")
-    assert fake.asked("wait")[0]["for"] == "stopped"
+    assert fake.requests_of("wait")[0]["for"] == "stopped"
 
 
 def test_all_selects_every_daemon(fake, shell):
     assert shell.pipe("stop", "--all", "--no-block").returncode == 0
-    assert fake.asked("stop")[0]["names"] == ["*"]
+    assert fake.requests_of("stop")[0]["names"] == ["*"]
 
 
 @pytest.mark.parametrize(
@@ -416,7 +416,7 @@ def test_all_selects_every_daemon(fake, shell):
 )
 def test_signal_is_sent(fake, shell, words):
     assert shell.pipe("signal", *words).returncode == 0
-    assert fake.asked("signal") == [{"do": "signal", "names": ["web"], "signal": "HUP"}]
+    assert fake.requests_of("signal") == [{"do": "signal", "names": ["web"], "signal": "HUP"}]
 
 
 def test_signal_to_stopped_daemon_exits_with_7(fake, shell):
@@ -431,7 +431,7 @@ def test_reload_shows_changes_first(fake, shell):
     assert done.stdout.splitlines()[0] == "+ new"
     assert [each["do"] for each in fake.requests] == ["diff", "status", "reload"]
     assert shell.pipe("reload", "web").returncode == 0
-    assert fake.asked("reload")[1]["names"] == ["web"]
+    assert fake.requests_of("reload")[1]["names"] == ["web"]
 
 
 def test_reload_reports_configuration_errors(fake, shell):
@@ -449,7 +449,7 @@ def test_diff_and_apply_show_changes(fake, shell):
 
 def test_adopt_takes_a_name_and_a_pid(fake, shell):
     assert shell.pipe("adopt", "web", "123").returncode == 0
-    assert fake.asked("adopt") == [{"do": "adopt", "name": "web", "pid": 123}]
+    assert fake.requests_of("adopt") == [{"do": "adopt", "name": "web", "pid": 123}]
     assert shell.pipe("adopt", "web").returncode == 2
 
 

@@ -232,10 +232,10 @@ def test_reload_and_apply_load_a_changed_file(masters, shell):
 
 
 @pytest.mark.parametrize("more", ["", ",stop_group=false", ",pidfile={T}/pid,daemonize=true"])
-@pytest.mark.parametrize("rung", ["", "kill-domain = shim\n"])
-def test_stop_works_after_sigstop(masters, shell, tmp_path, rung, more):
+@pytest.mark.parametrize("domain_type", ["", "kill-domain = shim\n"])
+def test_stop_works_after_sigstop(masters, shell, tmp_path, domain_type, more):
     line = "name=web,cmd=sleep 1000,stop_timeout=1000" + more.replace("{T}", str(tmp_path))
-    master = masters.start(rung + daemons(line))
+    master = masters.start(domain_type + daemons(line))
     os.kill(master.pid_of("web"), signal.SIGSTOP)
     assert shell.pipe("stop", "web", "--timeout", "20").returncode == 0
     assert "was killed by SIGTERM" in shell.pipe("why", "web").stdout

@@ -110,7 +110,7 @@ BAD = {
         r"test\.ini:3: error: state-dir=state: must be an absolute path",
     ),
     "octal": ("umask = 9\n", r"test\.ini:3: error: umask=9: invalid mode"),
-    "rung": (
+    "domain_type": (
         "kill-domain = magic\n",
         r"test\.ini:3: error: kill-domain=magic: must be one of auto, cgroup,",
     ),

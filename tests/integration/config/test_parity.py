@@ -138,7 +138,7 @@ def expect_throttle(masters):
     assert starts[2] > 1 + 2
 
 
-def expect_stop_in_the_pause(masters):
+def expect_stop_during_backoff(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
     assert master.stop() == 0
@@ -165,7 +165,7 @@ def expect_one_stop_signal(masters):
     assert sum(line == "got SIGTERM" for line in master.lines) == 1
 
 
-def expect_tree_ended(masters):
+def expect_tree_killed(masters):
     master = masters.start("attach-daemon = sleep 998 & sleep 999")
     assert master.stop() == 0
     assert not master.family()
@@ -336,7 +336,7 @@ def expect_smart_needs_command(masters):
     refuse(masters, "smart-attach-daemon = {T}/a.pid", "missing command after the pidfile")
 
 
-def expect_freq_is_a_time(masters):
+def expect_invalid_freq_refused(masters):
     refuse(masters, "smart-attach-daemon = {T}/a.pid,soon sleep 9", "invalid FREQ")
 
 
@@ -438,7 +438,7 @@ TABLE = [
         "stop during the throttle",
         "the sleeping child runs the command once more (0.5)",
         "not started again: the pause is a timer",
-        expect_stop_in_the_pause,
+        expect_stop_during_backoff,
     ),
     ("stop of several", "in turn, 1 s each at least (0.9)", "in parallel", expect_parallel_stop),
     (
@@ -447,7 +447,7 @@ TABLE = [
         "once: a handler that starts anew never ends",
         expect_one_stop_signal,
     ),
-    ("children at the stop", "survive (0.1)", "ended: stopped means empty", expect_tree_ended),
+    ("children at the stop", "survive (0.1)", "ended: stopped means empty", expect_tree_killed),
     (
         "SIGKILL of the master",
         "direct child only, by PDEATHSIG (0.1)",
@@ -514,7 +514,7 @@ TABLE = [
         "smart-attach-daemon: FREQ that is no number",
         "0: no patience at all (4)",
         "an error that shows how to write it",
-        expect_freq_is_a_time,
+        expect_invalid_freq_refused,
     ),
     (
         "smart-attach-daemon: no pidfile",

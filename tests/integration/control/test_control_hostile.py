@@ -377,7 +377,7 @@ def test_one_of_many_clients_gets_a_prompt_response(site):
 # Against a master.
 
 
-def ask(path: str, *requests: bytes) -> list[dict]:
+def send_requests(path: str, *requests: bytes) -> list[dict]:
     with Client(path) as client:
         answers = []
         for request in requests:
@@ -407,7 +407,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
             client.close()
     assert refused == 5
     for _ in range(1000):  # each request gives the master time to drop closed clients
-        assert [each["ok"] for each in ask(path, STATUS)] == [True]
+        assert [each["ok"] for each in send_requests(path, STATUS)] == [True]
         fds = len(os.listdir(f"/proc/{master.pid}/fd"))
         if fds < 40:
             break
@@ -417,7 +417,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
 
 @needs_root
 def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters):
-    def ask_as(uid: int, gid: int, verb: bytes, groups=()) -> dict:
+    def request_as(uid: int, gid: int, verb: bytes, groups=()) -> dict:
         read_fd, write_fd = os.pipe()
         child = os.fork()
         if child == 0:
@@ -426,7 +426,7 @@ def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters)
                 os.setresgid(gid, gid, gid)
                 os.setresuid(uid, uid, uid)
                 try:
-                    found = ask(socket_of(open_masters), b'{"do":"%s"}\n' % verb)[0]
+                    found = send_requests(socket_of(open_masters), b'{"do":"%s"}\n' % verb)[0]
                 except PermissionError:
                     found = {"error": "EACCES"}
                 os.write(write_fd, json.dumps(found).encode())
@@ -442,16 +442,16 @@ def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters)
 
     text = "attach-daemon2 = name=web,cmd=sleep 1000\n"
     master = open_masters.start(text)
-    assert ask_as(NOBODY, NOBODY, b"status")["error"] == "EACCES"
+    assert request_as(NOBODY, NOBODY, b"status")["error"] == "EACCES"
     assert master.stop() == 0
     rules = "control-allow = nobody read\ncontrol-allow = @4000 shutdown\n"
     master = open_masters.start(text + rules)
-    assert ask_as(NOBODY, NOBODY, b"status")["ok"] is True
-    assert ask_as(NOBODY, NOBODY, b"shutdown")["error"] == "not-permitted"
-    assert ask_as(NOBODY, NOBODY, b"reload")["error"] == "not-permitted"
-    assert ask_as(4001, 4001, b"status")["error"] == "not-permitted"
-    assert ask_as(4001, 4001, b"status", [4000])["error"] == "not-permitted"
-    assert ask_as(4001, 4001, b"shutdown", [4000])["ok"] is True
+    assert request_as(NOBODY, NOBODY, b"status")["ok"] is True
+    assert request_as(NOBODY, NOBODY, b"shutdown")["error"] == "not-permitted"
+    assert request_as(NOBODY, NOBODY, b"reload")["error"] == "not-permitted"
+    assert request_as(4001, 4001, b"status")["error"] == "not-permitted"
+    assert request_as(4001, 4001, b"status", [4000])["error"] == "not-permitted"
+    assert request_as(4001, 4001, b"shutdown", [4000])["ok"] is True
     assert master.wait() == 0
 
 

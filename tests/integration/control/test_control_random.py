@@ -161,7 +161,7 @@ class Site:
         return "" if there <= leaves else f"cgroups of nobody: {there - leaves}"
 
 
-class Troublemaker:
+class RandomClient:
     """A client whose behaviour depends only on the seed."""
 
     def __init__(self, site: Site, seed: str):
@@ -170,7 +170,8 @@ class Troublemaker:
 
     def run(self) -> None:
         choices = {
-            self.ask: 8, self.wait: 3, self.look: 2, self.send: 2, self.kill: 3, self.steer: 3,
+            self.ask: 8, self.wait: 3, self.send_query: 2, self.send: 2, self.kill: 3,
+            self.send_command: 3,
             self.configure: 3, self.load: 2, self.leave: 1, self.pause: 3,
         }  # fmt: skip
         with self.client:
@@ -205,7 +206,7 @@ class Troublemaker:
         timeout = self.dice.choice((0, 0.01, 0.1))
         self.request("wait", *self.pick_names(), **{"for": goal, "timeout": timeout})
 
-    def look(self) -> None:
+    def send_query(self) -> None:
         verb = self.dice.choice(("status", "why", "logs", "diff"))
         named = {} if verb in ("status", "diff") else {"name": self.dice.choice(PLAIN + SMART)}
         self.request(verb, **named)
@@ -229,7 +230,7 @@ class Troublemaker:
             finally:
                 os.close(pidfd)
 
-    def steer(self) -> None:
+    def send_command(self) -> None:
         """Send a request and wait for its result, as a script would."""
         with lowsuper.connect(self.site.path) as master:
             act = self.dice.choice((master.start, master.restart, master.try_restart, master.stop))
@@ -284,7 +285,7 @@ def list_fds(pid: int) -> Counter[str]:
 
 
 def make_noise(site: Site, seed: str) -> None:
-    crowd = [Troublemaker(site, f"{seed} {number}") for number in range(CLIENTS)]
+    crowd = [RandomClient(site, f"{seed} {number}") for number in range(CLIENTS)]
     with ThreadPoolExecutor(CLIENTS) as pool:
         runs = [pool.submit(each.run) for each in crowd]
         while not all(run.done() for run in runs):

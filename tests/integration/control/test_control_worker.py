@@ -33,7 +33,7 @@ class DeadServer:
         head = struct.unpack_from("IIQ", os.read(self._fd, 1 << 17))
         body = struct.pack("IIIIHHIIHHI", 7, 31, 0, 0, 12, 10, 4096, 1, 0, 0, 0) + bytes(24)
         os.write(self._fd, struct.pack("IiQ", 16 + len(body), 0, head[2]) + body)
-        self.asked = threading.Event()
+        self.requested = threading.Event()
         self._thread = threading.Thread(target=self._listen)
         self._thread.start()
 
@@ -43,7 +43,7 @@ class DeadServer:
             os.read(self._fd, 1 << 17)
         except OSError:
             return
-        self.asked.set()
+        self.requested.set()
 
     def close(self) -> None:
         self._libc.umount2(self.place, MNT_FORCE | MNT_DETACH)
@@ -69,7 +69,7 @@ def test_hung_log_read_does_not_block_other_clients(masters, tmp_path, request_)
                 "why": b'{"do":"why","name":"web"}\n',
             }
             client.send(words[request_])
-            assert server.asked.wait(DEADLINE)
+            assert server.requested.wait(DEADLINE)
             began = time.monotonic()
             assert other.daemon("web")["state"] == "running"
             other.done("restart", "web") if request_ == "why" else other.done("hello")

@@ -54,9 +54,9 @@ def test_instance_is_found_by_name_and_by_file(masters):
     assert discovery.find_pid(file, str(runtime(masters))) == 0
 
 
-@pytest.mark.parametrize("rung", ["", "kill-domain = shim\n"])
-def test_second_master_of_a_file_is_refused(masters, rung):
-    first = masters.start(rung + SLEEP)
+@pytest.mark.parametrize("domain_type", ["", "kill-domain = shim\n"])
+def test_second_master_of_a_file_is_refused(masters, domain_type):
+    first = masters.start(domain_type + SLEEP)
     second = masters.launch("test.ini")
     assert second.wait() == 125
     assert len(second.lines) == 1
@@ -303,15 +303,15 @@ def test_unprivileged_user_has_private_runtime_directory(open_masters, login):
     smart = f"attach-daemon2 = name=db,cmd=sleep 1000,pidfile={home}/db.pid,daemonize=true\n"
     master = open_masters.start(ring + smart, prefix=become)
 
-    def ask(*words):
+    def run_cli(*words):
         command = [*become, *master.program, *words]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=20)
         return done.stdout + done.stderr
 
-    assert ask("logs", "web") == "hello\n"
-    assert ask("list") == "web\ndb\n"
-    assert ask("shutdown") == ""
-    assert ask("status") == "lowsuper: no master is running\n"
+    assert run_cli("logs", "web") == "hello\n"
+    assert run_cli("list") == "web\ndb\n"
+    assert run_cli("shutdown") == ""
+    assert run_cli("status") == "lowsuper: no master is running\n"
 
 
 @needs_root

@@ -66,7 +66,7 @@ def read_json(path):
     return json.loads(read_all(connect(path)))
 
 
-def ask(path, request=b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"):
+def fetch_page(path, request=b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"):
     made = connect(path)
     made.sendall(request)
     return read_all(made)
@@ -149,7 +149,7 @@ def test_curl_reads_stats(masters, tmp_path):
 
 def test_head_returns_only_headers(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nstats-http = true\nattach-daemon = sleep 1000\n")
-    answer = ask(tmp_path / "s.sock", b"HEAD / HTTP/1.0\n\n")
+    answer = fetch_page(tmp_path / "s.sock", b"HEAD / HTTP/1.0\n\n")
     head, _, body = answer.partition(b"\r\n\r\n")
     length = int(re.search(rb"Content-Length: (\d+)", head)[1])
     assert body == b""
@@ -158,12 +158,12 @@ def test_head_returns_only_headers(masters, tmp_path):
 
 def test_large_non_http_request_gets_page(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
-    assert json.loads(ask(tmp_path / "s.sock", b"x" * 20_000))["workers"] == []
+    assert json.loads(fetch_page(tmp_path / "s.sock", b"x" * 20_000))["workers"] == []
 
 
 def test_metrics_are_openmetrics(masters, tmp_path):
     master = masters.start("metrics = {T}/m.sock\nattach-daemon2 = name=a,cmd=sleep 1000\n")
-    head, _, body = ask(tmp_path / "m.sock").decode().partition("\r\n\r\n")
+    head, _, body = fetch_page(tmp_path / "m.sock").decode().partition("\r\n\r\n")
     assert "Content-Type: application/openmetrics-text; version=1.0.0" in head
     lines = body.splitlines()
     assert lines[-1] == "# EOF"
@@ -176,8 +176,8 @@ def test_metrics_are_openmetrics(masters, tmp_path):
     assert len(families) == len(set(families))
     os.kill(master.pid_of("a"), signal.SIGKILL)
     master.wait_started("a")
-    wait_until(lambda: b'restarts_total{daemon="a"} 1\n' in ask(tmp_path / "m.sock"))
-    assert b'lowsuper_daemon_last_exit_code{daemon="a"} 137\n' in ask(tmp_path / "m.sock")
+    wait_until(lambda: b'restarts_total{daemon="a"} 1\n' in fetch_page(tmp_path / "m.sock"))
+    assert b'lowsuper_daemon_last_exit_code{daemon="a"} 137\n' in fetch_page(tmp_path / "m.sock")
 
 
 @pytest.mark.skipif(not UWSGI, reason="needs: uWSGI, by TEST_UWSGI or on the path")
@@ -349,8 +349,8 @@ def test_disconnecting_and_silent_clients(masters, tmp_path):
             stack.enter_context(connect(tmp_path / "s.sock"))
             half = stack.enter_context(connect(tmp_path / "s.sock"))
             half.sendall(b"GET / HT")
-        assert b"200 OK" in ask(tmp_path / "s.sock")
-        assert b"200 OK" in ask(tmp_path / "s.sock", b"\0\xff" * 8000)
+        assert b"200 OK" in fetch_page(tmp_path / "s.sock")
+        assert b"200 OK" in fetch_page(tmp_path / "s.sock", b"\0\xff" * 8000)
 
 
 def test_a_thousand_daemons(masters, tmp_path):
@@ -361,7 +361,7 @@ def test_a_thousand_daemons(masters, tmp_path):
         told = json.loads(read_all(slow.pop()))["daemons"]
         assert [daemon["name"] for daemon in told] == [f"d{n}" for n in range(1000)]
         assert len({daemon["pid"] for daemon in told} - {0}) == 1000
-        assert ask(tmp_path / "m.sock").count(b"lowsuper_daemon_up{") == 1000
+        assert fetch_page(tmp_path / "m.sock").count(b"lowsuper_daemon_up{") == 1000
     assert master.stop() == 0
 
 
@@ -369,7 +369,7 @@ def test_idle_master_does_not_wake_up(masters, tmp_path):
     master = masters.start("stats = {T}/s.sock\nmetrics = {T}/m.sock\nattach-daemon = sleep 1000\n")
     for _ in range(3):
         read_json(tmp_path / "s.sock")
-        ask(tmp_path / "m.sock")
+        fetch_page(tmp_path / "m.sock")
 
     def count():
         text = Path(f"/proc/{master.pid}/status").read_text()
@@ -377,7 +377,7 @@ def test_idle_master_does_not_wake_up(masters, tmp_path):
 
     wait_until(lambda: timers_of(master.pid) == {"(0, 0)"})
     before = count()
-    select_nothing(0.5)
+    time.sleep(0.5)  # nothing may happen during this time
     assert count() == before
 
 
@@ -390,15 +390,6 @@ def timers_of(pid):
             if match := re.search(r"^it_value: (.*)$", text, re.MULTILINE):
                 found.add(match[1])
     return found
-
-
-def select_nothing(seconds):
-    """Wait for a period during which the test expects no activity."""
-    never, other = socket.socketpair()
-    with never, other:
-        never.settimeout(seconds)
-        with pytest.raises(TimeoutError):
-            never.recv(1)
 
 
 # Statistics requested by signal.
@@ -427,7 +418,7 @@ def test_removed_stats_socket_is_recreated(masters, tmp_path, option):
         remove()
         master.wait_line("s.sock was removed or replaced; recreated it$")
         assert stat.S_IMODE(path.stat().st_mode) == 0o640
-        assert b"web" in ask(path)
+        assert b"web" in fetch_page(path)
     # A file that another program created there is preserved.
     mine = tmp_path / "mine"
     mine.write_text("mine")
@@ -443,7 +434,7 @@ def test_waiting_client_survives_socket_recreation(masters, tmp_path):
     master = masters.start(text)
     made = connect(path)
     made.sendall(b"GET / HTTP/1.0\r\n")
-    wait_until(lambda: b"web" in ask(path))  # the first client has been accepted by then
+    wait_until(lambda: b"web" in fetch_page(path))  # the first client has been accepted by then
     path.unlink()
     master.wait_line(FILE_RECREATED)
     made.sendall(b"\r\n")
@@ -458,7 +449,9 @@ def metrics_of(path):
     parser = pytest.importorskip(
         "prometheus_client.openmetrics.parser", reason="needs: prometheus_client"
     )
-    families = parser.text_string_to_metric_families(ask(path).partition(b"\r\n\r\n")[2].decode())
+    families = parser.text_string_to_metric_families(
+        fetch_page(path).partition(b"\r\n\r\n")[2].decode()
+    )
     return {
         (sample.name, *sample.labels.values()): sample.value
         for family in families

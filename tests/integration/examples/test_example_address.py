@@ -54,7 +54,7 @@ def switch():
         yield middle, hosts
 
 
-def ask(client: Host) -> str:
+def find_responder(client: Host) -> str:
     """Wait for a response from the address and return the responder.
 
     The response must arrive before the client would refresh its ARP entry.
@@ -79,8 +79,8 @@ def test_address_fails_over_when_its_node_stops(masters, switch):
         )
         nodes[node] = masters.begin(text, name=f"node{node}.ini", prefix=host.prefix)
     nodes[1].wait_line(BECAME_LORD)
-    assert ask(client) == "1"
+    assert find_responder(client) == "1"
     assert nodes[1].stop() == 0, nodes[1].text
     nodes[2].wait_line(BECAME_LORD)
-    assert ask(client) == "2"
+    assert find_responder(client) == "2"
     assert "10.0.0.9" not in hosts[1].run("ip", "address", "show", "dev", "eth0")

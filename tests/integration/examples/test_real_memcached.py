@@ -231,13 +231,15 @@ def test_smart_memcached_full_lifecycle(smart):
     memory.work()
 
 
-@pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_smart_memcached_in_every_kill_domain(smart, rung):
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+def test_smart_memcached_in_every_kill_domain(smart, domain_type):
     """In a PID namespace, memcached writes its namespace-local pid to the pidfile."""
     masters, command, pidfile, memory = smart
-    text = domain_type_options(rung) + daemon_line(rung, command, name="cache", pidfile=pidfile)
+    text = domain_type_options(domain_type) + daemon_line(
+        domain_type, command, name="cache", pidfile=pidfile
+    )
     master, pid = start_smart(masters, text, "cache")
-    assert (read_pid(pidfile) == pid) == (rung != "pidns")
+    assert (read_pid(pidfile) == pid) == (domain_type != "pidns")
     memory.work()
     stop_master_only(master, "cache", pid)
     memory.work()

@@ -98,14 +98,14 @@ def test_master_has_the_console_a_session_and_no_blocked_signal(start):
 def test_dead_master_is_restarted_immediately_and_its_children_survive(start, end, told):
     init = start()
     first = init.next_master()
-    first.tell(ALIVE)
+    first.send(ALIVE)
     child = first.evaluate("os.spawnlp(os.P_NOWAIT, 'sleep', 'sleep', '1000')")
     end(first)
     init.console.expect(f"the master {told}")
     second = init.next_master()
     assert second.evaluate(f"os.getpid() > {child} and os.kill({child}, 0)") is None
     assert second.evaluate(f"os.kill({child}, signal.SIGTERM)") is None
-    assert second.hear(REAPED) == (child, SIGTERM)
+    assert second.receive(REAPED) == (child, SIGTERM)
 
 
 @installed_only
@@ -136,7 +136,7 @@ def test_master_exec_failure_is_reported_and_reboots(start):
 def test_held_machine_waits_for_a_shutdown(start):
     init = start()
     master = init.next_master()
-    master.tell(CONFIGURE, 2, 5000)
+    master.send(CONFIGURE, 2, 5000)
     master.exit(1)
     for _ in range(4):
         init.next_master().exit(1)
@@ -150,7 +150,7 @@ def test_completed_start_resets_the_crash_count(start):
     init = start("--on-crash=reboot")
     init.next_master().exit(1)
     master = init.next_master()
-    master.tell(ALIVE)
+    master.send(ALIVE)
     master.exit(1)
     assert init.next_master().evaluate("1") == 1
 
@@ -158,17 +158,17 @@ def test_completed_start_resets_the_crash_count(start):
 def test_master_can_request_the_emergency_shell(start):
     init = start("--on-crash=hold")
     master = init.next_master()
-    master.tell(SHELL)
+    master.send(SHELL)
     master.exit(0)
     init.console.expect("emergency shell")
     init.console.type("echo $PATH-$LOWSUPER_INIT_FD-; exit\n")
     init.console.expect(f"{os.environ['PATH']}--")
     master = init.next_master()
-    assert master.hear(RESUME) == (0, 0)
+    assert master.receive(RESUME) == (0, 0)
     master.exit(0)
     master = init.next_master()
     init.signal(SIGINT)
-    assert master.hear(SHUTDOWN)[0] == REBOOT
+    assert master.receive(SHUTDOWN)[0] == REBOOT
 
 
 # Shutdown.
@@ -195,10 +195,10 @@ def test_signal_requests_its_shutdown_type_from_the_master_and_the_kernel(
     init = start("--deadline=40", *arguments)
     master = init.next_master()
     init.signal(number)
-    asked, left_ms = master.hear(SHUTDOWN)
+    asked, left_ms = master.receive(SHUTDOWN)
     assert asked == kind
     assert 29_000 < left_ms <= 30_000
-    master.tell(DOWN, kind)
+    master.send(DOWN, kind)
     assert init.wait() == end
     if kind == KEXEC:
         init.console.expect("no kexec kernel is loaded")
@@ -219,9 +219,9 @@ def test_later_request_replaces_the_first(start):
     init = start()
     master = init.next_master()
     init.signal(SIGHALT + 1)
-    assert master.hear(SHUTDOWN)[0] == POWEROFF
+    assert master.receive(SHUTDOWN)[0] == POWEROFF
     init.signal(SIGINT)
-    assert master.hear(SHUTDOWN)[0] == REBOOT
+    assert master.receive(SHUTDOWN)[0] == REBOOT
     master.exit(0)  # equivalent to DOWN
     assert init.wait() == SIGHUP
 
@@ -251,7 +251,7 @@ def test_other_processes_get_sigterm_and_a_grace_period(start, tmp_path):
         script = f"trap '{trap}' TERM; : >{tmp_path}/{name}; while :; do sleep 0.1; done"
         master.evaluate(f"os.spawnlp(os.P_NOWAIT, 'sh', 'sh', '-c', {script!r})")
         wait_file(tmp_path / name)
-    master.tell(DOWN, REBOOT)
+    master.send(DOWN, REBOOT)
     assert init.wait() == SIGHUP
     assert (tmp_path / "last").read_text() == "bye\n"
 
@@ -279,23 +279,23 @@ def test_watchdog_is_fed_only_while_the_master_responds(start):
     master = init.next_master()
     device, watchdog = os.pipe()
     try:
-        master.tell(WATCHDOG, 50, 0, watchdog)
+        master.send(WATCHDOG, 50, 0, watchdog)
         for _ in range(3):
-            number, _ = master.hear(PING)
+            number, _ = master.receive(PING)
             assert os.read(device, 100) == b"\0"
-            master.tell(ALIVE, number)
-        number, _ = master.hear(PING)
+            master.send(ALIVE, number)
+        number, _ = master.receive(PING)
         assert os.read(device, 100) == b"\0"
         assert not select.select([device], [], [], 0.5)[0]
-        master.tell(ALIVE, number)  # late
+        master.send(ALIVE, number)  # late
         assert select.select([device], [], [], DEADLINE)[0]
         assert os.read(device, 100) == b"\0"
         # The next master inherits it, and has one interval to answer.
         master.kill()
         master = init.next_master()
-        master.hear(PING)
+        master.receive(PING)
         assert os.read(device, 100) == b"\0"
-        master.tell(WATCHDOG, 0)
+        master.send(WATCHDOG, 0)
         assert os.read(device, 100) == b"V"
         os.close(watchdog)
         watchdog = -1
@@ -310,9 +310,9 @@ def test_watchdog_is_fed_during_shutdown_and_closed_before_power_off(start):
     init = start("--deadline=2")
     master = init.next_master()
     device, watchdog = os.pipe()
-    master.tell(WATCHDOG, 50, 0, watchdog)
+    master.send(WATCHDOG, 50, 0, watchdog)
     os.close(watchdog)
-    master.hear(PING)
+    master.receive(PING)
     init.signal(SIGHALT + 1)
     assert init.wait() == SIGINT
     with open(device, "rb") as fed:
@@ -325,7 +325,7 @@ def test_power_button_requests_the_configured_action(start):
     init = start()
     master = init.next_master()
     button, pressed = os.pipe()
-    master.tell(BUTTON, POWEROFF, 0, button)
+    master.send(BUTTON, POWEROFF, 0, button)
     os.close(button)
     event = struct.Struct("@llHHi")
     with open(pressed, "wb", buffering=0) as device:
@@ -334,7 +334,7 @@ def test_power_button_requests_the_configured_action(start):
         master.wait()
         master = init.next_master()
         device.write(event.pack(0, 0, 1, 116, 1))
-        assert master.hear(SHUTDOWN)[0] == POWEROFF
+        assert master.receive(SHUTDOWN)[0] == POWEROFF
 
 
 @installed_only
@@ -367,7 +367,7 @@ def test_ten_thousand_simultaneous_orphans_are_reaped(start, compiled):
         seen += 1
     assert struct.unpack_from("i", message)[0] == SHUTDOWN
     assert seen > 1000
-    master.tell(DOWN, REBOOT)
+    master.send(DOWN, REBOOT)
     assert init.wait() == SIGHUP
 
 

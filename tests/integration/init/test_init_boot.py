@@ -42,7 +42,7 @@ def test_boot_mounts_system_file_systems_and_runs_daemons(start):
     machine = start("[machine]\nhostname = box\n[daemon:web]\ncommand = sleep 1000\n")
     web = machine.wait_started("web")
     machine.wait_ready()
-    assert machine.hear(channel.ALIVE) == (0, 0)
+    assert machine.receive(channel.ALIVE) == (0, 0)
     mounts = machine.mounts()
     assert {target: mounts.get(target) for target in boot_targets()} == boot_targets()
     assert machine.run("hostname") == "box\n"
@@ -58,7 +58,7 @@ def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
         "[daemon:web]\ncommand = sleep 1000\n"
     )
     machine.wait_line("boot: mount /nowhere: mount /nowhere: No such device")
-    machine.hear(channel.ALIVE)  # until then, the master may create and remove the file
+    machine.receive(channel.ALIVE)  # until then, the master may create and remove the file
     wait_text(tmp_path / "data" / "log", "ready: 1 daemon up")
     assert (tmp_path / "data" / "log").read_text().count(line) == 1
 
@@ -69,14 +69,14 @@ def test_unwritable_log_is_replaced_by_one_in_memory(start, key):
         f"[lowsuper]\n{key} = /absent/log\n[daemon:a]\ncommand = sh -c 'expr 6 + 700000; sleep 999'"
     )
     machine.wait_line(".*/absent/log")
-    machine.hear(channel.ALIVE)
+    machine.receive(channel.ALIVE)
     wait_text(Path(f"/proc/{machine.first}/root/run/lowsuper/fallback.log"), "700006")
 
 
 def test_log_fifo_without_a_reader_does_not_block_the_boot(start, tmp_path):
     os.mkfifo(tmp_path / "etc/log")
     machine = start("[lowsuper]\nlogto = /etc/log\n[daemon:a]\ncommand = sleep 999")
-    machine.hear(channel.ALIVE)
+    machine.receive(channel.ALIVE)
     assert Path(f"/proc/{machine.first}/root/run/lowsuper/fallback.log").exists()
 
 
@@ -99,13 +99,13 @@ def test_shutdown_stops_plain_and_smart_daemons_and_notifies_init(start):
         "[daemon:plain]\ncommand = sleep 1000\nrequires = smart\n"
     )
     machine.wait_ready()
-    machine.say(channel.SHUTDOWN, REBOOT, 20_000)
+    machine.send(channel.SHUTDOWN, REBOOT, 20_000)
     machine.wait_event("DaemonStopped", name="plain")
     machine.wait_event("DaemonStopped", name="smart")
     machine.wait_event(
         "ShutdownStarted", reason="shutdown (lowsuper-init: reboot)", count=0, smart=0
     )
-    assert machine.hear(channel.DOWN) == (REBOOT, 0)
+    assert machine.receive(channel.DOWN) == (REBOOT, 0)
     assert machine.wait() == 0
 
 
@@ -117,17 +117,17 @@ def test_shutdown_kills_remaining_daemons_before_the_init_deadline(start):
     )
     machine.wait_output("deaf")
     machine.wait_ready()
-    machine.say(channel.SHUTDOWN, POWEROFF, 4000)
+    machine.send(channel.SHUTDOWN, POWEROFF, 4000)
     machine.wait_line("shutdown timed out")
-    assert machine.hear(channel.DOWN) == (POWEROFF, 0)
+    assert machine.receive(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
 
 
 def test_ping_is_answered_from_the_loop(start):
     machine = start("[daemon:web]\ncommand = sleep 1000\n")
-    machine.hear(channel.ALIVE)
-    machine.say(channel.PING, 7)
-    assert machine.hear(channel.ALIVE) == (7, 0)
+    machine.receive(channel.ALIVE)
+    machine.send(channel.PING, 7)
+    assert machine.receive(channel.ALIVE) == (7, 0)
 
 
 def test_boot_without_lowsuper_init_changes_nothing():
@@ -185,7 +185,7 @@ def test_machine_section_is_applied_before_the_first_daemon(start, tmp_path):
     assert "default via 10.1.2.1 dev eth0" in machine.run("/bin/busybox", "ip", "route")
     seed = (tmp_path / "data" / "seed").read_bytes()
     assert len(seed) == 256
-    machine.say(channel.SHUTDOWN, POWEROFF, 20_000)
+    machine.send(channel.SHUTDOWN, POWEROFF, 20_000)
     assert machine.wait() == 0
     assert (tmp_path / "data" / "seed").read_bytes() != seed
 
@@ -212,7 +212,7 @@ def test_bad_configuration_is_reported_after_valid_settings_are_applied(start):
 def test_machine_reboots_after_a_mounted_disk_is_repaired(start):
     machine = start("[machine]\nfsck = sh -c 'exit 3'\n[daemon:web]\ncommand = echo never\n")
     machine.wait_line("fsck repaired a mounted file system; rebooting")
-    assert machine.hear(channel.DOWN) == (REBOOT, 0)
+    assert machine.receive(channel.DOWN) == (REBOOT, 0)
     assert machine.wait() == 0
     machine.expect_silence("never")
 
@@ -249,7 +249,7 @@ def test_hostname_file_may_have_comments(text, name):
 
 def test_init_receives_its_configured_settings(start):
     machine = start("[machine]\non_crash = hold\nshutdown_timeout = 90s\n")
-    assert machine.hear(channel.CONFIGURE) == (2, 90_000)
+    assert machine.receive(channel.CONFIGURE) == (2, 90_000)
 
 
 def test_file_of_a_machine_without_lowsuper_init_runs_its_daemons_only(masters):
@@ -268,26 +268,26 @@ def test_dhcp_lease_sets_address_route_and_name_servers(start):
     )
     machine.wait_ready()
 
-    def tell(event, **lease):
+    def run_script(event, **lease):
         words = [f"{key}={value}" for key, value in lease.items()]
         machine.run("env", "interface=eth0", *words, LEASE_SCRIPT, event)
 
     def read(*words):
         return machine.run("/bin/busybox", "ip", *words)
 
-    tell("deconfig")
+    run_script("deconfig")
     more = {"router": "10.1.0.1 10.1.0.2", "dns": "10.1.0.3 10.1.0.4", "domain": "example.org"}
-    tell("bound", ip="10.1.2.3", mask="16", **more)
+    run_script("bound", ip="10.1.2.3", mask="16", **more)
     assert "inet 10.1.2.3/16" in read("address", "show", "eth0")
     assert "default via 10.1.0.1 dev eth0" in read("route")
     assert machine.run("cat", "/etc/resolv.conf") == (
         "search example.org\nnameserver 10.1.0.3\nnameserver 10.1.0.4\n"
     )
-    tell("renew", ip="10.1.2.3", mask="16", **more)
+    run_script("renew", ip="10.1.2.3", mask="16", **more)
     assert machine.run("cat", f"{LEASE_SCRIPT}.eth0") == "10.1.2.3/16\n"
-    tell("bound", ip="10.9.0.9", mask="24")  # another network: nothing of the old one stays
+    run_script("bound", ip="10.9.0.9", mask="24")  # another network: nothing of the old one stays
     assert "10.1.2.3" not in read("address", "show", "eth0")
-    tell("deconfig")
+    run_script("deconfig")
     assert "inet " not in read("address", "show", "eth0")
     assert "UP" in read("address", "show", "eth0")
 
@@ -329,21 +329,21 @@ def test_two_links_share_routes_and_name_servers(start, tmp_path):
     machine = start(text + servers + clients, env={"TEST_LINK": "eth0 eth1"})
     machine.wait_ready()
 
-    def look():
+    def read_network():
         routes = machine.run("ip", "route", "show", "default").splitlines()
         return [re.sub(r" metric \d+", "", line).strip() for line in routes]
 
     wanted = [f"default via 10.{n}.0.1 dev eth{n} onlink" for n in (0, 1)]
     servers = ("10.8.8.8", "10.0.0.1", "10.9.9.9", "10.1.0.1")
     names = "".join(f"nameserver {name}\n" for name in servers)
-    assert look() == wanted
+    assert read_network() == wanted
     assert machine.run("cat", "/etc/resolv.conf") == f"search eth0.example eth1.example\n{names}"
     # Renewing or releasing one lease does not affect the other.
     machine.run("sh", "-c", "rm /run/lowsuper/resolv/eth0; kill -USR1 $(cat /run/client0)")
     machine.run("sh", "-c", "until [ -e /run/lowsuper/resolv/eth0 ]; do sleep 0.05; done")
-    assert look() == wanted
+    assert read_network() == wanted
     machine.run("env", "interface=eth0", LEASE_SCRIPT, "deconfig")
-    assert look() == wanted[1:]
+    assert read_network() == wanted[1:]
     assert machine.run("cat", "/etc/resolv.conf") == (
         "search eth1.example\nnameserver 10.8.8.8\nnameserver 10.1.0.1\nnameserver 10.9.9.9\n"
     )
@@ -367,7 +367,7 @@ def test_single_user_mode_starts_a_shell_first(start):
         env={"TEST_COMMAND_LINE": "quiet lowsuper.single"},
     )
     machine.wait_line("lowsuper.single: starting a shell")
-    assert machine.hear(channel.SHELL) == (0, 0)
+    assert machine.receive(channel.SHELL) == (0, 0)
     assert machine.wait() == 0
     machine.expect_silence("never")
 
@@ -404,9 +404,9 @@ def test_ordinary_master_loads_no_init_modules(masters):
 def test_shutdown_does_not_wait_for_a_check_of_disks(start):
     machine = start("[machine]\nfsck = sh -c 'echo looking; exec sleep 1000'\n")
     machine.wait_output("looking")
-    machine.say(channel.PING, 3)  # for a watchdog enabled by an earlier master
-    assert machine.hear(channel.ALIVE) == (3, 0)
-    machine.say(channel.SHUTDOWN, HALT, 20_000)
+    machine.send(channel.PING, 3)  # for a watchdog enabled by an earlier master
+    assert machine.receive(channel.ALIVE) == (3, 0)
+    machine.send(channel.SHUTDOWN, HALT, 20_000)
     machine.wait_line("interrupted by shutdown: .*SIGTERM")
-    assert machine.hear(channel.DOWN) == (HALT, 0)
+    assert machine.receive(channel.DOWN) == (HALT, 0)
     assert machine.wait() == 0

@@ -73,6 +73,6 @@ def test_hook_timeout_applies_to_each_hook_and_not_to_daemons(start):
 
 def test_slow_hook_without_a_fallback_causes_no_crash_loop(start):
     machine = start(f"[lowsuper]\nwait-for-file = /run/device\n{APP}", fallback="")
-    assert machine.hear(channel.ALIVE) == (0, 0)
+    assert machine.receive(channel.ALIVE) == (0, 0)
     machine.run("touch", "/run/device")
     machine.wait_started("app")

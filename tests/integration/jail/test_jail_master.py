@@ -348,11 +348,11 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
     fifo.write_text("l")
     wait_until(log.exists)
 
-    def is_told():
+    def logs_to_new_file():
         fifo.write_text("s")
         return "sleep: " in log.read_text()
 
-    wait_until(is_told)  # the jail is notified of the new file asynchronously
+    wait_until(logs_to_new_file)  # the jail is notified of the new file asynchronously
     assert master.stop() == 0
     assert "shutdown complete" in log.read_text()
 

@@ -30,7 +30,7 @@ def begin(masters, lines):
     return master
 
 
-def ask(masters, *words):
+def run_cli(masters, *words):
     """Run a subcommand and return its output."""
     made = subprocess.run(
         [sys.executable, "-m", "lowsuper", *words],
@@ -68,7 +68,7 @@ def test_logs_readiness_and_policies(masters, root, way):
         ("status",), ("status", "a"), ("why", "e"), ("logs", "h"), ("logs", "a"), ("restart", "a"),
         ("signal", "USR1", "b"), ("stop", "b"), ("start", "b"), ("apply",),
     ):  # fmt: skip
-        ask(masters, *words)
+        run_cli(masters, *words)
     master.wait_event("DaemonStopping", name="a", reason="restart")
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")
@@ -92,6 +92,6 @@ def test_options_of_the_master(masters, root, line):
     else:
         master.wait_ready()
     master.signal(signal.SIGUSR1)
-    ask(masters, "status")
+    run_cli(masters, "status")
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")

@@ -144,7 +144,7 @@ def test_private_namespaces_are_not_joined(masters, path, tmp_path):
 
 def test_unjailed_master_shares_its_namespaces(masters, path):
     master = masters.start(text_of(f"setns-socket = {path}", SLEEP))
-    names = {os.readlink(f"/proc/self/fd/{fd}") for fd in ask(path)}
+    names = {os.readlink(f"/proc/self/fd/{fd}") for fd in receive_fds(path)}
     assert names >= {namespace_of("self", kind) for kind in ("mnt", "pid", "net")}
     masters.write(text_of(SLEEP))
     master.signal(signal.SIGHUP)
@@ -156,7 +156,7 @@ def test_unjailed_master_shares_its_namespaces(masters, path):
 # The socket.
 
 
-def ask(path, uid=0):
+def receive_fds(path, uid=0):
     """Return the descriptors that a server sends to this user; a child closes them."""
     read_fd, write_fd = os.pipe()
     pid = os.fork()
@@ -206,11 +206,11 @@ def test_socket_accepts_only_root(masters, path):
         if parent.stat().st_mode & 0o005 != 0o005:
             parent.chmod(parent.stat().st_mode | 0o055)
     with pytest.raises(PermissionError):
-        ask(path, NOBODY)
+        receive_fds(path, NOBODY)
     path.chmod(0o666)
-    assert ask(path, NOBODY) == []
+    assert receive_fds(path, NOBODY) == []
     master.wait_line(f"setns-socket .*: permission denied for uid {NOBODY}")
-    assert len(ask(path)) >= 6
+    assert len(receive_fds(path)) >= 6
     assert master.stop() == 0
 
 
@@ -249,7 +249,7 @@ def test_idle_clients_do_not_block_others(masters, path):
     try:
         for client in clients:
             client.connect(str(path))
-        assert len(ask(path)) >= 6
+        assert len(receive_fds(path)) >= 6
         before = len(os.listdir(f"/proc/{master.pid}/fd"))
         assert before < 60
     finally:

@@ -161,7 +161,7 @@ def test_replacement_guard_enforces_the_deadline(legion, fault):
     end = time.monotonic() + 20
     while not [each for each in children_of(node.pid) if name_of(each) == "lowsuper-guard"]:
         assert time.monotonic() < end, "there is no other guard"
-    assert "the lord" in ask(legion, "legion")  # responds once the other node is up to date
+    assert "the lord" in run_cli(legion, "legion")  # responds once the other node is up to date
     freeze(node.pid)  # forces the guard to act
     wait_gone(pid)
     expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
@@ -295,7 +295,7 @@ def test_secret_is_never_exposed(legion):
     for node in legion.nodes.values():
         node.expect_silence(secret.decode())
     for verb in (["status", "--json"], ["legion", "--json"], ["why", DAEMON]):
-        assert secret.decode() not in ask(legion, *verb)
+        assert secret.decode() not in run_cli(legion, *verb)
 
 
 def test_agent_has_no_privileges(legion):
@@ -316,7 +316,7 @@ def environment(legion):
     return {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
 
 
-def ask(legion, *words):
+def run_cli(legion, *words):
     return subprocess.run(
         [*COMMAND, *words, "-n", "node1"],
         env=environment(legion),
@@ -330,8 +330,8 @@ def ask(legion, *words):
 
 def test_legion_is_shown(legion):
     begin(legion)
-    assert ask(legion, "legion", "--is-lord", "l") == "l: lord\n"
-    text = ask(legion, "legion")
+    assert run_cli(legion, "legion", "--is-lord", "l") == "l: lord\n"
+    text = run_cli(legion, "legion")
     assert text.startswith("l: this node is the lord; its lease expires in "), text
     assert "(votes: 3, 2 needed)" in text
     lines = text.splitlines()
@@ -345,7 +345,7 @@ def test_legion_is_in_status_events_and_statistics(legion):
     sockets = f"{legion.masters.directory}/"
     more = f"stats = {sockets}stats\nstats-min = true\nmetrics = {sockets}metrics"
     legion.start(1, valor=10, more=more).wait_line("legion l: listening on")
-    assert "legion l: no lord: " in ask(legion, "status")
+    assert "legion l: no lord: " in run_cli(legion, "status")
     with subprocess.Popen(
         [*COMMAND, "events", "--timeout", "60", "-n", "node1"],
         env=environment(legion),
@@ -359,8 +359,8 @@ def test_legion_is_in_status_events_and_statistics(legion):
         events.terminate()
     legion.journal.wait(1, TAKEOVER)
     lord = os.uname().nodename
-    wait_told(legion, f"legion l: {lord} is the lord (votes: 3, 2 needed)", "status")
-    assert f"legion l (current lord: {lord})" in ask(legion, "why", DAEMON)
+    wait_reported(legion, f"legion l: {lord} is the lord (votes: 3, 2 needed)", "status")
+    assert f"legion l (current lord: {lord})" in run_cli(legion, "why", DAEMON)
     (told,) = json.loads(read_socket(f"{sockets}stats"))["legions"]
     assert sorted(each["valor"] for each in told["members"]) == [20, 30]
     assert (told["i_am_the_lord"], told["lord_valor"], told["quorum"]) == (0, 30, 2)
@@ -368,10 +368,10 @@ def test_legion_is_in_status_events_and_statistics(legion):
     assert 'lowsuper_legion_votes{legion="l"} 3\n' in page
 
 
-def wait_told(legion, text, *words):
+def wait_reported(legion, text, *words):
     """Poll until the master reports the change, which it learns from the next packet."""
     end = time.monotonic() + 20
-    while text not in (told := ask(legion, *words)):
+    while text not in (told := run_cli(legion, *words)):
         assert time.monotonic() < end, told
 
 
@@ -384,6 +384,6 @@ def read_socket(path, request=b""):
 
 def test_why_explains_that_the_node_is_not_the_lord(legion):
     legion.start(1)
-    assert "starts when this node becomes the lord of legion l" in ask(legion, "why", DAEMON)
-    assert "this node is not the lord of legion l" in ask(legion, "start", DAEMON)
+    assert "starts when this node becomes the lord of legion l" in run_cli(legion, "why", DAEMON)
+    assert "this node is not the lord of legion l" in run_cli(legion, "start", DAEMON)
     assert not legion.journal.pids

@@ -99,14 +99,14 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     leases = len(high.of(messages.Lease))
     agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 3)
     assert not low.of(messages.Lease)
-    high.say(messages.Quit("the master is stopping"))
+    high.send(messages.Quit("the master is stopping"))
     agents.wait(lambda: high.is_closed)
-    assert isinstance(high.said[-1], messages.AgentExiting)
+    assert isinstance(high.received[-1], messages.AgentExiting)
     assert high.wait() == 0
     assert high.occurred()[-2:] == ["unlord", "death"]
     agents.wait(lambda: "node-left" in low.occurred())
-    assert "node0 (valor 10) joined" in high.told()
-    assert "node1 (valor 11) left: announced its departure" in low.told()
+    assert "node0 (valor 10) joined" in high.log_lines()
+    assert "node1 (valor 11) left: announced its departure" in low.log_lines()
 
 
 @pytest.mark.timing
@@ -119,7 +119,7 @@ def test_killed_lord_is_replaced_only_after_its_lease_expires(agents):
     until = high.last(messages.Lease).until
     killed = now()
     agents.wait(lambda: middle.leads)
-    first = middle.said.index(middle.of(messages.Lease)[0])
+    first = middle.received.index(middle.of(messages.Lease)[0])
     assert middle.times[first] > until
     assert middle.times[first] < killed + TOLERANCE + 6 * FREQ + 2 * SECOND
     assert not low.of(messages.Lease)
@@ -131,7 +131,7 @@ def test_isolated_lord_resigns_before_its_lease_is_over(agents):
     low.kill()
     agents.wait(lambda: high.of(messages.Resign))
     resigned = high.last(messages.Resign)
-    at = high.times[high.said.index(resigned)]
+    at = high.times[high.received.index(resigned)]
     assert at < resigned.until
     assert resigned.until == high.last(messages.Lease).until
     agents.wait(lambda: "unlord" in high.occurred())
@@ -146,7 +146,7 @@ def test_silent_master_loses_leadership(agents):
     assert high.last(messages.Resign).why == "the master is not responding"
     agents.wait(lambda: middle.leads)
     high.answers = True
-    high.say(messages.BusyReport("web", False, high.last(messages.Lease).until))
+    high.send(messages.BusyReport("web", False, high.last(messages.Lease).until))
     wait_lord(agents, high)
     assert middle.last(messages.Resign).why == "node2 has a higher valor"
 
@@ -155,8 +155,8 @@ def test_silent_master_loses_leadership(agents):
 def test_agents_of_ipv6_elect(agents):
     _, high = start_unicast(agents, hosts=("::1", "::1"), tolerance=SECOND)
     wait_lord(agents, high)
-    port = high.told()[0].rpartition(":")[2]
-    assert high.told()[0] == f"listening on [::1]:{port}"
+    port = high.log_lines()[0].rpartition(":")[2]
+    assert high.log_lines()[0] == f"listening on [::1]:{port}"
 
 
 @pytest.mark.timing
@@ -182,8 +182,8 @@ def test_agent_of_two_legions_leaves_both(agents):
         make_legion(second, (other,), quorum=0, cipher="aes-128-cbc").replace(name="mail"),
     )
     agents.wait(lambda: {each.legion for each in agent.of(messages.Lease)} == {"web", "mail"})
-    agent.say(messages.BusyReport("mail", True, 0))
-    agent.say(messages.Quit("the master is stopping"))
+    agent.send(messages.BusyReport("mail", True, 0))
+    agent.send(messages.Quit("the master is stopping"))
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 0
     assert {each.legion for each in agent.of(messages.LegionEvent, event="death")} == {
@@ -206,7 +206,7 @@ def test_agent_exits_cleanly_while_its_threads_are_blocked(agents):
         with connection:
             assert connection.recv(1)
             agents.wait(lambda: agent.of(messages.LegionStatus))
-            agent.say(messages.Quit("the master is stopping"))
+            agent.send(messages.Quit("the master is stopping"))
             agents.wait(lambda: agent.is_closed)
             assert agent.wait() == 0
 
@@ -214,7 +214,7 @@ def test_agent_exits_cleanly_while_its_threads_are_blocked(agents):
 def test_failed_hook_suspends_the_node(agents):
     _, middle, high = start_unicast(agents, 3, death_on_lord_error=60 * SECOND)
     wait_lord(agents, high)
-    high.say(messages.HookFailed("web"))
+    high.send(messages.HookFailed("web"))
     agents.wait(lambda: middle.leads)
     agents.wait(lambda: high.last(messages.LegionStatus).state == "suspended")
 
@@ -244,7 +244,7 @@ def test_status_is_sent_once_per_freq(agents):
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 3)
     times = [
         at
-        for said, at in zip(agent.said, agent.times, strict=True)
+        for said, at in zip(agent.received, agent.times, strict=True)
         if isinstance(said, messages.LegionStatus)
     ]
     began = now()
@@ -260,13 +260,15 @@ def test_agent_exits_immediately_when_its_master_exits(agents):
     assert high.wait() == 1
     # The node did not announce its departure: smart daemons may run until the lease expires.
     agents.wait(lambda: "node-left" in low.occurred())
-    assert any(text.startswith("node1 (valor 11) left: no packet received") for text in low.told())
+    assert any(
+        text.startswith("node1 (valor 11) left: no packet received") for text in low.log_lines()
+    )
 
 
 def test_crash_is_a_traceback_and_exit_code_1(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
-    agents.wait(lambda: agent.said)
+    agents.wait(lambda: agent.received)
     agent.channel.send(b'{"kind":"Nonsense"}')
     assert agent.wait() == 1
     agents.all.remove(agent)
@@ -294,7 +296,7 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     before = now()
     agents.wait(lambda: agent.of(messages.Resign))
     assert agent.last(messages.Resign).why == "the master is not responding"
-    assert len(agent.said) < 50
+    assert len(agent.received) < 50
     agents.wait(lambda: agent.last(messages.Lease).until > before and agent.leads)
 
 
@@ -305,11 +307,11 @@ def test_address_in_use_is_reported_once_and_retried(agents):
         agent = agents.start(make_legion(address, (other,)))
         agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 4)
         problem = f"bind {address.text}: Address already in use"
-        assert agent.told() == [f"{problem}; will keep retrying"]
+        assert agent.log_lines() == [f"{problem}; will keep retrying"]
         assert agent.last(messages.LegionStatus).note == problem
         assert agent.occurred() == []
     agents.wait(lambda: "setup" in agent.occurred())
-    assert agent.told()[1] == f"listening on {address.text}"
+    assert agent.log_lines()[1] == f"listening on {address.text}"
 
 
 def test_agent_that_never_listened_exits_on_request(agents):
@@ -317,8 +319,8 @@ def test_agent_that_never_listened_exits_on_request(agents):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         holder.bind((address.host, address.port))
         agent = agents.start(make_legion(address, (other,)))
-        agents.wait(agent.told)
-        agent.say(messages.Quit("the master is stopping"))
+        agents.wait(agent.log_lines)
+        agent.send(messages.Quit("the master is stopping"))
         agents.wait(lambda: agent.is_closed)
         assert agent.wait() == 0
 
@@ -329,16 +331,16 @@ def test_unreachable_node_is_reported_once(agents, network):
     agent = agents.start(make_legion(first, (second,)), prefix=network.prefix)
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 8)
     wanted = "cannot send to 192.0.2.1:9191: Network is unreachable"
-    assert agent.told().count(wanted) == 1
+    assert agent.log_lines().count(wanted) == 1
     network.busybox("ip", "route", "add", "192.0.2.0/24", "dev", "lo")
-    agents.wait(lambda: "sending to 192.0.2.1:9191 works again" in agent.told())
+    agents.wait(lambda: "sending to 192.0.2.1:9191 works again" in agent.log_lines())
 
 
 def test_agent_exits_with_an_error_for_an_unavailable_cipher(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="no-such"))
     agents.wait(lambda: agent.is_closed)
-    assert agent.told() == ["legion web: unknown cipher no-such"]
+    assert agent.log_lines() == ["legion web: unknown cipher no-such"]
     assert agent.wait() == 1
 
 
@@ -349,7 +351,7 @@ def test_agent_exits_with_an_error_for_an_unavailable_cipher(agents):
 def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
-    agents.wait(lambda: agent.said)
+    agents.wait(lambda: agent.received)
     assert agent.status("Uid").split() == [str(UID)] * 4
     assert agent.status("Gid").split() == [str(UID)] * 4
     assert agent.status("Groups") == ""
@@ -375,16 +377,16 @@ def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
         ("address space", r"\d{1,9}"),
     ):
         assert re.search(rf"^Max {name} +({bound}) +\1 ", limits, re.MULTILINE), limits
-    assert not any("agent sandbox" in text for text in agent.told())
+    assert not any("agent sandbox" in text for text in agent.log_lines())
 
 
 def test_secret_is_in_no_place_that_others_can_read(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
-    agents.wait(lambda: agent.said)
+    agents.wait(lambda: agent.received)
     for name in ("cmdline", "environ", "comm", "status"):
         assert SECRET.encode() not in Path(f"/proc/{agent.pid}/{name}").read_bytes()
-    assert SECRET not in repr(agent.said)
+    assert SECRET not in repr(agent.received)
 
 
 AS_NOBODY = """
@@ -412,7 +414,10 @@ def test_agent_that_is_not_root_reports_it_and_works(agents):
     low, high = agents.all
     wait_lord(agents, high)
     assert low.status("Uid").split() == [str(NOBODY)] * 4
-    assert f"agent sandbox: cannot switch user without root; running as UID {NOBODY}" in low.told()
+    assert (
+        f"agent sandbox: cannot switch user without root; running as UID {NOBODY}"
+        in low.log_lines()
+    )
     assert low.status("NoNewPrivs") == "1"
     assert int(low.status("CapEff"), 16) == 0
     assert os.stat(f"/proc/{low.pid}/mem").st_uid == 0
@@ -546,7 +551,7 @@ def attacker():
 
 
 @pytest.fixture
-def ear():
+def observer():
     """A node that only listens."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))
@@ -554,7 +559,7 @@ def ear():
         yield sock
 
 
-def hear_all(sock: socket.socket) -> list[bytes]:
+def receive_all(sock: socket.socket) -> list[bytes]:
     found = []
     with contextlib.suppress(BlockingIOError):
         while True:
@@ -564,30 +569,30 @@ def hear_all(sock: socket.socket) -> list[bytes]:
 
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "aes-256-cbc"])
 @pytest.mark.timing
-def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, ear, cipher):
+def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, observer, cipher):
     first, second = free_ports(*LOOPBACK[:2])
-    listener = endpoint(*ear.getsockname())
+    listener = endpoint(*observer.getsockname())
     low = agents.start(make_legion(first, (second, listener), cipher=cipher))
     legion = make_legion(second, (first, listener), valor=20, cipher=cipher)
     high = agents.start(legion)
     wait_lord(agents, high)
     agents.wait(lambda: "node-joined" in high.occurred())
-    valid = hear_all(ear)
+    valid = receive_all(observer)
     assert len(valid) > 5
     mallory = attacker(legion)
     events, leases, told = (
-        len(each) for each in (high.occurred(), high.of(messages.Lease), high.told())
+        len(each) for each in (high.occurred(), high.of(messages.Lease), high.log_lines())
     )
     began = rss_of(high.pid)
     for _ in range(20):
         for _ in range(50):
             for data in mallory.kinds(valid):
                 mallory.send(data)
-        agents.hear(0.02)
+        agents.read_for(0.02)
     agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 5)
     assert high.occurred()[events:] == []
     assert low.last(messages.LegionStatus).lord == high.uuid
-    (news,) = high.told()[told:]
+    (news,) = high.log_lines()[told:]
     sender = f"127.0.0.1:{mallory.socket.getsockname()[1]}"
     assert re.fullmatch(rf"rejected a packet from {sender}: \w.+", news)
     assert rss_of(high.pid) - began < 4 << 20
@@ -601,12 +606,12 @@ def test_replayed_packets_do_not_keep_a_departed_uwsgi_node_alive(agents, attack
     mallory = attacker(legion)
     data = mallory.make()
 
-    def send_and_see(event):
+    def send_and_check(event):
         mallory.send(data)
         return event in agent.occurred()
 
-    agents.wait(lambda: send_and_see("node-joined"))
-    agents.wait(lambda: send_and_see("node-left"), timeout=8)
+    agents.wait(lambda: send_and_check("node-joined"))
+    agents.wait(lambda: send_and_check("node-left"), timeout=8)
 
 
 @pytest.mark.parametrize("what", ["another legion", "its own", "no packet at all"])
@@ -625,15 +630,15 @@ def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
             mallory.send(b"GET / HTTP/1.0\r\n\r\n")
             mallory.send(b"")
     mallory.send(b"m????")  # once this packet is reported, the previous one has been handled
-    agents.wait(lambda: len(agent.told()) == 2)
-    assert "length does not match" in agent.told()[1]
+    agents.wait(lambda: len(agent.log_lines()) == 2)
+    assert "length does not match" in agent.log_lines()[1]
     assert len(agent.last(messages.LegionStatus).nodes) == 1
 
 
 @pytest.mark.timing
-def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacker, ear):
+def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacker, observer):
     addresses = free_ports(*LOOPBACK)
-    listener = endpoint(*ear.getsockname())
+    listener = endpoint(*observer.getsockname())
     legions = [
         make_legion(
             address,
@@ -649,8 +654,8 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
             prioritize(agents.start(legion).pid)
         agents.wait(lambda: all(each.of(messages.LegionStatus) for each in agents.all))
         began = [rss_of(each.pid) for each in agents.all]
-        agents.wait(lambda: select.select([ear], [], [], 0)[0])
-        kinds = attacker(legions[0]).kinds(hear_all(ear))
+        agents.wait(lambda: select.select([observer], [], [], 0)[0])
+        kinds = attacker(legions[0]).kinds(receive_all(observer))
         floods = [flood(legion, kinds) for legion in legions]
         low, middle, high = agents.all
         wait_lord(agents, high)
@@ -660,13 +665,13 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
         assert now() - killed < TOLERANCE + 6 * FREQ + 4 * SECOND
         # The flood is still running, and the lord is unchanged.
         assert all(each.poll() is None for each in floods)
-        agents.hear(2 * TOLERANCE / SECOND)
+        agents.read_for(2 * TOLERANCE / SECOND)
         assert middle.leads
         assert not middle.of(messages.Resign)
         for agent, before in zip((low, middle), began, strict=False):
             assert rss_of(agent.pid) - before < 6 << 20
     finally:
-        sent = [end_flood(each) for each in floods]
+        sent = [stop_flood(each) for each in floods]
     assert all(each > 9000 for each in sent), sent
 
 
@@ -714,7 +719,7 @@ def prioritize(pid: int, nice: int = -20) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
-def end_flood(process: subprocess.Popen) -> int:
+def stop_flood(process: subprocess.Popen) -> int:
     """Return how many packets a second it has sent."""
     try:
         output, _ = process.communicate(b"x", timeout=DEADLINE)
@@ -736,7 +741,7 @@ def test_packets_per_loop_iteration_are_limited(attacker):
         mallory.send(mallory.make(legion="mail"))
     engine.on_readable()
     with socket.socket(fileno=os.dup(engine.fileno())) as sock:
-        left = len(hear_all(sock))
+        left = len(receive_all(sock))
     engine.close()
     assert left == 2 * PACKET_BATCH
 
@@ -747,7 +752,7 @@ def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
     prefix = ("setpriv", "--bounding-set", "-setpcap")
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: "setup" in agent.occurred())
-    (told,) = (text for text in agent.told() if text.startswith("agent sandbox: "))
+    (told,) = (text for text in agent.log_lines() if text.startswith("agent sandbox: "))
     assert "cannot clear the capability bounding set" in told
     assert agent.status("Uid").split() == [str(UID)] * 4
     assert int(agent.status("CapPrm"), 16) == int(agent.status("CapEff"), 16) == 0
@@ -756,7 +761,7 @@ def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 1
-    assert agent.told() == [f"agent sandbox: setresuid {UID}:{UID}: Operation not permitted"]
+    assert agent.log_lines() == [f"agent sandbox: setresuid {UID}:{UID}: Operation not permitted"]
 
 
 def test_agents_with_each_others_next_secret_elect(agents):
@@ -769,7 +774,9 @@ def test_agents_with_each_others_next_secret_elect(agents):
     wait_lord(agents, high)
     agents.wait(lambda: "node-joined" in low.occurred())
     assert not [
-        text for text in (*high.told(), *low.told()) if re.search("rejected|ignoring", text)
+        text
+        for text in (*high.log_lines(), *low.log_lines())
+        if re.search("rejected|ignoring", text)
     ]
 
 
@@ -803,7 +810,7 @@ def test_cipher_incompatible_with_uwsgi_is_reported_with_a_remedy(agents, tmp_pa
     )
     try:
         text = "cannot be decrypted with aes-256-ctr; use aes-256-cbc on all nodes"
-        agents.wait(lambda: any(text in each for each in agent.told()))
+        agents.wait(lambda: any(text in each for each in agent.log_lines()))
     finally:
         uwsgi.kill()
         uwsgi.wait(DEADLINE)

@@ -63,7 +63,7 @@ def enter_two(arena, **options):
     return first, second
 
 
-def end_of(contender):
+def lease_expiry(contender):
     """Return the expiry time of the last lease."""
     return [line["until"] for line in contender.drain() if line["kind"] == "Lease"][-1]
 
@@ -89,7 +89,7 @@ def test_lord_runs_hooks_and_reports_its_token_and_status(arena):
     assert (nodes["first"]["scroll"], nodes["first"]["valor"]) == ("of the first", 2)
     assert nodes["first"]["peer"] == "etcd"
     assert arena.wait(1)["token"] == lease["token"]
-    second.say("quit")
+    second.send("quit")
     second.wait("Occurred", event="death")
     second.wait("Over")
     assert first.wait("Occurred", event="node-left")["node"] == "second"
@@ -97,7 +97,7 @@ def test_lord_runs_hooks_and_reports_its_token_and_status(arena):
 
 def test_lord_that_stops_hands_over_immediately(arena):
     first, second = enter_two(arena)
-    first.say("quit")
+    first.send("quit")
     first.wait("Resign", why="the master is stopping")
     first.wait("Occurred", event="unlord")
     first.wait("Over")
@@ -109,7 +109,7 @@ def test_lord_that_stops_hands_over_immediately(arena):
 
 def test_killed_lord_is_replaced_when_its_lease_expires(arena):
     first, second = enter_two(arena)
-    until = end_of(first)
+    until = lease_expiry(first)
     first.signal(signal.SIGKILL)
     assert arena.wait(2)["node"] == "second"
     assert arena.of("down")[0]["at"] >= until, "its daemon has gone on until its deadline"
@@ -150,7 +150,7 @@ def test_higher_valor_takes_over_after_the_daemon_has_exited(arena):
 
 def test_lord_hook_that_fails_yields_leadership(arena):
     first, second = enter_two(arena, suspension=60)
-    first.say("fail")
+    first.send("fail")
     first.wait("Resign", why="a lord hook failed")
     assert arena.wait(2)["node"] == "second"
     first.wait("View", state="suspended", note="a lord hook failed")
@@ -189,7 +189,7 @@ def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
     with stopped(cluster.members[:2]):
         first.wait("Resign", why="etcd did not respond in time")
         first.wait("Occurred", event="unlord")
-        until = end_of(first)
+        until = lease_expiry(first)
         assert arena.of("down")[0]["at"] < until
         assert len(arena.of("down")) == 1
         assert arena.of("down")[0]["at"] < until
@@ -305,7 +305,7 @@ def guarded_arena(guarded, tmp_path):
     arena.check()
 
 
-def ways_in(guarded, **changes):
+def credentials_of(guarded, **changes):
     tls = guarded.tls
     way = {"ca": tls.ca, "certificate": tls.client[0], "key": tls.client[1]}
     # Password verification is slow on the server.
@@ -313,9 +313,9 @@ def ways_in(guarded, **changes):
 
 
 def test_certificate_and_password_authentication(guarded, guarded_arena):
-    first = guarded_arena.enter(**ways_in(guarded))
+    first = guarded_arena.enter(**credentials_of(guarded))
     guarded_arena.wait(1)
-    first.say("quit")
+    first.send("quit")
     first.wait("Over")
     assert "of-beat" not in str(first.drain())
 
@@ -340,14 +340,14 @@ def test_connection_error_is_reported(guarded, guarded_arena, changes, text):
         changes = {"ca": guarded.tls.other_ca}
     if changes.get("certificate"):
         changes = dict(zip(("certificate", "key"), guarded.tls.named, strict=True))
-    first = guarded_arena.enter(**ways_in(guarded, **changes))
+    first = guarded_arena.enter(**credentials_of(guarded, **changes))
     first.wait("Told", text=text)
     first.wait("View", state="waiting", note=text)
     assert not guarded_arena.entries
 
 
 def test_expired_token_is_renewed(guarded, guarded_arena):
-    first = guarded_arena.enter(**ways_in(guarded))
+    first = guarded_arena.enter(**credentials_of(guarded))
     guarded_arena.wait(1)
     member = guarded.members[0]
     # Tokens are in the memory of the server.
@@ -393,7 +393,9 @@ class Mock(BaseHTTPRequestHandler):
 
     def do_POST(self):
         size = int(self.headers["Content-Length"])
-        self.server.asked.append((self.path, self.headers["Authorization"], self.rfile.read(size)))
+        self.server.requests.append(
+            (self.path, self.headers["Authorization"], self.rfile.read(size))
+        )
         status, answer = self.server.answers[self.path.removeprefix("/v3/")].pop(0)
         data = json.dumps(answer).encode()
         self.send_response(status)
@@ -408,7 +410,7 @@ class Mock(BaseHTTPRequestHandler):
 @pytest.fixture
 def mock():
     with ThreadingHTTPServer(("127.0.0.1", 0), Mock) as server:
-        server.asked, server.answers = [], {}
+        server.requests, server.answers = [], {}
         thread = Thread(target=server.serve_forever)
         thread.start()
         yield server
@@ -416,7 +418,7 @@ def mock():
         thread.join()
 
 
-def ask_mock(mock, request, **answers):
+def query_mock(mock, request, **answers):
     """Return the parsed result of a response; `lease_revoke` is the one for lease/revoke."""
     mock.answers = {name.replace("_", "/"): list(each) for name, each in answers.items()}
     etcd = EtcdSpec(
@@ -430,43 +432,43 @@ def ask_mock(mock, request, **answers):
         gateway.close()
 
 
-def say_36(status, code, message):
+def error_of_3_6(status, code, message):
     return status, {"code": code, "message": message}
 
 
-def say_35(status, code, message):
+def error_of_3_5(status, code, message):
     return status, {"error": message, "code": code, "message": message}
 
 
-@pytest.mark.parametrize("say", [say_35, say_36])
+@pytest.mark.parametrize("say", [error_of_3_5, error_of_3_6])
 def test_errors_mean_the_same_in_each_version(mock, say):
     no_users = say(400, 9, NO_USERS)
-    assert ask_mock(
+    assert query_mock(
         mock, RevokeLease(5), auth_authenticate=[no_users], lease_revoke=[say(404, 5, GONE)]
     ) == RequestDone(7)
-    assert ask_mock(
+    assert query_mock(
         mock, KeepAlive(5), auth_authenticate=[no_users], lease_keepalive=[say(404, 5, GONE)]
     ) == RequestFailed(7, "lease not found", 5)
     granted = 200, {"header": {"cluster_id": "1", "revision": "2"}, "ID": "9", "TTL": "15"}
     tokens = [(200, {"token": "old"}), (200, {"token": "new"})]
     again = [say(401, 16, OLD_TOKEN), granted]
-    mock.asked.clear()
-    assert ask_mock(
+    mock.requests.clear()
+    assert query_mock(
         mock, GrantLease(15), auth_authenticate=tokens, lease_grant=again
     ) == LeaseGranted(7, 9)
-    assert [token for path, token, _ in mock.asked if path.endswith("grant")] == ["old", "new"]
+    assert [token for path, token, _ in mock.requests if path.endswith("grant")] == ["old", "new"]
     busy = say(503, 14, "etcdserver: no leader")
-    found = ask_mock(mock, GrantLease(15), auth_authenticate=[no_users], lease_grant=[busy])
+    found = query_mock(mock, GrantLease(15), auth_authenticate=[no_users], lease_grant=[busy])
     assert found == RequestFailed(7, "server error: etcdserver: no leader")
 
 
 def test_error_of_a_stream_is_an_object(mock):
     error = {"error": {"code": 5, "message": GONE}}
     for status in (200, 404):
-        found = ask_mock(
+        found = query_mock(
             mock,
             KeepAlive(5),
-            auth_authenticate=[say_36(400, 9, NO_USERS)],
+            auth_authenticate=[error_of_3_6(400, 9, NO_USERS)],
             lease_keepalive=[(status, error)],
         )
         assert GONE.partition(": ")[2] in found.reason or "lease not found" in found.reason

@@ -30,7 +30,7 @@ sys.exit(main())
 """
 
 
-class Asking(Master):
+class TracedMaster(Master):
     program = (sys.executable, "-c", ASKED)
 
 
@@ -40,7 +40,7 @@ def start(masters, tmp_path):
 
     def start(text):
         environment = {RUNTIME: str(tmp_path / ".run"), "ASKED": str(tmp_path / "asked")}
-        master = Asking(str(masters.write(text)), cwd=tmp_path, env=environment)
+        master = TracedMaster(str(masters.write(text)), cwd=tmp_path, env=environment)
         return masters.adopt(master).wait_ready()
 
     return start

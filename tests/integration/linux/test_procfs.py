@@ -53,7 +53,7 @@ def python(*statements, lines=1, **options):
         yield it
 
 
-def look(pid):
+def inspect_process(pid):
     """Return the information about a process, which must be alive."""
     found = procfs.open_process(pid)
     assert found is not None
@@ -87,7 +87,7 @@ def test_identity_of_an_ordinary_process():
     with running(SLEEP, "1000", lines=0) as (program, _):
         after, wall = time.monotonic_ns(), time.time_ns()
         wait_for_argv(program.pid)
-        process = look(program.pid)
+        process = inspect_process(program.pid)
         status = os.stat(SLEEP)
         assert (process.exe, process.exe_id) == (SLEEP, (status.st_dev, status.st_ino))
         assert process.argv == (SLEEP, "1000")
@@ -95,7 +95,7 @@ def test_identity_of_an_ordinary_process():
         assert (process.inner_pid, process.is_kernel, process.comm) == (program.pid, False, "sleep")
         assert before - 2 * TICK <= procfs.monotonic_start_time(process.id.start) <= after
         assert wall - (after - before) - 10**9 <= process.since <= wall + 10**9
-        assert is_same_process(process.id, look(program.pid).id)
+        assert is_same_process(process.id, inspect_process(program.pid).id)
         pidfd = os.pidfd_open(program.pid)
         assert process.id.inode in (0, os.fstat(pidfd).st_ino)
         os.close(pidfd)
@@ -103,7 +103,7 @@ def test_identity_of_an_ordinary_process():
 
 def test_inode_is_unique_to_the_process_or_unknown():
     with running(SLEEP, "9", lines=0) as (one, _), running(SLEEP, "9", lines=0) as (other, _):
-        inodes = {look(pid).id.inode for pid in (one.pid, other.pid, os.getpid())}
+        inodes = {inspect_process(pid).id.inode for pid in (one.pid, other.pid, os.getpid())}
         assert len(inodes) == 3 or inodes == {0}
 
 
@@ -157,7 +157,7 @@ ctypes.CDLL(None).syscall(number, 0)
 def test_process_whose_main_thread_has_exited_is_alive():
     with running(sys.executable, "-c", LEADER_ENDS) as (program, said):
         assert said == ["ready"]
-        process = look(program.pid)
+        process = inspect_process(program.pid)
         assert process.exe == PYTHON
         assert process.argv == (sys.executable, "-c", LEADER_ENDS)
         assert process.id.start > 0
@@ -171,13 +171,13 @@ def test_thread_is_not_a_process():
         thread_id = int(said[0])
         assert os.path.exists(f"/proc/{thread_id}/stat")
         assert procfs.open_process(thread_id) is None
-        assert look(program.pid).argv[0] == sys.executable
+        assert inspect_process(program.pid).argv[0] == sys.executable
 
 
 def test_kernel_thread_is_recognized():
     if not Path("/proc/2/comm").exists() or Path("/proc/2/comm").read_text() != "kthreadd\n":
         pytest.skip("needs: kernel threads in view")
-    process = look(2)
+    process = inspect_process(2)
     assert (process.is_kernel, process.exe, process.exe_id) == (True, "", None)
     assert (process.argv, process.comm) == ((), "kthreadd")
 
@@ -186,24 +186,24 @@ def test_deleted_and_replaced_program_keeps_its_name_and_its_identity(tmp_path):
     path = tmp_path / "sleep"
     shutil.copy(SLEEP, path)
     with running(path, "1000", lines=0) as (program, _):
-        before = look(program.pid)
+        before = inspect_process(program.pid)
         path.unlink()
-        assert look(program.pid).replace(since=0) == before.replace(since=0)
+        assert inspect_process(program.pid).replace(since=0) == before.replace(since=0)
         shutil.copy(SLEEP, path)
         now = look_up_program(parse_command(f"{path} 1000"), PATH, "/")
         assert now is not None
-        assert not runs_program(look(program.pid), now)
-        assert look(program.pid).exe == now.path
+        assert not runs_program(inspect_process(program.pid), now)
+        assert inspect_process(program.pid).exe == now.path
 
 
 def test_name_that_looks_like_fields_is_parsed_correctly():
     name = "import ctypes; ctypes.CDLL(None).prctl(15, b'x) Z 1 (\\n1 2', 0, 0, 0)"
     with python("print()", "input()", name, lines=1) as (program, _):
-        before = look(program.pid)
+        before = inspect_process(program.pid)
         program.stdin.write(b"\n")
         program.stdin.flush()
         assert program.stdout.readline() == b"ready\n"
-        process = look(program.pid)
+        process = inspect_process(program.pid)
         assert process.comm == "x) Z 1 (\n1 2"
         assert process.id == before.id
         assert (process.uid, process.gid, process.inner_pid) == (
@@ -221,7 +221,7 @@ def test_process_title_replaces_the_command_line(tmp_path):
     program = look_up_program(command, PATH, "/")
     assert program is not None
     with running(*command.argv) as (child, _):
-        process = look(child.pid)
+        process = inspect_process(child.pid)
         assert process.argv[0] == "app: idle"
         assert process.exe_id in program.exe_ids
         assert not runs_program(process, program)
@@ -229,24 +229,30 @@ def test_process_title_replaces_the_command_line(tmp_path):
 
 def test_long_command_line_is_cut_between_words():
     with running(sys.executable, "-c", PY_SAYS, *("1" * 1800,) * 3) as (program, _):
-        assert look(program.pid).argv == (sys.executable, "-c", PY_SAYS, "1" * 1800, "1" * 1800)
+        assert inspect_process(program.pid).argv == (
+            sys.executable,
+            "-c",
+            PY_SAYS,
+            "1" * 1800,
+            "1" * 1800,
+        )
 
 
 def test_arguments_keep_arbitrary_bytes():
     odd = ["", "\udcff", "ä\n", " "]
     with running(sys.executable, "-c", PY_SAYS, *odd) as (program, _):
-        assert list(look(program.pid).argv[3:]) == odd
+        assert list(inspect_process(program.pid).argv[3:]) == odd
 
 
 def test_program_of_another_users_process_is_unknown():
     if os.geteuid() != 0:
-        process = look(1)
+        process = inspect_process(1)
         assert (process.uid, process.exe, process.exe_id) == (0, "", None)
         return
     with python() as (program, _):
 
         def act():
-            process = look(program.pid)
+            process = inspect_process(program.pid)
             return process.id.pid, process.uid, process.exe, process.exe_id, process.argv[:1]
 
         seen = in_child(act, uid=NOBODY)
@@ -257,7 +263,7 @@ def test_program_of_another_users_process_is_unknown():
 def test_effective_user_and_group_are_shown():
     ids = "import os; os.setegid(7); os.seteuid(8)"
     with python(ids) as (program, _):
-        process = look(program.pid)
+        process = inspect_process(program.pid)
         assert (process.uid, process.gid) == (8, 7)
 
 
@@ -395,9 +401,9 @@ def test_pid_of_an_inner_namespace_is_translated(search, monkeypatch):
         (keeper,) = children_of(outer.pid)
         pid = procfs.translate_pid(inner, keeper)
         assert pid not in (0, inner)
-        process = look(pid)
+        process = inspect_process(pid)
         assert (process.inner_pid, procfs.parent_of(pid)) == (inner, keeper)
-        assert look(keeper).inner_pid == 1
+        assert inspect_process(keeper).inner_pid == 1
         assert procfs.translate_pid(1, keeper) == keeper
         assert procfs.translate_pid(thread, keeper) == 0
         assert procfs.translate_pid(30_000, keeper) == 0
@@ -412,7 +418,7 @@ def test_namespace_pid_is_found_after_many_groups():
     with namespace(f"import os; os.setgroups(range(100_000, 130_000)); {PY_SAYS}") as (outer, said):
         assert said == ["ready"]
         (keeper,) = children_of(outer.pid)
-        assert look(keeper).inner_pid == 1
+        assert inspect_process(keeper).inner_pid == 1
         assert procfs.translate_pid(1, keeper) == keeper
 
 
@@ -473,7 +479,7 @@ def test_process_of_the_configured_command_runs_the_configured_program(place, te
     env = os.environ | {"PATH": ":".join(path)}
     with running(*command.argv, cwd=place, env=env) as (child, said):
         assert said == ["ready"]
-        process = look(child.pid)
+        process = inspect_process(child.pid)
         assert runs_program(process, program)
     # Neither does another script of the same interpreter, nor another program.
     put(place / "other.py", PY_SAYS)
@@ -481,9 +487,9 @@ def test_process_of_the_configured_command_runs_the_configured_program(place, te
     for argv in (["py", "other.py", "app.py"], ["sh", "./other", "shell"], [place / "other"]):
         with running(*argv, cwd=place, env=env) as (child, said):
             assert said == ["ready"]
-            assert not runs_program(look(child.pid), program)
+            assert not runs_program(inspect_process(child.pid), program)
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert not runs_program(look(child.pid), program)
+        assert not runs_program(inspect_process(child.pid), program)
 
 
 def test_script_started_by_full_path_matches_configured_short_path(place):
@@ -492,7 +498,7 @@ def test_script_started_by_full_path_matches_configured_short_path(place):
     assert (program.path, program.script_path) == (f"{place}/by-env", f"{place}/by-env")
     env = os.environ | {"PATH": f"{place}:{os.environ['PATH']}"}
     with running(place / "by-env", cwd="/", env=env) as (child, _):
-        assert runs_program(look(child.pid), program)
+        assert runs_program(inspect_process(child.pid), program)
 
 
 def test_compiled_program_needs_no_arguments():
@@ -500,7 +506,7 @@ def test_compiled_program_needs_no_arguments():
     assert program is not None
     assert (program.script, program.interpreter) == ("", "")
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert runs_program(look(child.pid), program)
+        assert runs_program(inspect_process(child.pid), program)
 
 
 @pytest.mark.parametrize(
@@ -518,7 +524,7 @@ def test_interpreter_without_a_known_script_does_not_match(place, text):
     assert program is not None
     assert program.script == NO_SCRIPT
     with running(sys.executable, "-c", PY_SAYS) as (child, _):
-        assert not runs_program(look(child.pid), program)
+        assert not runs_program(inspect_process(child.pid), program)
 
 
 @pytest.mark.parametrize(

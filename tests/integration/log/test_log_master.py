@@ -76,7 +76,7 @@ class Tee:
     needs_sync = True
 
     def __init__(self):
-        self.asked, self.write = 0, None
+        self.requests, self.write = 0, None
 
     @property
     def is_syncing(self):
@@ -86,7 +86,7 @@ class Tee:
         pass
 
     def sync(self, write, exited):
-        self.asked += 1
+        self.requests += 1
         self.write = write
 
     def answer(self):
@@ -103,13 +103,13 @@ def test_last_output_is_not_requested_again_without_a_new_line(capfd):
     log.exited_daemons.append("web")
     for _ in range(3):
         logs.flush()
-    assert tee.asked == 1
+    assert tee.requests == 1
     log.put("web: started")
     logs.flush()
     logs.flush()
-    assert tee.asked == 2
+    assert tee.requests == 2
     assert capfd.readouterr().err == ""
     tee.answer()
     logs.flush()
     assert capfd.readouterr().err == "lowsuper: web: exited with 1\nlowsuper: web: started\n"
-    assert tee.asked == 2
+    assert tee.requests == 2

@@ -70,7 +70,7 @@ def plan_for(path: Path, *argv: str, **fields):
     return make_plan(*(argv or ("/bin/true",)), log=os.fsencode(path), fds=fds, **fields)
 
 
-def say(spawner, path: Path, **fields):
+def run_writer(spawner, path: Path, **fields):
     """Run a program that writes to stdout and stderr; return the outcome of its start."""
     plan = plan_for(path, "/bin/sh", "-c", "echo out; echo err >&2", **fields)
     with SpawnedChild(spawner, plan) as run:
@@ -83,7 +83,7 @@ def test_missing_log_is_created_with_its_owner_and_group(spawner, place):
     path = place / "new.log"
     before = os.umask(0o022)
     try:
-        assert say(spawner, path) == ExecOk()
+        assert run_writer(spawner, path) == ExecOk()
     finally:
         os.umask(before)
     assert path.read_text() == "out\nerr\n"
@@ -96,7 +96,7 @@ def test_existing_log_is_appended_to_and_keeps_owner_and_mode(spawner, place):
     path.write_text("old\n")
     path.chmod(0o604)
     os.chown(path, OTHER, OTHER)
-    assert say(spawner, path) == ExecOk()
+    assert run_writer(spawner, path) == ExecOk()
     assert path.read_text() == "old\nout\nerr\n"
     assert (stat.S_IMODE(path.stat().st_mode), path.stat().st_uid) == (0o604, OTHER)
 
@@ -104,7 +104,7 @@ def test_existing_log_is_appended_to_and_keeps_owner_and_mode(spawner, place):
 def test_log_is_opened_by_root_and_written_by_the_user(spawner, place):
     path = place / "web.log"
     user = {"uid": NOBODY, "gid": NOBODY, "groups": ()}
-    assert say(spawner, path, **user) == ExecOk()
+    assert run_writer(spawner, path, **user) == ExecOk()
     assert path.read_text() == "out\nerr\n"
     assert path.stat().st_uid == 0
 
@@ -117,7 +117,7 @@ def test_log_appends_whatever_another_writer_does(spawner, place):
         run.wait()
     with path.open("r+b") as file:
         file.truncate(0)  # copytruncate of logrotate(8)
-    assert say(spawner, path) == ExecOk()
+    assert run_writer(spawner, path) == ExecOk()
     assert path.read_text() == "out\nerr\n"
 
 
@@ -125,7 +125,7 @@ def test_log_in_a_trusted_place_follows_links(spawner, place):
     (place / "real").mkdir()
     (place / "dir").symlink_to("real")
     (place / "real" / "current").symlink_to(place / "real" / "web.log")
-    assert say(spawner, place / "dir" / "current") == ExecOk()
+    assert run_writer(spawner, place / "dir" / "current") == ExecOk()
     assert (place / "real" / "web.log").read_text() == "out\nerr\n"
 
 
@@ -166,7 +166,7 @@ def test_log_below_a_directory_of_a_user_stays_shared(spawner, shared):
 def test_log_is_created_in_a_user_owned_directory(spawner, shared):
     path = shared / "web.log"
     for _ in range(2):
-        assert say(spawner, path) == ExecOk()
+        assert run_writer(spawner, path) == ExecOk()
     assert path.read_text() == "out\nerr\n" * 2
     assert path.stat().st_uid == 0
 
@@ -178,7 +178,7 @@ def test_log_of_another_user_is_refused_unless_it_is_the_daemons_user(spawner, s
     expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_OWNER)
     assert outcome_of(spawner, plan_for(path)) == expected
     user = {"uid": OTHER, "gid": OTHER, "groups": ()}
-    assert say(spawner, path, **user) == ExecOk()
+    assert run_writer(spawner, path, **user) == ExecOk()
     assert path.read_text() == "out\nerr\n"
 
 
@@ -203,7 +203,7 @@ def test_log_below_a_directory_of_root_in_a_sticky_one_is_trusted(spawner, stick
     (sticky / "root" / "web.log").symlink_to("real.log")
     (sticky / "root" / "real.log").touch()
     os.chown(sticky / "root" / "real.log", OTHER, OTHER)
-    assert say(spawner, sticky / "root" / "web.log") == ExecOk()
+    assert run_writer(spawner, sticky / "root" / "web.log") == ExecOk()
     assert (sticky / "root" / "real.log").read_text() == "out\nerr\n"
 
 
@@ -261,7 +261,7 @@ def test_fifo_in_a_sticky_directory_is_accepted_depending_on_its_owner(spawner, 
     path = sticky / "fifo"
     os.mkfifo(path)
     reader = reading(path)
-    assert say(spawner, path) == ExecOk()
+    assert run_writer(spawner, path) == ExecOk()
     assert os.read(reader, 100) == b"out\nerr\n"
     os.link(path, sticky / "other")
     expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_HARD_LINK)
@@ -277,7 +277,7 @@ def test_root_owned_fifo_is_written_once_it_has_a_reader(spawner, place, reading
     expected = StepFailed("log", ENXIO, LIB.LOWSUPER_LOG_NO_READER)
     assert outcome_of(spawner, plan_for(path)) == expected
     reader = reading(path)
-    assert say(spawner, path) == ExecOk()
+    assert run_writer(spawner, path) == ExecOk()
     assert os.read(reader, 100) == b"out\nerr\n"
 
 

@@ -81,12 +81,12 @@ class Bench:
         return found
 
     def wait_content(self, path: Path, content: bytes) -> None:
-        def is_so():
+        def has_content():
             with contextlib.suppress(FileNotFoundError):  # between a rotation and the next line
                 return path.read_bytes() == content
             return False
 
-        self.wait(is_so, f"{path} is other")
+        self.wait(has_content, f"{path} is other")
 
     def close(self) -> None:
         for fd in self.writers.values():

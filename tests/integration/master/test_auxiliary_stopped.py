@@ -23,14 +23,15 @@ from tests.support.polling import wait_until
 ROLES = {"cgroup": ("guard", "spare"), "shim": ("shim",), "pidns": ("nsinit",)}
 
 
-def start(masters, rung):
+def start(masters, domain_type):
     """Start a master; return it and the pids of its auxiliary processes."""
     master = masters.start(
-        f"{domain_type_options(rung)}[daemon:web]\ncommand = sleep 1000\nquick_restart = true\n"
-        f"{DOMAIN_TYPES[rung]}\n[daemon:db]\ncommand = sleep 1000\nlog = "
+        f"{domain_type_options(domain_type)}"
+        "[daemon:web]\ncommand = sleep 1000\nquick_restart = true\n"
+        f"{DOMAIN_TYPES[domain_type]}\n[daemon:db]\ncommand = sleep 1000\nlog = "
         f"{{T}}/db.log\nlog_maxsize = 1M\n"
     )
-    return master, [find(master, role) for role in ("tee", "logger", *ROLES[rung])]
+    return master, [find(master, role) for role in ("tee", "logger", *ROLES[domain_type])]
 
 
 def find(master, role):
@@ -57,9 +58,9 @@ def expect_continued(master, pids):
     wait_until(lambda: not any(map(is_stopped, pids)), "still stopped", 20, master)
 
 
-@pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_only_auxiliary_processes_are_continued(masters, rung):
-    master, pids = start(masters, rung)
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+def test_only_auxiliary_processes_are_continued(masters, domain_type):
+    master, pids = start(masters, domain_type)
     daemon = master.pid_of("web")
     stop(daemon)
     expect_continued(master, pids)
@@ -70,9 +71,9 @@ def test_only_auxiliary_processes_are_continued(masters, rung):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_stopped_processes_do_not_outlive_a_killed_master(masters, rung):
-    master, pids = start(masters, rung)
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+def test_stopped_processes_do_not_outlive_a_killed_master(masters, domain_type):
+    master, pids = start(masters, domain_type)
     for pid in (master.pid, *pids):
         stop(pid)
     master.kill()

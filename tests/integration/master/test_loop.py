@@ -204,7 +204,7 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
     path, report = masters.write("".join(lines)), tmp_path / "turns"
 
     class Watched(Master):
-        program = (sys.executable, str(SUPPORT / "turns.py"), str(report))
+        program = (sys.executable, str(SUPPORT / "loop_timing.py"), str(report))
 
     environ = {RUNTIME: str(tmp_path / ".run")}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()

@@ -58,14 +58,15 @@ def test_environment_of_the_daemons_follows_the_user(dropped, open_masters):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 @pytest.mark.parametrize("program", ["setsid_children.sh", "double_fork.sh"])
-def test_unprivileged_master_kills_process_trees(dropped, open_masters, rung, program):
-    if rung == "cgroup":
+def test_unprivileged_master_kills_process_trees(dropped, open_masters, domain_type, program):
+    if domain_type == "cgroup":
         need(has_cgroups(), "cgroup v2 that can be written")
     open_masters.checks_leftovers = False  # see the test of the directories below
     master = dropped(
-        f"kill-domain = {rung}\nattach-daemon2 = cmd={{D}}/{program},name=one,stop_timeout=300ms"
+        f"kill-domain = {domain_type}\n"
+        f"attach-daemon2 = cmd={{D}}/{program},name=one,stop_timeout=300ms"
     )
     for _ in range(3 if program == "setsid_children.sh" else 1):
         master.wait_output("settled")
@@ -77,12 +78,12 @@ def test_unprivileged_master_kills_process_trees(dropped, open_masters, rung, pr
     assert not master.family()
 
 
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_killed_unprivileged_master_leaves_no_processes(dropped, rung):
-    if rung == "cgroup":
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_killed_unprivileged_master_leaves_no_processes(dropped, domain_type):
+    if domain_type == "cgroup":
         need(has_cgroups(), "cgroup v2 that can be written")
     master = dropped(
-        f"kill-domain = {rung}\nattach-daemon2 = cmd={{D}}/setsid_children.sh,name=one"
+        f"kill-domain = {domain_type}\nattach-daemon2 = cmd={{D}}/setsid_children.sh,name=one"
     )
     for _ in range(3):
         master.wait_output("settled")

@@ -195,19 +195,19 @@ def test_notifications_are_attributed_to_the_right_instance(masters, access):
     master = masters.begin(text)
     pid = master.wait_started("web")
 
-    def tell(number, what):
+    def send_command(number, what):
         with open(f"{words}.{number}", "w") as fifo:
             fifo.write(f"{what}\n")
 
-    tell(1, "READY=1")
+    send_command(1, "READY=1")
     master.wait_ready()
     daemon_run.write_text("LIFE=2\n")
     with Client(socket_of(masters)) as client:
         client.done("restart", "web")
-        tell(1, "READY=1\nSTATUS=still here")
+        send_command(1, "READY=1\nSTATUS=still here")
         wait_until(lambda: client.daemon("web~1")["status_text"] == "still here", "nobody heard it")
         assert not client.daemon("web")["ready"]
-        tell(2, "READY=1")
+        send_command(2, "READY=1")
         master.wait_event("DaemonStopped", name="web~1", pid=pid)
         assert client.daemon("web")["ready"]
     assert "rejected" not in master.text

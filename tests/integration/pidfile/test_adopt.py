@@ -125,7 +125,7 @@ def test_pidfile_is_written_for_an_adopted_daemonize_daemon(scene):
     assert scene.pidfile.read_text().strip() == str(scene.pid)
 
 
-def a_dead_one(scene, _master) -> int:
+def dead_process(scene, _master) -> int:
     with subprocess.Popen(["true"]) as process:
         process.wait()
     return process.pid
@@ -140,7 +140,7 @@ NEVER = {
         lambda _, master: master.pid_of("plain"),
         "the process belongs to plain of test",
     ),
-    "nobody": (a_dead_one, "is not running"),
+    "nobody": (dead_process, "is not running"),
 }
 
 
@@ -191,7 +191,7 @@ def test_socket_owner_can_adopt_only_its_own_processes(open_masters):
             "except ClientError as error:\n print(error.code)\n"
         )
 
-        def ask(pid: int, uid: int = NOBODY) -> str:
+        def adopt_as(pid: int, uid: int = NOBODY) -> str:
             place = os.path.dirname(socket_of(scene.masters))
             os.chmod(place, 0o755)
             os.chmod(socket_of(scene.masters), 0o666)
@@ -207,10 +207,10 @@ def test_socket_owner_can_adopt_only_its_own_processes(open_masters):
 
         with scene.client() as client:
             wait_failed(client)
-            assert ask(scene.pid) == "not-permitted"
-            assert ask(own.pid, uid=1) == "not-permitted"
+            assert adopt_as(scene.pid) == "not-permitted"
+            assert adopt_as(own.pid, uid=1) == "not-permitted"
             assert client.daemon("web")["state"] == "failed"
-            assert ask(own.pid) == ""
+            assert adopt_as(own.pid) == ""
             assert client.daemon("web")["pid"] == own.pid
     finally:
         own.kill()

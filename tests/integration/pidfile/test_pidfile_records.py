@@ -640,24 +640,24 @@ def watched(store):
         poll = select.poll()
         poll.register(fd)
 
-        def is_told(timeout):
+        def is_notified(timeout):
             if not poll.poll(timeout):
                 return False
             return bool(os.read(fd, 4096))
 
-        yield is_told
+        yield is_notified
     finally:
         os.close(fd)
 
 
 def test_release_is_reported_and_an_attempt_is_not(store):
     lock = store.lock(PIDFILE, "one")
-    with watched(store) as is_told:
+    with watched(store) as is_notified:
         for _ in range(3):
             refuse_lock(store)
-        assert not is_told(0)
+        assert not is_notified(0)
         lock.release()
-        assert is_told(0)
+        assert is_notified(0)
         again = store.lock(PIDFILE, "two")
     again.release()
 
@@ -665,9 +665,9 @@ def test_release_is_reported_and_an_attempt_is_not(store):
 def test_death_of_a_holder_is_reported_when_its_lock_is_free(store):
     store.lock(PIDFILE, "first").release()
     for _ in range(100):
-        with other(hold(store)) as pid, watched(store) as is_told:
+        with other(hold(store)) as pid, watched(store) as is_notified:
             os.kill(pid, signal.SIGKILL)
-            assert is_told(5000)
+            assert is_notified(5000)
             store.lock(PIDFILE, "two").release()
 
 

@@ -116,7 +116,7 @@ class Scene:
         )
         return time.monotonic() - began
 
-    def pid_said(self) -> int:
+    def logged_pid(self) -> int:
         """Return the daemon's most recently logged pid, or 0 if there is none."""
         self.master.drain()
         found = re.findall(
@@ -131,7 +131,7 @@ class Scene:
             lambda: (
                 (pids := self.web.running())
                 and before not in pids
-                and pids == {self.pid_said()}
+                and pids == {self.logged_pid()}
                 and pids
             ),
             "no new daemon",
@@ -159,17 +159,17 @@ class Scene:
 
 
 @pytest.fixture
-def rung():
+def domain_type():
     """The default kill domain type, which a test may override."""
     return "cgroup"
 
 
 @pytest.fixture
-def scene(open_masters, tmp_path, rung):
+def scene(open_masters, tmp_path, domain_type):
     open_masters.allow_survivors()
     found = Bystanders(tmp_path)
     try:
-        yield Scene(open_masters, found, rung)
+        yield Scene(open_masters, found, domain_type)
     finally:
         found.close()
 
@@ -206,7 +206,7 @@ VICTIMS = {
 
 
 @pytest.mark.parametrize(
-    ("victim", "rung"),
+    ("victim", "domain_type"),
     [
         *((victim, "cgroup") for victim in VICTIMS),
         *((victim, "shim") for victim in VICTIMS if victim != "the-guard"),

@@ -13,7 +13,7 @@ from tests.support.smart_daemons import SELFD, SOLE
 SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
 
 
-def expect_rest(master):
+def expect_idle(master):
     master.wait_idle()
     before = status_of(master.pid)
     time.sleep(1.0)  # this wait is the measurement
@@ -21,14 +21,14 @@ def expect_rest(master):
     assert [after[kind] for kind in SWITCHES] == [before[kind] for kind in SWITCHES]
 
 
-@pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+def test_master_of_smart_daemons_does_not_wake_up(masters, domain_type):
     """Covers launched, adopted, foreground and background daemons, and a plain daemon."""
     masters.allow_survivors()
     place = masters.directory
-    keys = f",{DOMAIN_TYPES[rung]}" if DOMAIN_TYPES[rung] else ""
+    keys = f",{DOMAIN_TYPES[domain_type]}" if DOMAIN_TYPES[domain_type] else ""
     text = (
-        domain_type_options(rung)
+        domain_type_options(domain_type)
         + "state-dir = {T}/state\n"
         + f"attach-daemon2 = name=self,cmd={SELFD} {place}/self.pid,pidfile={place}/self.pid"
         + f"{keys}\n"
@@ -38,11 +38,11 @@ def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
     master = masters.begin(text)
     master.wait_all(Event("DaemonInBackground"), Event("StartupCompleted"))
     master.wait_output("settled daemonizes")
-    expect_rest(master)
+    expect_idle(master)
     assert master.stop() == 0
     master = masters.start(text)
     assert master.has_event("DaemonAdopted", name="self")
     assert master.has_event("DaemonAdopted", name="fore")
     master.wait_output("settled daemonizes")
-    expect_rest(master)
+    expect_idle(master)
     assert master.stop() == 0

@@ -53,7 +53,7 @@ class Case:
 
     def __init__(self, masters, domain_type: str = "cgroup", kind: str = "background", **keys):
         masters.allow_survivors()
-        self.masters, self.rung, self.kind = masters, domain_type, kind
+        self.masters, self.domain_type, self.kind = masters, domain_type, kind
         self.directory = masters.directory
         self.pidfile = self.directory / "web.pid"
         self.journal = self.directory / "journal"
@@ -71,11 +71,11 @@ class Case:
         """Return its line of the configuration."""
         keys = {"name": name, "pidfile": self.pidfile, **self.keys, **more}
         words = [f"cmd={self.command}", *(f"{key}={value}" for key, value in keys.items() if value)]
-        words += [DOMAIN_TYPES[self.rung]] if DOMAIN_TYPES[self.rung] else []
+        words += [DOMAIN_TYPES[self.domain_type]] if DOMAIN_TYPES[self.domain_type] else []
         return f"attach-daemon2 = {','.join(words)}\n"
 
     def config(self, **more) -> str:
-        return domain_type_options(self.rung) + self.line(**more)
+        return domain_type_options(self.domain_type) + self.line(**more)
 
     def start(self, text: str | None = None, **keywords) -> Master:
         return self.masters.start(self.config() if text is None else text, **keywords)
@@ -86,7 +86,7 @@ class Case:
         assert "clash" not in text, text
         return text.count(" up\n")
 
-    def wait_ups(self, count: int) -> None:
+    def wait_start_count(self, count: int) -> None:
         """Wait until enough instances have recorded their start, which may lag the master."""
         wait_text(self.journal, rf"(?s)(.* up\n){{{count}}}")
         assert self.ups() == count
@@ -94,23 +94,23 @@ class Case:
     def wait_one(self, master: Master, timeout: float = 20.0) -> int:
         """Wait until the daemon is reported up and has exactly one instance; return its pid."""
 
-        def look() -> int:
+        def find_pid() -> int:
             pid = pid_up(query_states(master, ["web"])["web"])
             return pid if pid and self.web.running() == {pid} else 0
 
-        return wait_until(look, "there is not one daemon", timeout, master)
+        return wait_until(find_pid, "there is not one daemon", timeout, master)
 
 
-each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
+each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
-@each_rung
+@each_domain_type
 @each_kind
-def test_daemon_starts_once_across_many_masters(masters, rung, kind):
+def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
-    case = Case(masters, rung, kind)
-    named = "" if rung == "cgroup" else f", kill domain {rung}"
+    case = Case(masters, domain_type, kind)
+    named = "" if domain_type == "cgroup" else f", kill domain {domain_type}"
     master = case.start()
     pid = master.pid_of("web")
     assert case.web.running() == {pid}
@@ -131,11 +131,11 @@ def test_daemon_starts_once_across_many_masters(masters, rung, kind):
     assert case.web.running() == {pid}
 
 
-@each_rung
+@each_domain_type
 @each_kind
-def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, rung, kind):
+def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type, kind):
     """Detection depends on neither a timeout nor a polling interval."""
-    case = Case(masters, rung, kind, freq=1000, stop_timeout=1000)
+    case = Case(masters, domain_type, kind, freq=1000, stop_timeout=1000)
     case.start().kill()
     master = case.start()
     pid = master.pid_of("web")
@@ -147,15 +147,15 @@ def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, rung, kind):
     assert master.wait_started("web") != pid
     if kind != "smart2":
         wait_until(lambda: master.has_line(rf"pid {pid} was killed by SIGKILL"), "no exit status")
-    case.wait_ups(2)
+    case.wait_start_count(2)
 
 
-@each_rung
+@each_domain_type
 @each_kind
-def test_master_killed_at_any_moment_of_a_start(masters, rung, kind):
+def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     """However far the start got, the next master has exactly one instance."""
-    case = Case(masters, rung, kind)
-    chosen = random.Random(f"{rung} {kind}")
+    case = Case(masters, domain_type, kind)
+    chosen = random.Random(f"{domain_type} {kind}")
     masters.write(case.config())
     for _ in range(12):
         master = masters.launch(str(masters.directory / "test.ini"))
@@ -175,10 +175,10 @@ def test_master_killed_at_any_moment_of_a_start(masters, rung, kind):
     case.ups()
 
 
-@each_rung
+@each_domain_type
 @each_kind
-def test_touch_restarts_the_daemon_and_all_its_processes(masters, rung, kind):
-    case = Case(masters, rung, kind)
+def test_touch_restarts_the_daemon_and_all_its_processes(masters, domain_type, kind):
+    case = Case(masters, domain_type, kind)
     touch = masters.directory / "touch"
     touch.write_text("")
     case.keys["touch"] = touch
@@ -186,21 +186,21 @@ def test_touch_restarts_the_daemon_and_all_its_processes(masters, rung, kind):
     master = case.start()
     for turn in range(2):  # first an adopted instance, then one that this master started
         pid = master.pid_of("web")
-        case.wait_ups(turn + 1)
+        case.wait_start_count(turn + 1)
         touch.write_text(str(turn))
         master.wait_event(
             "DaemonStopping", name="web", reason=f"touch {touch}", signal=signal.SIGTERM, pid=pid
         )
         assert master.wait_started("web") != pid
         assert not is_alive(pid)
-    case.wait_ups(3)
+    case.wait_start_count(3)
     assert case.journal.read_text().count("TERM") == 2
 
 
-@each_rung
-def test_touch_kills_a_daemon_that_ignores_the_signal(masters, rung):
+@each_domain_type
+def test_touch_kills_a_daemon_that_ignores_the_signal(masters, domain_type):
     """At the deadline the whole kill domain goes, of an adopted daemon too."""
-    case = Case(masters, rung, stop_timeout="100ms")
+    case = Case(masters, domain_type, stop_timeout="100ms")
     touch = masters.directory / "touch"
     touch.write_text("")
     case.keys["touch"] = touch
@@ -237,11 +237,11 @@ def write_parent(case: Case, child: Path) -> Path:
     return path
 
 
-@each_rung
+@each_domain_type
 @each_kind
-def test_master_is_idle(masters, rung, kind):
+def test_master_is_idle(masters, domain_type, kind):
     """The master sleeps after a start, after an adoption, and alongside another master."""
-    case = Case(masters, rung, kind)
+    case = Case(masters, domain_type, kind)
 
     def is_idle(master: Master) -> bool:
         query_states(master, ["web"])
@@ -257,7 +257,7 @@ def test_master_is_idle(masters, rung, kind):
     master.kill()
     second.wait_found("web")
     wait_until(lambda: is_idle(second), "the master that adopted it is busy", 5)
-    if rung == "shim":
+    if domain_type == "shim":
         # The daemon may survive if its keeper is killed externally.
         (keeper,) = [pid for pid in ancestors_of(second.pid_of("web")) if runs_helper(pid)]
         send(keeper, signal.SIGKILL)
@@ -312,10 +312,10 @@ def test_descriptors_do_not_grow(masters):
 # Two masters.
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("how", ["stop", "kill"])
-def test_second_master_waits_and_takes_over(masters, rung, how):
-    case = Case(masters, rung)
+def test_second_master_waits_and_takes_over(masters, domain_type, how):
+    case = Case(masters, domain_type)
     first = case.start()
     pid = first.pid_of("web")
     second = case.start(name="second.ini")
@@ -348,17 +348,17 @@ NOT_READY = {
 }
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("case_name", NOT_READY)
-def test_daemon_that_does_not_become_ready(masters, rung, case_name):
+def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
     """The cause is logged, and each attempt is gone before the next one starts."""
     words, finding = NOT_READY[case_name]
-    if case_name == "wrong" and rung == "pidns":
+    if case_name == "wrong" and domain_type == "pidns":
         finding = (
             r"refers to pid 1 .*which is not trusted: "
             "the process is the init of the daemon's pid namespace"
         )
-    case = Case(masters, rung, start_timeout="300ms")
+    case = Case(masters, domain_type, start_timeout="300ms")
     case.command = f"{SELFD} {case.pidfile} {words}"
     case.web.mark = str(case.pidfile)
     master = masters.begin(case.config())
@@ -374,10 +374,10 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     assert master.stop() == 0
 
 
-@each_rung
-def test_attempts_do_not_overlap(masters, rung):
+@each_domain_type
+def test_attempts_do_not_overlap(masters, domain_type):
     """A daemon that writes the wrong pid is stopped before the next attempt."""
-    case = Case(masters, rung, start_timeout="200ms")
+    case = Case(masters, domain_type, start_timeout="200ms")
     case.command = f"{SOLE} {case.journal} background end=TERM pidfile={case.directory}/other"
     master = masters.begin(case.config())
     for _ in range(3):
@@ -440,12 +440,12 @@ def test_smart2_pidfile(masters):
 # Reloads that change the daemon.
 
 
-@each_rung
-def test_daemon_removed_from_the_file_keeps_running(masters, rung):
-    case = Case(masters, rung)
+@each_domain_type
+def test_daemon_removed_from_the_file_keeps_running(masters, domain_type):
+    case = Case(masters, domain_type)
     master = case.start()
     pid = master.pid_of("web")
-    masters.write(domain_type_options(rung) + "attach-daemon = {D}/say_signals.py TERM\n")
+    masters.write(domain_type_options(domain_type) + "attach-daemon = {D}/say_signals.py TERM\n")
     master.signal(signal.SIGHUP)
     master.wait_event("DaemonLeftRunning", name="web", reason="reload", pid=pid, signal=None)
     master.wait_event("ReloadCompleted")
@@ -456,10 +456,10 @@ def test_daemon_removed_from_the_file_keeps_running(masters, rung):
     assert case.ups() == 1
 
 
-@each_rung
-def test_another_pidfile_after_a_reload(masters, rung):
+@each_domain_type
+def test_another_pidfile_after_a_reload(masters, domain_type):
     """A daemon whose supervision changes is stopped first, so two instances never run."""
-    case = Case(masters, rung)
+    case = Case(masters, domain_type)
     master = case.start()
     pid = master.pid_of("web")
     moved = masters.directory / "moved.pid"
@@ -469,14 +469,14 @@ def test_another_pidfile_after_a_reload(masters, rung):
     new = master.wait_started("web")
     assert not is_alive(pid)
     assert case.wait_one(master) == new
-    if rung != "pidns":
+    if domain_type != "pidns":
         assert moved.read_text() == f"{new}\n"
-    case.wait_ups(2)
+    case.wait_start_count(2)
 
 
-@each_rung
-def test_plain_becomes_smart_and_plain_again(masters, rung):
-    case = Case(masters, rung, "foreground")
+@each_domain_type
+def test_plain_becomes_smart_and_plain_again(masters, domain_type):
+    case = Case(masters, domain_type, "foreground")
     plain = case.config(pidfile="", freq="")
     master = case.start(plain)
     first = master.pid_of("web")
@@ -497,10 +497,10 @@ def test_plain_becomes_smart_and_plain_again(masters, rung):
 # notifypid, control, upgrade.
 
 
-@each_rung
-def test_notifypid(masters, rung):
+@each_domain_type
+def test_notifypid(masters, domain_type):
     """Stop and reload each signal the daemon once, without waiting for its reaction."""
-    case = Case(masters, rung, notifypid="true", stopsignal="USR1", reloadsignal="USR2")
+    case = Case(masters, domain_type, notifypid="true", stopsignal="USR1", reloadsignal="USR2")
     master = case.start()
     pid = master.pid_of("web")
     master.signal(signal.SIGHUP)
@@ -518,11 +518,11 @@ def test_notifypid(masters, rung):
     assert words == ["up", "USR2", "USR1"]
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("adopted", [False, True])
-def test_control_protocol(masters, rung, adopted):
+def test_control_protocol(masters, domain_type, adopted):
     """When the daemon exits, the master exits with the same status."""
-    case = Case(masters, rung, "foreground", control="true")
+    case = Case(masters, domain_type, "foreground", control="true")
     case.command = f"{PYTHON} {write_seven(case)} {case.pidfile} {case.journal}"
     master = case.start()
     if adopted:
@@ -549,10 +549,10 @@ def write_seven(case: Case) -> Path:
     return path
 
 
-@each_rung
-def test_upgrade_in_place(masters, rung):
+@each_domain_type
+def test_upgrade_in_place(masters, domain_type):
     """The master follows a successor in the same kill domain and starts no other instance."""
-    case = Case(masters, rung)
+    case = Case(masters, domain_type)
     case.command = f"{SELFD} {case.pidfile} log={case.journal} atomic keep"
     case.web.mark = str(case.pidfile)
     case.start().kill()

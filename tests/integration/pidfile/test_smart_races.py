@@ -48,22 +48,22 @@ exec "$@"
 """
 
 
-def start(masters, way, children, rung="cgroup", **keywords):
+def start(masters, way, children, domain_type="cgroup", **keywords):
     key, command = WAYS[way]
-    if rung == "pidns":
+    if domain_type == "pidns":
         key = f"{key}\nns_pid = true"
     script = masters.directory / "web.sh"
     script.write_text(command.format(children=children, T=masters.directory))
     text = f"[daemon:web]\ncommand = sh {script}\npidfile = {{T}}/web.pid\n{key}\n"
-    return masters.start(domain_type_options(rung) + text, **keywords)
+    return masters.start(domain_type_options(domain_type) + text, **keywords)
 
 
 @pytest.mark.parametrize("children", ["1", "1 2"])
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_leftover_process_is_not_mistaken_for_the_daemon(masters, rung, way, children):
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+def test_leftover_process_is_not_mistaken_for_the_daemon(masters, domain_type, way, children):
     masters.allow_survivors()
-    master = start(masters, way, children, rung)
+    master = start(masters, way, children, domain_type)
     master.wait_output("settled")
     first = master.pid_of("web")
     left = children_of(first)
@@ -72,7 +72,7 @@ def test_leftover_process_is_not_mistaken_for_the_daemon(masters, rung, way, chi
     send(first, signal.SIGKILL)
     wait_gone(first)
     assert all(map(is_alive, left))
-    master = start(masters, way, children, rung)
+    master = start(masters, way, children, domain_type)
     master.wait_started("web")
     assert not any(map(is_alive, left))
     assert master.has_line("web: .*stopping leftover processes")
@@ -99,17 +99,17 @@ def test_daemon_that_dies_during_reload_is_restarted(masters, adopted, children)
 
 @needs_root
 @pytest.mark.parametrize(
-    ("rung", "before"),
+    ("domain_type", "before"),
     [*((domain_type, "") for domain_type in DOMAIN_TYPES), ("cgroup", "rm {T}/state/*")],
 )
-def test_full_state_directory_does_not_prevent_supervision(masters, rung, before):
+def test_full_state_directory_does_not_prevent_supervision(masters, domain_type, before):
     masters.allow_survivors()
-    master = start(masters, "itself", "", rung)
+    master = start(masters, "itself", "", domain_type)
     first = master.pid_of("web")
     assert master.stop() == 0
     script = FULL.format(T=masters.directory, size=64, before=before.format(T=masters.directory))
     prefix = ("unshare", "-m", "--propagation", "private", "sh", "-c", script, "sh")
-    master = start(masters, "itself", "", rung, prefix=prefix)
+    master = start(masters, "itself", "", domain_type, prefix=prefix)
     assert master.pid_of("web") == first
     send(first, signal.SIGKILL)
     second = master.wait_started("web")
@@ -118,23 +118,27 @@ def test_full_state_directory_does_not_prevent_supervision(masters, rung, before
     assert is_alive(second)
 
 
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_daemon_that_exits_before_its_pidfile_is_written_is_logged_with_its_pid(masters, rung):
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_daemon_that_exits_before_its_pidfile_is_written_is_logged_with_its_pid(
+    masters, domain_type
+):
     masters.allow_survivors()
     keys = "daemonize = true\nbackoff = 1ms\nmax_restarts = 1000/1s\n"
     text = f"[daemon:web]\ncommand = false\npidfile = {{T}}/web.pid\n{keys}"
-    master = masters.start(domain_type_options(rung) + text)
+    master = masters.start(domain_type_options(domain_type) + text)
     wait_until(lambda: master.text.count("web: started, pid ") >= 20, "starts", master=master)
     assert "pid 0" not in master.text
 
 
 @pytest.mark.parametrize("wrapper", ["{} &", "{}; sleep 1000", "{} & exec sleep 1000"])
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, rung, wrapper):
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, domain_type, wrapper):
     (masters.directory / "counter.py").write_text(COUNTER)
     (masters.directory / "web.sh").write_text(wrapper.format("python3 counter.py"))
     text = "[daemon:web]\ncommand = sh web.sh\nchdir = {T}\npidfile = {T}/web.pid\n"
-    master = masters.start(f"{domain_type_options(rung)}{text}stopsignal = {signal.SIGRTMIN:d}\n")
+    master = masters.start(
+        f"{domain_type_options(domain_type)}{text}stopsignal = {signal.SIGRTMIN:d}\n"
+    )
     with Client(socket_of(masters)) as client:
         (daemon,) = client.wait("ready", "web")
         master.signal(signal.SIGSTOP)

@@ -183,7 +183,7 @@ class Walk:
             if before and daemon.name not in self.killed:
                 assert pid == before, f"{daemon.name} is {pid} now, and nobody killed {before}"
             self.expected[daemon.name] = pid
-            if self.names_right(daemon, pid):
+            if self.has_correct_pid(daemon, pid):
                 self.spoiled.discard(daemon.name)
         if self.masters_live():
             self.killed.clear()
@@ -210,11 +210,11 @@ class Walk:
             if others != 1:
                 return f"{daemon.name}: {said}"
             may_lie = daemon.name in self.spoiled and daemon.name != "fore"
-            if not self.names_right(daemon, up[0]) and not may_lie:
+            if not self.has_correct_pid(daemon, up[0]) and not may_lie:
                 return f"{daemon.name} is {up[0]}, but its pidfile names {daemon.named()}"
         return ""
 
-    def names_right(self, daemon: MarkedDaemon, pid: int) -> bool:
+    def has_correct_pid(self, daemon: MarkedDaemon, pid: int) -> bool:
         """Return whether a pidfile holds this process's pid in the writer's namespace."""
         if not pid:
             return False
@@ -274,14 +274,14 @@ def bystanders(tmp_path):
     found.close()
 
 
-@pytest.mark.parametrize(("rung", "operations"), SOAKS.items())
-def test_soak(masters, bystanders, rung, operations):
+@pytest.mark.parametrize(("domain_type", "operations"), SOAKS.items())
+def test_soak(masters, bystanders, domain_type, operations):
     """Hundreds of random operations on a real memcached and two other daemons."""
     seed = random.randrange(1 << 32) if SEED == "random" else int(SEED)
     masters.allow_survivors()
     for name in ("one", "two"):
         bystanders.add(name)
-    walk = Walk(masters, bystanders, seed=seed, domain_type=rung)
+    walk = Walk(masters, bystanders, seed=seed, domain_type=domain_type)
     try:
         walk.run(operations)
         walk.check_whole()

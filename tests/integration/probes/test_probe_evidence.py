@@ -30,7 +30,7 @@ SLEEPER = "[daemon:web]\ncommand = sleep 1000\n"
 LOGS = ("", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 16k\nlog_backups = 1")
 
 
-def ask(masters, verb, *names):
+def send_request(masters, verb, *names):
     with Client(socket_of(masters)) as client:
         return client.done(verb, *names)
 
@@ -78,7 +78,7 @@ def test_lack_of_descriptors_is_not_counted(masters, kind):
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
     master.wait_line("web: .*Too many open files")
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
-    (daemon,) = ask(masters, "status", "web")["daemons"]
+    (daemon,) = send_request(masters, "status", "web")["daemons"]
     assert (daemon["pid"], daemon["state"]) == (pid, "ready")
 
 
@@ -90,10 +90,10 @@ def test_check_uses_the_settings_of_the_running_process(masters, key):
     keys = f"{key}{source}\nhealth = exec:{quote('sh', '-c', check)}\nhealth_every = 500ms\n"
     pid = masters.start(SLEEPER + keys).pid_of("web")
     source.write_text("TOKEN=second\n")
-    ask(masters, "apply")
+    send_request(masters, "apply")
     wait_check(masters)
     source.unlink()
-    ask(masters, "reexec")
+    send_request(masters, "reexec")
     wait_check(masters)
     assert is_alive(pid)
 
@@ -161,7 +161,7 @@ def test_relayed_output_is_complete_across_reexec_and_stop(masters):
     text = f"[daemon:web]\ncommand = {quote('sh', '-c', script)}\nready = log:^3$\n"
     master = masters.start(f"{text}overlap = yes\nlog = {{T}}/log\n")
     log = masters.directory / "log"
-    ask(masters, "reexec")
+    send_request(masters, "reexec")
     wait_text(log, f"\n{len(log.read_text().split()) + 100}\n")
     assert master.stop() == 0
     assert [*map(int, log.read_text().split())] == [*range(1, 100_000)]
@@ -212,7 +212,7 @@ while sock.send(b"WATCHDOG=1"):
     master = masters.begin(text)
     pid, limits = master.wait_started("web"), resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
     master.wait_output("ping")
-    ask(masters, "status")
+    send_request(masters, "status")
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
     (masters.directory / "go").touch()
     for _ in range(22):  # longer than the watchdog

@@ -104,7 +104,7 @@ def test_socket_passed_by_another_process_counts_as_ready(masters, puppet):
         passing.listen()
         master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{other.getsockname()[1]}")
         expect_unready(master)
-        puppet.tell("take", path)
+        puppet.send("take", path)
         with passing.accept()[0] as connection:
             socket.send_fds(connection, [b"x"], [other.fileno()])
         master.wait_output("^done take")
@@ -116,16 +116,16 @@ def test_socket_opened_by_lowsuper_counts_as_ready(masters, puppet):
     expect_ready(begin(masters, puppet, f"listen={address},ready=tcp:{address}"))
 
 
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 @pytest.mark.parametrize("way", ["tcp", "unix", "file"])
-def test_adopted_smart_daemon_is_ready(masters, puppet, rung, way):
-    if rung == "cgroup" and not has_cgroups():
+def test_adopted_smart_daemon_is_ready(masters, puppet, domain_type, way):
+    if domain_type == "cgroup" and not has_cgroups():
         pytest.skip("needs: cgroup v2")
     masters.allow_survivors()
     place, port = masters.directory, free_port()
     target = str(port) if way == "tcp" else f"{place}/it"
     keys = f"ready={way}:{target},pidfile={place}/pid,daemonize"
-    text = domain_type_options(rung) + "state-dir = {T}/state\n" + puppet.line(keys)
+    text = domain_type_options(domain_type) + "state-dir = {T}/state\n" + puppet.line(keys)
     master = masters.begin(text)
     master.wait_output("puppet at work")
     match way:
@@ -186,7 +186,7 @@ def test_file_from_a_previous_run_is_ignored(masters, puppet):
     expect_unready(master)
     puppet.do(master, "touch", path)
     expect_ready(master)
-    puppet.tell("exit 3")
+    puppet.send("exit 3")
     pid = master.wait_started("puppet")
     master.wait_output("puppet at work")
     master.expect_no_event("DaemonReady", pid=pid)
@@ -237,7 +237,7 @@ def test_server_that_resets_each_connection_counts_as_listening(is_late):
     assert events == [Ready(1)]
 
 
-def ask(call, *arguments):
+def query_kernel(call, *arguments):
     netlink = NetlinkClient(socket.socket(NETLINK, socket.SOCK_RAW, SOCK_DIAG))
     try:
         return [bound.inode for bound in call(netlink, *arguments)]
@@ -251,9 +251,9 @@ def test_listener_lookup_follows_kernel_precedence():
         port = one.getsockname()[1]
         with serve("::", port) as other:
             inodes = [os.fstat(each.fileno()).st_ino for each in (one, other)]
-            assert ask(sockdiag.find_tcp, "127.0.0.1", port) == inodes[:1]
-            assert ask(sockdiag.find_tcp, "127.0.0.2", port) == []
-            assert ask(sockdiag.find_tcp, "::1", port) == inodes[1:]
+            assert query_kernel(sockdiag.find_tcp, "127.0.0.1", port) == inodes[:1]
+            assert query_kernel(sockdiag.find_tcp, "127.0.0.2", port) == []
+            assert query_kernel(sockdiag.find_tcp, "::1", port) == inodes[1:]
         found = {pid for pid, _ in search_holders(inodes[:1], os.getpid()) if pid}
         assert found == {os.getpid()}
 
@@ -263,7 +263,7 @@ def test_datagram_sockets_are_found(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(os.fspath(path))
         status = path.stat()
-        found = ask(sockdiag.find_unix, b"", (status.st_dev, status.st_ino))
+        found = query_kernel(sockdiag.find_unix, b"", (status.st_dev, status.st_ino))
         assert found == [os.fstat(sock.fileno()).st_ino]
 
 

@@ -36,11 +36,11 @@ def test_line_of_each_kind_of_log(masters, puppet, log):
     for _ in range(2):
         pid = master.wait_started("puppet")
         expect_unready(master, pid)
-        puppet.tell("touch", masters.directory / "other")
+        puppet.send("touch", masters.directory / "other")
         expect_unready(master, pid)
-        puppet.tell("variable", "X")
+        puppet.send("variable", "X")
         master.wait_event("DaemonReady", name="puppet", pid=pid)
-        puppet.tell("exit", 3)
+        puppet.send("exit", 3)
     master.wait_started("puppet")
     assert master.stop() == 0
 
@@ -78,7 +78,7 @@ def test_master_keeps_waiting_for_the_line_after_reexec(masters, puppet):
     master.wait_started("puppet")
     puppet.do(master, "variable", "X")
     master.wait_ready()
-    puppet.tell("exit", 3)
+    puppet.send("exit", 3)
     pid = master.wait_started("puppet")
     master.wait_output("puppet at work")
     with Client(socket_of(masters)) as client:

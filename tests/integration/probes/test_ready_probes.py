@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.pidfile.test_smart_idle import expect_rest
+from tests.integration.pidfile.test_smart_idle import expect_idle
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import Event, exited
@@ -28,7 +28,7 @@ from tests.support.masters import (
 )
 from tests.support.puppets import Puppet
 
-RUNGS = ("cgroup", "shim", "pidns")
+KILL_DOMAINS = ("cgroup", "shim", "pidns")
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_file(masters, puppet):
     expect_unready(master)
     puppet.do(master, "touch", path)
     expect_ready(master)
-    expect_rest(master)
+    expect_idle(master)
 
 
 def test_file_relative_to_the_daemon(masters, puppet):
@@ -89,7 +89,7 @@ def test_unix_socket_that_is_bound_is_ready_when_it_listens(masters, puppet):
     expect_unready(master)
     puppet.do(master, "hear")
     expect_ready(master)
-    expect_rest(master)
+    expect_idle(master)
 
 
 def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
@@ -120,7 +120,7 @@ def test_port(masters, puppet):
     expect_unready(master)
     puppet.do(master, "listen", port)
     expect_ready(master)
-    expect_rest(master)
+    expect_idle(master)
 
 
 def test_port_of_localhost_may_be_that_of_ipv6(masters, puppet):
@@ -137,7 +137,7 @@ def test_command(masters, puppet):
     puppet.do(master, "touch", flag)
     expect_ready(master)
     assert len(master.family()) == 1
-    expect_rest(master)
+    expect_idle(master)
 
 
 @needs_root
@@ -174,18 +174,18 @@ def test_missing_probe_command_is_reported(masters):
     masters.begin(text).wait_line("web: cannot run probe: such: execve /no/such: No such file")
 
 
-@pytest.mark.parametrize("rung", RUNGS)
-def test_descriptor(masters, puppet, rung):
-    if rung == "pidns" and os.geteuid():
+@pytest.mark.parametrize("domain_type", KILL_DOMAINS)
+def test_descriptor(masters, puppet, domain_type):
+    if domain_type == "pidns" and os.geteuid():
         pytest.skip("needs: root")
-    keys = "ready=fd:7" + (",ns_pid" if rung == "pidns" else "")
-    master = begin(masters, puppet, keys, domain_type_options(rung))
+    keys = "ready=fd:7" + (",ns_pid" if domain_type == "pidns" else "")
+    master = begin(masters, puppet, keys, domain_type_options(domain_type))
     before = len(read_idle_fds(master.pid))
     expect_unready(master)
     puppet.do(master, "line", 7)
     expect_ready(master)
     wait_fds(master.pid, lambda fds: len(fds) == before - 1)
-    expect_rest(master)
+    expect_idle(master)
 
 
 def test_descriptor_that_is_closed_without_a_line_is_never_ready(masters, puppet):
@@ -212,7 +212,7 @@ def test_pidfile(masters):
 def test_daemon_that_dies_before_it_is_ready_is_restarted(masters, puppet):
     path = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
-    puppet.tell("exit 3")
+    puppet.send("exit 3")
     master.wait_event("DaemonDied", name="puppet", status=exited(3))
     pid = master.wait_started("puppet")
     master.wait_output("puppet at work")
@@ -367,7 +367,7 @@ def test_reload_keeps_waiting_for_a_smart_daemon(masters, puppet, probe, command
     master.wait_started("other")
     master.expect_no_event("DaemonReady")
     master.expect_no_event("DaemonStarted", name="client")
-    puppet.tell(command)
+    puppet.send(command)
     master.wait_event("DaemonReady", name="puppet")
     if ordered:
         master.wait_started("client")

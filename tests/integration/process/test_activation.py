@@ -37,7 +37,7 @@ def server(masters):
     return write
 
 
-def ask(address):
+def open_connection(address):
     """Return an open connection and the pid of the process that accepted it."""
     family = socket.AF_INET if isinstance(address, tuple) else socket.AF_UNIX
     connection = socket.socket(family)
@@ -58,33 +58,33 @@ def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
     master = masters.start(server(written, "idle_stop = 1s"))
     with Client(socket_of(masters)) as client:
         assert client.daemon("tool")["state"] == "listening"
-        first, pid = ask(address)
+        first, pid = open_connection(address)
         assert client.daemon("tool")["pid"] == pid
         # Exceed the idle timeout; a connected client is not disconnected.
-        second, other = ask_later(address, first)
+        second, other = reconnect_later(address, first)
         assert other == pid
         second.close()
         master.wait_line(r"tool: no connections for 1\.?\d* s")
         client.wait("stopped", "tool")
-        third, new = ask(address)
+        third, new = open_connection(address)
         third.close()
         assert new != pid
     assert master.stop() == 0
 
 
-def ask_later(address, first):
+def reconnect_later(address, first):
     """Keep the first connection open for a while, then open another."""
     first.settimeout(2.5)
     with pytest.raises(TimeoutError):
         first.recv(1)
     first.close()
-    return ask(address)
+    return open_connection(address)
 
 
 def test_connection_during_stop_is_served_by_the_next_process(masters, server):
     path = f"{masters.directory}/socket"
     master = masters.start(server(path))
-    connection, pid = ask(path)
+    connection, pid = open_connection(path)
     assert master.wait_started("tool") == pid
     os.kill(pid, signal.SIGSTOP)
     waiting = socket.socket(socket.AF_UNIX)
@@ -134,7 +134,7 @@ def test_reload_and_reexec_keep_waiting_daemons_and_sockets(masters, server):
         client.done("reexec")
     with Client(socket_of(masters)) as client:
         assert client.daemon("tool")["state"] == "listening"
-        connection, pid = ask(path)
+        connection, pid = open_connection(path)
         client.done("reexec")
     with Client(socket_of(masters)) as client:
         assert client.daemon("tool")["pid"] == pid
@@ -204,7 +204,7 @@ def test_restart_repairs_the_socket(masters, server, damage):
         handler = "import signal\nsignal.signal(15, lambda *_: sys.exit(listener.shutdown(2)))"
         (masters.directory / "server.py").write_text(handler + SERVER)
     master = masters.start(server(written, "idle_stop = 1h"))
-    connection, old = ask(address)
+    connection, old = open_connection(address)
     connection.close()
     assert master.wait_started("tool") == old
     if damage in removals:
@@ -212,6 +212,6 @@ def test_restart_repairs_the_socket(masters, server, damage):
     with Client(socket_of(masters)) as client:
         client.done("restart", "tool")
     new = master.wait_started("tool")
-    connection, pid = ask(address)
+    connection, pid = open_connection(address)
     connection.close()
     assert pid == new

@@ -11,27 +11,27 @@ import pytest
 from lowsuper.process import spawn
 from tests.integration.init.test_init_options import (  # noqa: F401
     test_exit_codes_become_success,
-    test_version_and_usage_are_printed,
+    test_group_signals_terminate_a_script_immediately,
+    test_reaped_processes_are_reported,
     test_signals_are_dropped,
     test_signals_are_rewritten,
-    test_group_signals_terminate_a_script_immediately,
     test_unknown_arguments_are_refused,
-    test_reaped_processes_are_reported,
+    test_version_and_usage_are_printed,
 )
 from tests.integration.process.test_helper_roles import (  # noqa: F401
     role,
     test_exec_when_master_is_killed_kills_the_daemon_itself,
     test_orphaned_nsinit_forwards_to_the_daemon,
     test_orphaned_shim_forwards_a_signal_to_all_descendants,
+    test_role_in_survive_mode_outlives_the_master,
     test_role_keeps_no_descriptors_of_the_daemon,
     test_role_passes_signals_to_the_group_of_the_daemon,
     test_role_reaps_orphans_and_exits_only_without_children,
+    test_role_reports_a_failed_step_and_exits,
+    test_role_reports_pid_pidfd_and_exit_code,
     test_role_signals_everything_in_the_domain,
     test_role_supervises_leftover_processes_until_it_is_killed,
-    test_role_reports_pid_pidfd_and_exit_code,
     test_role_when_master_is_killed_leaves_nothing,
-    test_role_reports_a_failed_step_and_exits,
-    test_role_in_survive_mode_outlives_the_master,
 )
 from tests.integration.process.test_spawn_steps import CASES
 from tests.integration.process.test_spawn_steps import (

@@ -33,12 +33,12 @@ def list_places():
     return [line for line in lines if "ramfs" in line]
 
 
-@pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_only_the_daemon_can_read_its_credential(open_masters, key, rung):
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
+def test_only_the_daemon_can_read_its_credential(open_masters, key, domain_type):
     keys = f"uid = {NOBODY}\ngid = {NOBODY}\ncredential = key:{key}\n"
-    keys += "ns_pid = true\n" if rung == "pidns" else ""
+    keys += "ns_pid = true\n" if domain_type == "pidns" else ""
     before = list_places()
-    text = f"[uwsgi]\n{domain_type_options(rung)}[daemon:web]\ncommand = {SHOW}\n{keys}"
+    text = f"[uwsgi]\n{domain_type_options(domain_type)}[daemon:web]\ncommand = {SHOW}\n{keys}"
     master = open_masters.start(text)
     for line in (rf"^\. 500 {NOBODY}$", rf"^key 400 {NOBODY}$", f"^{SECRET}$", f"^{NOBODY}$"):
         master.wait_output(line)

@@ -35,23 +35,23 @@ BEHAVIOURS = {
 }
 """The program, and how often it says "settled" until all of it is there."""
 
-each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
+each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 each_behaviour = pytest.mark.parametrize("program", BEHAVIOURS)
 
 
-def start(masters, rung, program, **keys):
+def start(masters, domain_type, program, **keys):
     keys = {"name": "web", "stop_timeout": "300ms"} | keys
-    line = daemon_line(rung, f"{{D}}/{program}", **keys)
-    master = masters.begin(domain_type_options(rung) + line)
+    line = daemon_line(domain_type, f"{{D}}/{program}", **keys)
+    master = masters.begin(domain_type_options(domain_type) + line)
     for _ in range(BEHAVIOURS.get(program, 1)):
         master.wait_output("settled")
     return master
 
 
-@each_rung
+@each_domain_type
 @each_behaviour
-def test_restart_and_stop_leave_nothing(masters, rung, program):
-    master = start(masters, rung, program)
+def test_restart_and_stop_leave_nothing(masters, domain_type, program):
+    master = start(masters, domain_type, program)
     main = master.wait_started("web")
     first = master.family()
     assert main in first
@@ -67,19 +67,19 @@ def test_restart_and_stop_leave_nothing(masters, rung, program):
     assert not masters.cgroups()
 
 
-@each_rung
+@each_domain_type
 @each_behaviour
-def test_killed_master_leaves_nothing(masters, rung, program):
-    master = start(masters, rung, program)
+def test_killed_master_leaves_nothing(masters, domain_type, program):
+    master = start(masters, domain_type, program)
     master.kill()
     master.wait_family_gone()
     # Teardown checks the guard's exit and the cgroup directories.
 
 
-@each_rung
+@each_domain_type
 @each_behaviour
-def test_reload_leaves_no_process_of_the_old_instance(masters, rung, program):
-    master = start(masters, rung, program)
+def test_reload_leaves_no_process_of_the_old_instance(masters, domain_type, program):
+    master = start(masters, domain_type, program)
     first = master.family()
     master.wait_ready()
     master.signal(signal.SIGHUP)
@@ -90,11 +90,11 @@ def test_reload_leaves_no_process_of_the_old_instance(masters, rung, program):
     assert not master.family()
 
 
-@each_rung
-def test_leftover_processes_are_stopped_before_a_restart(masters, rung):
+@each_domain_type
+def test_leftover_processes_are_stopped_before_a_restart(masters, domain_type):
     master = masters.begin(
-        domain_type_options(rung)
-        + daemon_line(rung, "{D}/leaves_children.sh", name="web", stop_timeout="5")
+        domain_type_options(domain_type)
+        + daemon_line(domain_type, "{D}/leaves_children.sh", name="web", stop_timeout="5")
     )
     first = master.wait_started("web")
     master.wait_event("DaemonDied", name="web", pid=first, status=exited(3), has_processes=True)
@@ -106,11 +106,11 @@ def test_leftover_processes_are_stopped_before_a_restart(masters, rung):
     assert not master.family()
 
 
-@each_rung
-def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
+@each_domain_type
+def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, domain_type):
     master = masters.begin(
-        domain_type_options(rung)
-        + daemon_line(rung, "{D}/daemonizes.sh", name="web", stop_timeout="5")
+        domain_type_options(domain_type)
+        + daemon_line(domain_type, "{D}/daemonizes.sh", name="web", stop_timeout="5")
     )
     first = master.wait_started("web")
     master.wait_output("settled")
@@ -125,16 +125,17 @@ def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
     assert not master.family()
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("status", [0, 4])
-def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, rung, status):
+def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, domain_type, status):
     """The main process has exited.
 
     The remaining processes ignore SIGTERM and are being watched or stopped.
     """
     command = f"{{D}}/leaves_stubborn.sh {{T}}/fifo {status}"
     master = masters.begin(
-        domain_type_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
+        domain_type_options(domain_type)
+        + daemon_line(domain_type, command, name="web", stop_timeout="600")
     )
     master.wait_output("settled")
     master.wait_any(Event("DaemonDied", has_processes=True), Event("DaemonInBackground"))
@@ -143,39 +144,41 @@ def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, rung, sta
     master.wait_family_gone()
 
 
-@each_rung
-def test_stop_signal_is_delivered_once(masters, rung):
-    master = start(masters, rung, "say_signals.py USR1", stop_timeout="1")
+@each_domain_type
+def test_stop_signal_is_delivered_once(masters, domain_type):
+    master = start(masters, domain_type, "say_signals.py USR1", stop_timeout="1")
     master.wait_started("web")
     assert master.stop() == 0
     assert sum(line == "got SIGTERM" for line in master.lines) == 1
     assert master.has_event("DaemonKilled", name="web", waited=NONZERO)
 
 
-@each_rung
-def test_daemon_exit_status_is_preserved(masters, rung):
+@each_domain_type
+def test_daemon_exit_status_is_preserved(masters, domain_type):
     master = masters.begin(
-        domain_type_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
+        domain_type_options(domain_type)
+        + daemon_line(domain_type, "{D}/exits.sh -s USR1", name="web")
     )
     master.wait_event("DaemonDied", name="web", status=killed(signal.SIGUSR1), retry_delay=SECOND)
     assert master.stop() == 0
 
 
-@each_rung
-def test_group_of_the_daemon_gets_the_stop_signal_too(masters, rung):
+@each_domain_type
+def test_group_of_the_daemon_gets_the_stop_signal_too(masters, domain_type):
     """As in uWSGI: the signal goes to the daemon and its process group."""
     master = masters.begin(
-        domain_type_options(rung) + daemon_line(rung, "{D}/group.sh", name="web", stop_timeout="20")
+        domain_type_options(domain_type)
+        + daemon_line(domain_type, "{D}/group.sh", name="web", stop_timeout="20")
     )
     master.wait_output("settled")
     assert master.stop() == 0
     assert master.has_line("child got it")
 
 
-@each_rung
-def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
-    text = domain_type_options(rung) + "".join(
-        daemon_line(rung, "{D}/ignore_term.sh", name=f"web{number}", stop_timeout="1")
+@each_domain_type
+def test_stop_of_many_stubborn_daemons_is_parallel(masters, domain_type):
+    text = domain_type_options(domain_type) + "".join(
+        daemon_line(domain_type, "{D}/ignore_term.sh", name=f"web{number}", stop_timeout="1")
         for number in range(8)
     )
     master = masters.start(text)
@@ -350,12 +353,12 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
     assert not masters.cgroups()
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("seed", range(4))
-def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, seed):
-    moment = random.Random(f"{rung}{seed}")
-    text = domain_type_options(rung) + "".join(
-        daemon_line(rung, "{D}/double_fork.sh", name=f"web{number}") for number in range(50)
+def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, domain_type, seed):
+    moment = random.Random(f"{domain_type}{seed}")
+    text = domain_type_options(domain_type) + "".join(
+        daemon_line(domain_type, "{D}/double_fork.sh", name=f"web{number}") for number in range(50)
     )
     master = masters.begin(text)
     # Choose a random moment between interpreter startup and the last daemon's start.

@@ -165,11 +165,11 @@ def test_nice_counts_against_other_daemons(masters):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("rung", ["ns_pid", "shim"])
-def test_intermediate_helper_keeps_its_priority(masters, rung):
-    if rung == "ns_pid" and not IS_ROOT:
+@pytest.mark.parametrize("domain_type", ["ns_pid", "shim"])
+def test_intermediate_helper_keeps_its_priority(masters, domain_type):
+    if domain_type == "ns_pid" and not IS_ROOT:
         pytest.skip("needs: root")
-    key = ",ns_pid" if rung == "ns_pid" else ""
+    key = ",ns_pid" if domain_type == "ns_pid" else ""
     master = masters.start(
         f"kill-domain = shim\nattach-daemon2 = cmd=sleep 1000,name=web,nice=5,oom_score=700{key}"
     )
@@ -332,18 +332,18 @@ def test_only_the_requested_namespaces_are_created(masters):
 
 
 @needs_root
-@pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_daemon_in_a_private_root_starts_again_and_stops(masters, root, rung):
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
+def test_daemon_in_a_private_root_starts_again_and_stops(masters, root, domain_type):
     (root / "srv/secret").write_text("x")
     source = masters.directory / "source é"
     source.mkdir()
     (source / "file").write_text("of the host")
-    pid = "pid," if rung == "pidns" else ""
+    pid = "pid," if domain_type == "pidns" else ""
     master = masters.launch(
         str(
             masters.write(
                 f"""
-                kill-domain = {"auto" if rung == "pidns" else rung}
+                kill-domain = {"auto" if domain_type == "pidns" else domain_type}
                 [daemon:web]
                 command = /bin/busybox sh -c 'echo i see /* /srv/*; exec busybox sleep 1000'
                 root = {root}

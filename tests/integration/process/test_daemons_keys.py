@@ -32,13 +32,13 @@ def show(masters, text, **keywords):
 
 
 @pytest.mark.parametrize(("word", "code"), [("0", 0), ("7", 7), ("-s KILL", 137), ("-s INT", 130)])
-@pytest.mark.parametrize("rung", ["cgroup", "shim"])
-def test_control_daemon_stops_the_master_with_its_status(masters, word, code, rung):
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_control_daemon_stops_the_master_with_its_status(masters, word, code, domain_type):
     """uWSGI exits with 0 regardless of the daemon's status."""
-    if rung == "cgroup" and not IS_ROOT:
+    if domain_type == "cgroup" and not IS_ROOT:
         pytest.skip("needs: root")
     master = masters.begin(
-        f"kill-domain = {rung}\nattach-daemon2 = cmd=sleep 1000,name=other\n"
+        f"kill-domain = {domain_type}\nattach-daemon2 = cmd=sleep 1000,name=other\n"
         f"attach-control-daemon = {{D}}/exits.sh {word}"
     )
     assert master.wait() == code
@@ -230,11 +230,11 @@ def test_daemon_has_exactly_0_1_2(masters):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("rung", ["pidns", "cgroup", "shim"])
-def test_daemon_starts_with_clean_signals(masters, rung):
+@pytest.mark.parametrize("domain_type", ["pidns", "cgroup", "shim"])
+def test_daemon_starts_with_clean_signals(masters, domain_type):
     if not IS_ROOT:
         pytest.skip("needs: root")
-    keys = ",ns_pid" if rung == "pidns" else f"\nkill-domain = {rung}"
+    keys = ",ns_pid" if domain_type == "pidns" else f"\nkill-domain = {domain_type}"
     master, found = show(masters, f"attach-daemon2 = cmd=SHOW{keys}")
     status = found["status"]
     for field in ("SigBlk", "SigPnd", "ShdPnd"):

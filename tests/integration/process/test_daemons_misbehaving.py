@@ -46,9 +46,11 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
         ("{T}/empty", r"execve .*/empty: Exec format error"),
     ],
 )
-@pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_program_that_cannot_be_executed_is_reported_and_retried(masters, command, words, rung):
-    if rung != "shim":
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
+def test_program_that_cannot_be_executed_is_reported_and_retried(
+    masters, command, words, domain_type
+):
+    if domain_type != "shim":
         need(IS_ROOT, "root")
     for name, text, mode in (
         ("plain", "#!/bin/sh\n", 0o644),
@@ -59,10 +61,11 @@ def test_program_that_cannot_be_executed_is_reported_and_retried(masters, comman
         path = masters.directory / name
         path.write_text(text)
         path.chmod(mode)
-    rung_key = ",ns_pid" if rung == "pidns" else ""
-    option = "" if rung == "pidns" else f"kill-domain = {rung}\n"
+    domain_type_key = ",ns_pid" if domain_type == "pidns" else ""
+    option = "" if domain_type == "pidns" else f"kill-domain = {domain_type}\n"
     master = masters.begin(
-        f"{option}attach-daemon2 = cmd={command},name=bad,max_throttle=100ms{rung_key}\n" + FINE
+        f"{option}attach-daemon2 = cmd={command},name=bad,max_throttle=100ms{domain_type_key}\n"
+        + FINE
     )
     master.wait_ready()
     assert master.has_event("StartupCompleted", count=2, failed=1)

@@ -145,7 +145,7 @@ def test_guard_when_master_is_killed_kills_and_removes_all(helper, instance, sti
         master.expect_three()
         guard = master.open_pidfd(master.guard)
         master.kill()
-        master.expect_end()
+        master.expect_eof()
         wait_for(guard)
         assert not instance.exists()
 
@@ -164,8 +164,8 @@ def test_guard_kills_only_plain_daemons_when_master_is_killed(helper, instance):
         assert not (instance / "dumb").exists()
         assert kept.exists()
         assert not empty.parent.exists()
-        master.stop_asking()
-        master.expect_end()
+        master.close_input()
+        master.expect_eof()
 
 
 @pytest.mark.timing

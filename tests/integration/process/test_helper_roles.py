@@ -210,7 +210,7 @@ def test_role_when_master_is_killed_leaves_nothing(helper, role, echo):
             master.expect_three()
         child = master.open_pidfd(master.child)
         master.kill()
-        master.expect_end()
+        master.expect_eof()
         wait_for(child)
 
 
@@ -222,12 +222,12 @@ def test_role_when_daemon_survives_the_master_stays_with_it(helper, role):
         for _ in range(3):
             master.ask()
         assert not poll_fd(child, timeout_ms=0)
-        master.stop_asking()
-        master.expect_end()
+        master.close_input()
+        master.expect_eof()
         wait_for(child)
 
 
-def wait_until_told(pid):
+def wait_until_released(pid):
     """Wait until a role has read the survive command and released the master's resources.
 
     Until then, a namespace's init dies with the master, by design.
@@ -242,13 +242,13 @@ def test_role_in_survive_mode_outlives_the_master(helper, role):
     with SpawnMaster(helper=helper, role=role, echo=True, survive=True) as master:
         master.ask()
         child = master.open_pidfd(master.child)
-        wait_until_told(master.child)
+        wait_until_released(master.child)
         master.kill()
         for _ in range(3):
             master.ask()
         assert not poll_fd(child, timeout_ms=0)
-        master.stop_asking()
-        master.expect_end()
+        master.close_input()
+        master.expect_eof()
         wait_for(child)
 
 
@@ -260,8 +260,8 @@ def test_shim_honors_the_last_message_of_a_dead_master(helper):
         for _ in range(3):
             master.ask()
         assert not poll_fd(child, timeout_ms=0)
-        master.stop_asking()
-        master.expect_end()
+        master.close_input()
+        master.expect_eof()
         wait_for(child)
 
 
@@ -271,7 +271,7 @@ def test_surviving_role_releases_the_master(spawner, role):
         run.expect(b"x")
         assert spawn.send_survive(run.child.channel_fd)
         assert spawn.send_survive(run.child.channel_fd)
-        run.expect_answer()
+        run.expect_response()
         links = wait_fds(run.child.pid, lambda fds: len(fds) == 3)
         assert links.pop(2) == "/dev/null"
         # The signalfd and the channel.
@@ -316,11 +316,11 @@ def test_shim_ignores_signals_until_it_is_an_orphan(spawner):
         run.expect(b"x")
         for number in (SIGTERM, SIGQUIT, int(signal.SIGHUP), int(signal.SIGINT)):
             assert send_signal(run.child.pidfd, number)
-        run.expect_answer()
+        run.expect_response()
         assert spawn.send_survive(run.child.channel_fd)
         for number in (SIGTERM, SIGQUIT):
             assert send_signal(run.child.pidfd, number)
-        run.expect_answer()
+        run.expect_response()
         run.orphan()
         # Neither signals sent before the helper assumed its role nor other signals have an effect.
         for number in (int(signal.SIGHUP), int(signal.SIGINT), int(signal.SIGUSR1)):
@@ -407,7 +407,7 @@ def test_exec_when_master_is_killed_kills_the_daemon_itself(helper):
     with SpawnMaster(helper=helper, echo=True) as master:
         master.ask()
         master.kill()
-        master.expect_end()
+        master.expect_eof()
 
 
 def test_exec_in_survive_mode_outlives_the_master(helper):
@@ -415,5 +415,5 @@ def test_exec_in_survive_mode_outlives_the_master(helper):
         master.ask()
         master.kill()
         master.ask()
-        master.stop_asking()
-        master.expect_end()
+        master.close_input()
+        master.expect_eof()

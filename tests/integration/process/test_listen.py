@@ -36,7 +36,7 @@ def free_port() -> int:
         return made.getsockname()[1]
 
 
-def ask(address) -> str:
+def read_response(address) -> str:
     family = socket.AF_INET if isinstance(address, tuple) else socket.AF_UNIX
     with socket.socket(family) as made:
         made.settimeout(DEADLINE)
@@ -68,7 +68,7 @@ def test_daemon_finds_its_sockets(masters, keys):
     assert found["LISTEN_FDNAMES"] == "http:web"
     assert found["LISTEN_PID"] == str(found["pid"])
     assert found["open"] == [0, 1, 2, 3, 4]
-    assert ask(("127.0.0.1", port)) == ask(str(path)) == str(found["pid"])
+    assert read_response(("127.0.0.1", port)) == read_response(str(path)) == str(found["pid"])
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert master.stop() == 0
     assert not path.exists()
@@ -92,7 +92,7 @@ def test_connections_wait_during_a_restart(masters):
     master.signal(signal.SIGHUP)
     master.wait_event("ReloadCompleted")
     assert path.stat().st_ino == inode
-    assert int(ask(str(path))) not in (first, second)
+    assert int(read_response(str(path))) not in (first, second)
 
 
 def test_reload_opens_and_closes(masters):
@@ -101,7 +101,7 @@ def test_reload_opens_and_closes(masters):
     masters.write(line("web", f"listen = {two}"))
     master.signal(signal.SIGHUP)
     master.wait_event("ReloadCompleted")
-    assert ask(str(two))
+    assert read_response(str(two))
     assert not one.exists()
 
 
@@ -114,13 +114,13 @@ def test_address_in_use_is_reported_and_retried(masters):
         master = masters.begin(text)
         master.wait_line(rf"web: listen 127.0.0.1:{port}: .*another process is listening")
     master.wait_started("web")
-    assert ask(("127.0.0.1", port)) == str(found_by(masters)["pid"])
+    assert read_response(("127.0.0.1", port)) == str(found_by(masters)["pid"])
 
 
 def test_socket_option_is_passed_only_on_request(masters):
     port = free_port()
     masters.start(f"[uwsgi]\nsocket = 127.0.0.1:{port}\n" + line("web", "listen = socket"))
-    assert ask(("127.0.0.1", port)) == str(found_by(masters)["pid"])
+    assert read_response(("127.0.0.1", port)) == str(found_by(masters)["pid"])
 
 
 @needs_root
@@ -132,14 +132,14 @@ def test_daemon_that_survives_keeps_its_socket(masters):
     pid = master.pid_of("web")
     assert master.stop() == 0
     assert is_alive(pid)
-    assert ask(str(path)) == str(pid)
+    assert read_response(str(path)) == str(pid)
     master = masters.start(text)
     assert master.pid_of("web") == pid
-    assert ask(str(path)) == str(pid)
+    assert read_response(str(path)) == str(pid)
     with Client(socket_of(masters)) as client:
         runs = client.done("restart", "web")["runs"]
         (web,) = client.wait("ready", "web", past=runs)
-    assert ask(str(path)) == str(web["pid"]) != str(pid)
+    assert read_response(str(path)) == str(web["pid"]) != str(pid)
 
 
 @needs_root
@@ -148,7 +148,7 @@ def test_socket_belongs_to_the_user_of_its_daemon(open_masters):
     keys = (f"listen = {path}", f"uid = {NOBODY}", f"gid = {NOBODY}")
     open_masters.start(line("web", *keys))
     assert (path.stat().st_uid, path.stat().st_gid) == (NOBODY, NOBODY)
-    assert ask(str(path)) == str(found_by(open_masters)["pid"])
+    assert read_response(str(path)) == str(found_by(open_masters)["pid"])
 
 
 # The environment.

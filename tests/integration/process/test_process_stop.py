@@ -18,15 +18,15 @@ WAYS = {
     "worker of a worker": f"(({GENTLE} one; true); true); true",
 }
 
-each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
+each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 
 
-def start(masters, rung, command, *keys):
+def start(masters, domain_type, command, *keys):
     lines = ["stop_timeout = 20", *keys]
-    if rung == "pidns":
+    if domain_type == "pidns":
         lines.append("ns_pid = true")
     text = "\n".join(("[daemon:web]", f"command = {command}", *lines))
-    master = masters.begin(f"{domain_type_options(rung)}{text}\n")
+    master = masters.begin(f"{domain_type_options(domain_type)}{text}\n")
     if not any(key.startswith("log") for key in keys):
         for _ in find_names(command):
             master.wait_output("(one|two) settled")
@@ -44,30 +44,30 @@ def expect_finished(master, command):
     assert not master.has_event("DaemonKilled")
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("way", WAYS)
-def test_each_process_is_signaled_once(masters, rung, way):
-    master = start(masters, rung, WAYS[way])
+def test_each_process_is_signaled_once(masters, domain_type, way):
+    master = start(masters, domain_type, WAYS[way])
     master.wait_started("web")
     assert master.stop() == 0
     expect_finished(master, WAYS[way])
 
 
-@each_rung
-def test_script_without_exec_stops_like_its_program(masters, rung, tmp_path):
+@each_domain_type
+def test_script_without_exec_stops_like_its_program(masters, domain_type, tmp_path):
     script = tmp_path / "start.sh"
     script.write_text(f"#!/bin/sh\n{GENTLE} one\necho never\n")
     script.chmod(0o755)
-    master = start(masters, rung, f"{script} one")
+    master = start(masters, domain_type, f"{script} one")
     master.wait_started("web")
     assert master.stop() == 0
     expect_finished(master, "one")
     assert not master.has_line("never")
 
 
-@each_rung
-def test_reload_signal_is_sent_once(masters, rung):
-    master = start(masters, rung, f"cd / && {GENTLE} one; true", "reload_signal = QUIT")
+@each_domain_type
+def test_reload_signal_is_sent_once(masters, domain_type):
+    master = start(masters, domain_type, f"cd / && {GENTLE} one; true", "reload_signal = QUIT")
     master.wait_started("web")
     send(master.pid, signal.SIGHUP)
     master.wait_started("web")
@@ -76,17 +76,17 @@ def test_reload_signal_is_sent_once(masters, rung):
     assert master.stop() == 0
 
 
-@each_rung
-def test_leftovers_of_a_crash_are_signaled_once(masters, rung):
-    master = start(masters, rung, f"{GENTLE} one & exec sleep 1000", "restart = never")
+@each_domain_type
+def test_leftovers_of_a_crash_are_signaled_once(masters, domain_type):
+    master = start(masters, domain_type, f"{GENTLE} one & exec sleep 1000", "restart = never")
     send(master.wait_started("web"), signal.SIGKILL)
     master.wait_event("DaemonStopped", name="web")
     expect_finished(master, "one")
     assert master.stop() == 0
 
 
-@each_rung
-def test_process_started_after_the_stop_signal_is_signaled(masters, rung, tmp_path):
+@each_domain_type
+def test_process_started_after_the_stop_signal_is_signaled(masters, domain_type, tmp_path):
     """The exiting main process starts a child in the group that was already signalled."""
     fifo, script = tmp_path / "fifo", tmp_path / "start.sh"
     os.mkfifo(fifo)
@@ -99,15 +99,15 @@ def test_process_started_after_the_stop_signal_is_signaled(masters, rung, tmp_pa
         """
     )
     script.chmod(0o755)
-    master = start(masters, rung, f"{script} one")
+    master = start(masters, domain_type, f"{script} one")
     master.wait_started("web")
     assert master.stop() == 0
     expect_finished(master, "two")
 
 
-@each_rung
+@each_domain_type
 @pytest.mark.parametrize("adopted", [False, True])
-def test_smart_daemon_is_signaled_once(masters, rung, adopted, tmp_path):
+def test_smart_daemon_is_signaled_once(masters, domain_type, adopted, tmp_path):
     masters.allow_survivors()
     touched = tmp_path / "touched"
     touched.touch()
@@ -117,7 +117,9 @@ def test_smart_daemon_is_signaled_once(masters, rung, adopted, tmp_path):
         f"touch = {touched}",
         f"log = {tmp_path}/log",
     )
-    master = start(masters, rung, f"cd / && {GENTLE} one; true", *keys, f"log = {tmp_path}/log")
+    master = start(
+        masters, domain_type, f"cd / && {GENTLE} one; true", *keys, f"log = {tmp_path}/log"
+    )
     first = master.wait_started("web")
     wait_text(tmp_path / "log", "one settled")
     if adopted:

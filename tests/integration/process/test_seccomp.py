@@ -33,12 +33,12 @@ TRIED = ("kexec_load", "clone3", "unshare", "setns", "listns")
 
 
 @pytest.fixture
-def answers(masters):
+def call_results(masters):
     """Return a function that gives the system call results of a daemon with the given keys."""
     numbers = syscalls.syscall_numbers(syscalls.MACHINES[os.uname().machine][0])
     words = " ".join(str(numbers[name]) for name in TRIED)
 
-    def ask(keys, top=""):
+    def run_calls(keys, top=""):
         command = f"perl -e '{TRY}' {words}"
         master = masters.start(f"[uwsgi]\n{top}\n[daemon:web]\ncommand = {command}\n{keys}\n")
         line = master.wait_output("^ANSWERS .*")
@@ -46,19 +46,19 @@ def answers(masters):
         assert master.stop() == 0
         return dict(zip(TRIED, map(int, line[0].split()[1:]), strict=True)), status
 
-    return ask
+    return run_calls
 
 
-def test_daemon_outside_jails_has_no_filter(answers):
-    found, status = answers("")
+def test_daemon_outside_jails_has_no_filter(call_results):
+    found, status = call_results("")
     assert status["Seccomp"] == status_of(os.getpid())["Seccomp"]
     assert found["clone3"] == EINVAL
 
 
 @pytest.mark.parametrize("uid", ["", "uid = 65534"])
-def test_default_filter_leaves_no_capability_behind(answers, uid):
-    plain, before = answers(uid)
-    found, after = answers(f"{uid}\nseccomp = default")
+def test_default_filter_leaves_no_capability_behind(call_results, uid):
+    plain, before = call_results(uid)
+    found, after = call_results(f"{uid}\nseccomp = default")
     assert found == {**plain, "kexec_load": EPERM}
     assert after["Seccomp"] == "2"
     for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs"):
@@ -66,9 +66,9 @@ def test_default_filter_leaves_no_capability_behind(answers, uid):
 
 
 @pytest.mark.parametrize("uid", ["", "uid = 65534"])
-def test_default_filter_follows_caps(answers, uid):
-    _, before = answers(f"{uid}\ncaps = kill")
-    found, after = answers(f"{uid}\ncaps = kill\nseccomp = default")
+def test_default_filter_follows_caps(call_results, uid):
+    _, before = call_results(f"{uid}\ncaps = kill")
+    found, after = call_results(f"{uid}\ncaps = kill\nseccomp = default")
     assert (found["clone3"], found["unshare"], found["setns"]) == (ENOSYS, EPERM, EPERM)
     for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs"):
         assert after[name] == before[name], name
@@ -106,15 +106,15 @@ def test_no_new_privs_denies_file_capabilities_under_a_filter(
     assert f"CapPrm:\t{cap_kill * is_granted:016x}" in output.read_text()
 
 
-def test_file_lists_the_denied_calls(answers, tmp_path):
+def test_file_lists_the_denied_calls(call_results, tmp_path):
     (tmp_path / "calls").write_text("@default  # but for this\n-setns\nkexec_load\n")
-    found, _ = answers("seccomp = calls")
-    plain, _ = answers("")
+    found, _ = call_results("seccomp = calls")
+    plain, _ = call_results("")
     assert found == {**plain, "setns": EPERM}
 
 
-def test_unprivileged_master_sets_no_new_privs(answers):
-    found, status = answers("seccomp = default", "uid = 65534\ngid = 65534")
+def test_unprivileged_master_sets_no_new_privs(call_results):
+    found, status = call_results("seccomp = default", "uid = 65534\ngid = 65534")
     assert (status["Seccomp"], status["NoNewPrivs"]) == ("2", "1")
     assert found["kexec_load"] == EPERM
 

@@ -74,7 +74,7 @@ def test_incompatible_program_is_not_executed(masters, program, text, why):
 
 
 @contextlib.contextmanager
-def let_everybody_in(*paths):
+def make_accessible(*paths):
     """Make directories under root-only parents accessible in the test's mount namespace."""
     found = {}
     for path in map(Path, paths):
@@ -103,7 +103,7 @@ def test_unprivileged_master_can_reexec(masters):
     """Daemons started after the re-exec still run as the unprivileged user."""
     command = "sh -c 'echo I am $USER; exec sleep 1000'"
     text = f"uid = nobody\ngid = nogroup\n[daemon:web]\ncommand = {command}\n"
-    with let_everybody_in(sys.prefix, sys.base_prefix, ROOT):
+    with make_accessible(sys.prefix, sys.base_prefix, ROOT):
         master = masters.start(text)
         with Client(socket_of(masters)) as client:
             client.done("reexec")
@@ -172,13 +172,13 @@ log_maxsize = 100M
     master = masters.start(text)
     is_over, asked = threading.Event(), []
 
-    def ask():
+    def send_requests():
         with Client(socket_of(masters)) as client:
             while not is_over.wait(0.05):  # lets the other threads run
                 asked.append(client.done("restart", "asked"))
                 client.wait("running", "asked", past=asked[-1]["runs"])
 
-    asking = threading.Thread(target=ask)
+    asking = threading.Thread(target=send_requests)
     asking.start()
     try:
         with Client(socket_of(masters)) as client:
@@ -226,7 +226,7 @@ def list_capabilities(pid):
 @pytest.mark.parametrize("user", ["", "uid = nobody\ngid = nogroup\n"])
 @pytest.mark.parametrize("kept", ["kill", "none"])
 def test_master_keeps_its_capabilities_and_gets_no_other(masters, user, kept):
-    with let_everybody_in(sys.prefix, sys.base_prefix, ROOT):
+    with make_accessible(sys.prefix, sys.base_prefix, ROOT):
         master = masters.start(f"{user}cap = {kept}\n{STEADY}")
         before = list_capabilities(master.pid)
         assert before == [f"{(1 << CAP_KILL if kept == 'kill' else 0):016x}"] * 5

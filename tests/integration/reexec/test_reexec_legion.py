@@ -20,14 +20,14 @@ TAKEOVER = TOLERANCE + 4.0
 ROUNDS = 3
 
 
-def steer(legion, number):
+def connect_to(legion, number):
     """Return a client of a node."""
     return Client(socket_of(legion.masters, f"node{number}"))
 
 
-def look(legion, number):
+def read_membership(legion, number):
     """Return the lord and the members as seen by a node."""
-    with steer(legion, number) as client:
+    with connect_to(legion, number) as client:
         (found,) = client.done("legion")["legions"]
     return found["lord"], sorted(node["uuid"] for node in found["nodes"])
 
@@ -43,14 +43,14 @@ def test_other_nodes_do_not_notice_a_reexec(legion, kind):
     pid = legion.journal.wait(2)
     agents = {number: legion.agent_of(number) for number in legion.nodes}
     legion.pass_time(2 * FREQ)
-    before = {number: look(legion, number) for number in legion.nodes}
+    before = {number: read_membership(legion, number) for number in legion.nodes}
     for _ in range(ROUNDS):
         for number in legion.nodes:
-            with steer(legion, number) as client:
+            with connect_to(legion, number) as client:
                 client.done("reexec")
-    assert {number: look(legion, number) for number in legion.nodes} == before
+    assert {number: read_membership(legion, number) for number in legion.nodes} == before
     legion.pass_time(TOLERANCE + FREQ)
-    assert {number: look(legion, number) for number in legion.nodes} == before
+    assert {number: read_membership(legion, number) for number in legion.nodes} == before
     assert {number: legion.agent_of(number) for number in legion.nodes} == agents
     assert [words[1] for words in legion.journal.lines] == ["up", "up"]
     assert legion.journal.pids[-1] == pid
@@ -69,7 +69,7 @@ def test_etcd_lord_keeps_leadership(legion):
         legion.start(2, valor=20, etcd=urls)
         for _ in range(ROUNDS):
             for number in legion.nodes:
-                with steer(legion, number) as client:
+                with connect_to(legion, number) as client:
                     client.done("reexec")
         legion.pass_time(TOLERANCE + FREQ)
         assert legion.journal.pids == [pid]
@@ -81,9 +81,7 @@ def test_etcd_lord_keeps_leadership(legion):
             server.kill()
 
 
-def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(
-    legion, monkeypatch
-):
+def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(legion, monkeypatch):
     monkeypatch.setattr(Master, "program", ("./installed",))
     install(legion.masters.directory)
     for number in (1, 2, 3):
@@ -91,10 +89,10 @@ def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(
     legion.journal.wait(1)
     other = "from lowsuper.legion import messages\nmessages.PROTOCOL_VERSION += 1\n"
     install(legion.masters.directory, BEGIN + other + RUN)
-    with steer(legion, 1) as client:
+    with connect_to(legion, 1) as client:
         assert "this node is the lord of l" in client.refused("reexec")[1]
     agent = legion.agent_of(2)
-    with steer(legion, 2) as client:
+    with connect_to(legion, 2) as client:
         client.done("reexec")
     wait_gone(agent)
     legion.nodes[2].wait_line("legion l: listening on")
@@ -111,7 +109,7 @@ def test_master_that_hangs_during_reexec_loses_leadership(legion, more):
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, words="", more=more)
     pid = legion.journal.wait(1)
-    with steer(legion, 1) as client:
+    with connect_to(legion, 1) as client:
         client.done("reexec")
     freeze(legion.nodes[1].pid)
     wait_gone(pid)
@@ -126,7 +124,7 @@ def test_reexec_waits_for_lord_hook(legion):
     os.mkfifo(go_on)
     node = legion.start(1, quorum=1, more=f"legion-lord = l exec:cat {go_on}")
     node.wait_line(BECAME_LORD)
-    with steer(legion, 1) as client:
+    with connect_to(legion, 1) as client:
         client.send(b'{"do":"reexec"}\n')
         legion.pass_time(FREQ)
         assert not legion.journal.pids
@@ -143,7 +141,7 @@ def test_smart_legion_daemon_without_cgroup_prevents_reexec(legion):
     legion.masters.allow_survivors()
     node = legion.start(1, quorum=1, smart=True, more="kill-domain = shim")
     legion.journal.wait(1)
-    with steer(legion, 1) as client:
+    with connect_to(legion, 1) as client:
         assert "its own cgroup" in client.refused("reexec")[1]
     assert node.stop() == 0
 
@@ -157,7 +155,7 @@ def test_reexec_after_the_legion_was_removed(legion):
     node.wait_started("steady")
     wait_gone(wanted)
     wait_gone(agent)
-    with steer(legion, 1) as client:
+    with connect_to(legion, 1) as client:
         client.done("reexec")
         client.done("reexec")
         path.write_text(legion.configure(1, quorum=1))

@@ -44,23 +44,23 @@ def machine(tmp_path):
 
 def test_machine_master_reexecs_installed_version(machine, tmp_path):
     place = f"{RUNTIME}={tmp_path}/.run"
-    assert machine.hear(channel.CONFIGURE) == (2, 0)
+    assert machine.receive(channel.CONFIGURE) == (2, 0)
     machine.wait_ready()
     pids = {name: machine.pid_of(name) for name in NAMES}
-    assert machine.hear(channel.ALIVE) == (0, 0)
+    assert machine.receive(channel.ALIVE) == (0, 0)
     for number in (1, 2, 3):
         machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
         machine.wait_line(REEXECUTED)
-        machine.say(channel.PING, number)
+        machine.send(channel.PING, number)
         # Only the response is sent; no device and no second start is reported.
         assert channel.MESSAGE.unpack(machine.channel.recv(64)) == (channel.ALIVE, number, 0)
     for name, pid in pids.items():
         assert machine.run("readlink", f"/proc/{pid}/exe").strip(), name
     machine.run("kill", "-9", str(pids["smart"]))
     machine.wait_started("smart")
-    machine.say(channel.SHUTDOWN, POWEROFF, 20_000)
+    machine.send(channel.SHUTDOWN, POWEROFF, 20_000)
     machine.wait_event("DaemonStopped", name="smart")
-    assert machine.hear(channel.DOWN) == (POWEROFF, 0)
+    assert machine.receive(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
     assert machine.text.count("plain: started") == 1
 

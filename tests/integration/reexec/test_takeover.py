@@ -55,7 +55,7 @@ def write_config(directory: Path) -> str:
     return "".join(f"attach-daemon2 = {line}\n" for line in lines)
 
 
-def ask_status(masters, *program: object) -> dict[str, int]:
+def read_pids(masters, *program: object) -> dict[str, int]:
     """Return the pid of each daemon that runs, as `lowsuper status` of some release has it."""
     run = subprocess.run(
         [*map(str, program), "status"],
@@ -91,7 +91,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     old = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
     names = [*TICKERS, *SOLES, "plain"]
     before = {name: old.pid_of(name) for name in names}
-    assert ask_status(masters, sys.executable, "-m", "lowsuper") == before
+    assert read_pids(masters, sys.executable, "-m", "lowsuper") == before
     logger = find_logger(tmp_path)
     assert logger
     stored = {file for file in (tmp_path / "state").rglob("*") if file.suffix != ".new"}
@@ -110,7 +110,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
         assert new.has_event("DaemonAdopted", name=name, reason="recorded by lowsuper"), new.text
     assert (find_logger(tmp_path) == logger) is not end_of_logs
     assert stored <= set((tmp_path / "state").rglob("*"))
-    assert ask_status(masters, release.program) == after
+    assert read_pids(masters, release.program) == after
     for name in SOLES:
         assert (tmp_path / f"{name}.journal").read_text().count(" up\n") == 1
     assert re.fullmatch(r"\d+ up\n\d+ up\n", (tmp_path / "plain.journal").read_text())

@@ -77,7 +77,7 @@ def install(wheels: Path) -> None:
     assert run.returncode == 0, run.stderr
 
 
-def ask(directory: Path, *words: str) -> str:
+def run_cli(directory: Path, *words: str) -> str:
     """Return the output of the installed command."""
     run = subprocess.run(
         [COMMAND, *words],
@@ -107,16 +107,16 @@ def use_everything(masters, master: Master) -> None:
     """Use features for the first time, so that the master needs their modules."""
     directory = masters.directory
     web = master.pid_of("web")
-    assert re.search(rf"web +running +{web} ", ask(directory, "status"))
-    assert "hello" in ask(directory, "logs", "web")
-    assert "running" in ask(directory, "why", "web")
+    assert re.search(rf"web +running +{web} ", run_cli(directory, "status"))
+    assert "hello" in run_cli(directory, "logs", "web")
+    assert "running" in run_cli(directory, "why", "web")
     kill_all([web])
     assert master.wait_started("web") != web
     (directory / "env").write_text("WORD=1\n")
     masters.write(CONFIG + MORE)
     master.signal(signal.SIGHUP)
     master.wait_event("ReloadCompleted")
-    assert len(re.findall(r" (?:running|ready) +\d", ask(directory, "status"))) == 4
+    assert len(re.findall(r" (?:running|ready) +\d", run_cli(directory, "status"))) == 4
     assert master.stop() == 0, master.text
     assert (directory / "atexit").exists()
     master.expect_silence("Traceback|Error")
@@ -162,7 +162,7 @@ def test_installation_does_not_break_running_masters(
     assert sorted(PREFIX.parent.glob("lowsuper*")) == [PREFIX, Path(f"{PREFIX}-3")]
     assert PREFIX.readlink() == Path(f"{PREFIX}-3")
     assert INIT.resolve().is_relative_to(PREFIX.resolve())
-    assert ask(tmp_path, "--version").startswith("lowsuper ")
+    assert run_cli(tmp_path, "--version").startswith("lowsuper ")
 
 
 def test_replaced_modules_do_not_break_a_running_master(masters, tmp_path, monkeypatch):

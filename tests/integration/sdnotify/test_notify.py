@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from tests.integration.pidfile.test_smart_idle import expect_rest
+from tests.integration.pidfile.test_smart_idle import expect_idle
 from tests.integration.probes.test_ready_probes import expect_ready, expect_unready
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import NONZERO, Event, killed
@@ -31,7 +31,7 @@ from tests.support.puppets import Puppet
 
 NOBODY = 65534
 LINUX = tuple(map(int, os.uname().release.split("-")[0].split(".")[:2]))
-RUNGS = ("cgroup", "shim", pytest.param("pidns", marks=needs_root))
+KILL_DOMAINS = ("cgroup", "shim", pytest.param("pidns", marks=needs_root))
 
 
 @pytest.fixture
@@ -41,18 +41,18 @@ def puppet(open_masters):
     puppet.close()
 
 
-def begin(masters, puppet, keys, *, rung="cgroup", more="", command=None):
-    keys += ",ns_pid" if rung == "pidns" else ""
-    text = ("kill-domain = shim\n" if rung == "shim" else "") + more
+def begin(masters, puppet, keys, *, domain_type="cgroup", more="", command=None):
+    keys += ",ns_pid" if domain_type == "pidns" else ""
+    text = ("kill-domain = shim\n" if domain_type == "shim" else "") + more
     master = masters.begin(text + puppet.line(keys, command))
     master.wait_started("puppet")
     master.wait_output("puppet at work")
     return master
 
 
-@pytest.mark.parametrize("rung", RUNGS)
-def test_daemon_that_notifies_is_ready(open_masters, puppet, rung):
-    master = begin(open_masters, puppet, "ready=notify", rung=rung)
+@pytest.mark.parametrize("domain_type", KILL_DOMAINS)
+def test_daemon_that_notifies_is_ready(open_masters, puppet, domain_type):
+    master = begin(open_masters, puppet, "ready=notify", domain_type=domain_type)
     before = len(read_idle_fds(master.pid))
     puppet.do(master, "notify", "STATUS=working on it")
     puppet.do(master, "barrier", "READY=0")
@@ -61,22 +61,22 @@ def test_daemon_that_notifies_is_ready(open_masters, puppet, rung):
     expect_ready(master)
     puppet.do(master, "barrier", "X=1")
     wait_fds(master.pid, lambda fds: len(fds) <= before)
-    expect_rest(master)
+    expect_idle(master)
 
 
-@pytest.mark.parametrize("rung", RUNGS)
-def test_child_of_a_daemon_is_not_trusted(open_masters, puppet, rung):
-    master = begin(open_masters, puppet, "ready=notify", rung=rung)
-    puppet.tell("child READY=1")
+@pytest.mark.parametrize("domain_type", KILL_DOMAINS)
+def test_child_of_a_daemon_is_not_trusted(open_masters, puppet, domain_type):
+    master = begin(open_masters, puppet, "ready=notify", domain_type=domain_type)
+    puppet.send("child READY=1")
     master.wait_line(r"puppet: rejected notification from pid \d+ \(uid 0\): the main process")
     expect_unready(master)
     puppet.do(master, "notify", "READY=1")
     expect_ready(master)
 
 
-@pytest.mark.parametrize("rung", RUNGS)
-def test_child_of_a_daemon_is_trusted_where_all_may_notify(open_masters, puppet, rung):
-    master = begin(open_masters, puppet, "ready=notify,notify_access=all", rung=rung)
+@pytest.mark.parametrize("domain_type", KILL_DOMAINS)
+def test_child_of_a_daemon_is_trusted_where_all_may_notify(open_masters, puppet, domain_type):
+    master = begin(open_masters, puppet, "ready=notify,notify_access=all", domain_type=domain_type)
     puppet.do(master, "child", "READY=1")
     expect_ready(master)
 
@@ -85,7 +85,7 @@ def test_child_of_a_daemon_is_trusted_where_all_may_notify(open_masters, puppet,
 @pytest.mark.parametrize("sender", ["child", "main"])
 def test_child_may_notify_in_a_pid_namespace_without_init(open_masters, puppet, sender):
     keys = f"ready=notify,ns_init=false,notify_access={'all' if sender == 'child' else 'main'}"
-    master = begin(open_masters, puppet, keys, rung="pidns")
+    master = begin(open_masters, puppet, keys, domain_type="pidns")
     puppet.do(master, sender, "READY=1")
     expect_ready(master)
 
@@ -94,16 +94,16 @@ def test_exited_child_is_identified_by_its_cgroup(open_masters, puppet):
     need(has_cgroups() and LINUX >= (6, 15), "cgroup v2 and Linux 6.15")
     master = begin(open_masters, puppet, "ready=notify,notify_access=all")
     master.signal(signal.SIGSTOP)
-    puppet.tell("hasty READY=1")
+    puppet.send("hasty READY=1")
     master.wait_output("^done hasty")
     master.signal(signal.SIGCONT)
     expect_ready(master)
 
 
 def test_exited_child_without_a_cgroup_is_rejected(open_masters, puppet):
-    master = begin(open_masters, puppet, "ready=notify,notify_access=all", rung="shim")
+    master = begin(open_masters, puppet, "ready=notify,notify_access=all", domain_type="shim")
     master.signal(signal.SIGSTOP)
-    puppet.tell("hasty READY=1")
+    puppet.send("hasty READY=1")
     master.wait_output("^done hasty")
     master.signal(signal.SIGCONT)
     master.wait_line("rejected notification from pid .*: the sender exited")
@@ -112,9 +112,9 @@ def test_exited_child_without_a_cgroup_is_rejected(open_masters, puppet):
 
 def test_new_main_process_is_trusted_if_it_belongs_to_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
-    puppet.tell("notify MAINPID=1")
+    puppet.send("notify MAINPID=1")
     master.wait_line("puppet: ignored MAINPID=1:")
-    puppet.tell(f"notify MAINPID={os.getpid()}")
+    puppet.send(f"notify MAINPID={os.getpid()}")
     puppet.do(master, "main", "READY=1")
     expect_ready(master)
     assert master.has_line(r"puppet: reported pid \d+ as its main process$")
@@ -123,7 +123,7 @@ def test_new_main_process_is_trusted_if_it_belongs_to_the_daemon(open_masters, p
 def test_new_main_pid_is_relative_to_the_pid_namespace(open_masters, puppet):
     if os.geteuid():
         pytest.skip("needs: root")
-    master = begin(open_masters, puppet, "ready=notify", rung="pidns")
+    master = begin(open_masters, puppet, "ready=notify", domain_type="pidns")
     puppet.do(master, "main", "READY=1")
     expect_ready(master)
 
@@ -179,10 +179,10 @@ def test_other_daemon_speaks_for_itself_only(open_masters, puppet):
     other = Puppet(open_masters.directory, "other")
     try:
         master = begin(open_masters, puppet, "ready=notify", more=other.line("ready=notify"))
-        other.tell("notify READY=1")
+        other.send("notify READY=1")
         master.wait_event("DaemonReady", name="other")
         master.expect_no_event("DaemonReady", name="puppet")
-        puppet.tell("notify READY=1")
+        puppet.send("notify READY=1")
         expect_ready(master)
     finally:
         other.close()
@@ -265,12 +265,12 @@ def test_master_receives_notifications_after_dropping_privileges(open_masters, p
 
 
 def test_daemon_can_extend_its_start_timeout_but_not_its_stop_timeout(open_masters, puppet):
-    puppet.tell("notify EXTEND_TIMEOUT_USEC=3000000")  # the first thing that it does
+    puppet.send("notify EXTEND_TIMEOUT_USEC=3000000")  # the first thing that it does
     keys = "ready=notify,start_timeout=2s,stop_timeout=300ms,stopsignal=CONT"
     master = begin(open_masters, puppet, keys)
     waited = master.wait_event("StartTimedOut", name="puppet")["waited"]
     assert float(waited.removesuffix(" s")) >= 3
-    puppet.tell("notify EXTEND_TIMEOUT_USEC=100000000")
+    puppet.send("notify EXTEND_TIMEOUT_USEC=100000000")
     master.wait_event("DaemonKilled", name="puppet", waited=NONZERO)
 
 
@@ -294,17 +294,17 @@ def test_watchdog_begins_when_the_daemon_is_ready(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,watchdog=100ms")
     time.sleep(0.3)  # three watchdog intervals
     master.expect_no_event("WatchdogExpired")
-    puppet.tell("notify READY=1")
+    puppet.send("notify READY=1")
     master.wait_event("WatchdogExpired", name="puppet")
 
 
 def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h")
-    puppet.tell("notify WATCHDOG=trigger")
+    puppet.send("notify WATCHDOG=trigger")
     master.wait_event("WatchdogExpired", name="puppet")
     master.wait_started("puppet")
     master.wait_output("puppet at work")
-    puppet.tell("notify WATCHDOG_USEC=100000")
+    puppet.send("notify WATCHDOG_USEC=100000")
     master.wait_event("WatchdogExpired", name="puppet", silence=re.compile("1.*"))
 
 
@@ -319,7 +319,7 @@ def test_disabled_watchdog_does_not_expire(open_masters, puppet, text):
 
 @needs_root
 def test_watchdog_pid_is_relative_to_the_pid_namespace(open_masters, puppet):
-    master = begin(open_masters, puppet, "watchdog=1h", rung="pidns")
+    master = begin(open_masters, puppet, "watchdog=1h", domain_type="pidns")
     number = puppet.do(master, "variable", "WATCHDOG_PID")
     assert number == status_of(master.pid_of("puppet"))["NSpid"].split()[-1]
 
@@ -374,7 +374,7 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
         path = puppet.do(master, "variable", "NOTIFY_SOCKET")
         flood = None
         if who == "daemon":
-            puppet.tell("flood 10000000")
+            puppet.send("flood 10000000")
         else:
             code = (
                 "import socket, sys\ns = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n"
@@ -386,10 +386,10 @@ def test_flood_affects_only_its_sender(open_masters, puppet, who):
             flood.stdout.readline()
         try:
             began, used = time.monotonic(), processor_time(master.pid)
-            other.tell("notify READY=1")
+            other.send("notify READY=1")
             master.wait_event("DaemonReady", name="other", within=2)
             for _ in range(10):
-                other.tell("notify WATCHDOG=1")
+                other.send("notify WATCHDOG=1")
                 master.wait_output("^done notify ", timeout=2)
                 time.sleep(0.1)  # the watchdog ping interval
             share = (processor_time(master.pid) - used) / (time.monotonic() - began)

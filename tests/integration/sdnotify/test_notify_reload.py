@@ -57,7 +57,7 @@ def test_shorter_watchdog_does_not_start_before_the_next_ping(masters, puppet):
     pid = reload(master)
     time.sleep(0.5)  # nothing may happen during this time
     assert is_alive(pid)
-    puppet.tell("notify WATCHDOG=1")
+    puppet.send("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid
 
 
@@ -69,5 +69,5 @@ def test_watchdog_does_not_start_if_the_sender_may_no_longer_be_accepted(masters
     pid = reload(master)
     time.sleep(2.5)  # the interval must pass without an effect
     assert is_alive(pid)
-    puppet.tell("notify WATCHDOG=1")
+    puppet.send("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid

@@ -33,7 +33,7 @@ seen = Path(f"{ROOT}/mounts")
 inside.wait_until(lambda: seen.exists() and seen.read_text(), "what the daemon sees")
 during = read_mounts()
 code = master.stop()
-inside.tell(
+inside.report(
     root=next(line.split()[8] for line in before.splitlines() if line.split()[4] == "/"),
     same=before == during == read_mounts(),
     seen=Path(f"{ROOT}/seen").read_text().split(),

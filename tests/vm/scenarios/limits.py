@@ -61,10 +61,10 @@ def in_the_root():
     )
     calm = master.pid_of("calm")
     master.wait_line(r"hog: pid \d+ was killed by SIGKILL \(9\) " + OUT_OF)
-    master.wait_said(r"bomb stopped at 11: Resource temporarily unavailable")
+    master.wait_logged(r"bomb stopped at 11: Resource temporarily unavailable")
     limited = master.pid_of("limited")
     leaf = cgroup_of(limited)
-    inside.tell(
+    inside.report(
         calm=is_alive(calm) and master.pid_of("calm") == calm,
         files=read(leaf, "cpu.max", "cpu.weight", "memory.high", "cpuset.cpus", "memory.max"),
         own=str(cgroup_of(master.pid)),
@@ -87,7 +87,7 @@ def in_a_cgroup():
     inner = master.pid_of("inner")
     leaf = cgroup_of(master.pid)
     master.wait_line("ready: ")
-    inside.tell(
+    inside.report(
         boxed=str(leaf.relative_to(box)),
         guard=[name_of(pid) for pid in map(int, read(leaf, "cgroup.procs")[0].split())],
         inner=[cgroup_of(inner).name, *read(cgroup_of(inner), "pids.max")],
@@ -100,10 +100,10 @@ def in_a_cgroup():
     master.signal(signal.SIGHUP)
     master.wait_line("reloaded in")
     web = master.pid_of("web")
-    inside.tell(
+    inside.report(
         reloaded=[cgroup_of(web) != old, *read(cgroup_of(web), "memory.max")], gone=not old.exists()
     )
-    inside.tell(box_code=master.stop(), box_left=trace(box))
+    inside.report(box_code=master.stop(), box_left=trace(box))
 
     # If the master is killed, its guard cleans up so that a new master can start there.
     master = Master(text, prefix=within(box), name="boxed")
@@ -112,7 +112,7 @@ def in_a_cgroup():
     wait_until(lambda: trace(box) == [[], "", ""], f"an empty {box}: {trace(box)}")
     master = Master(text, prefix=within(box), name="boxed")
     master.wait_line("ready: ")
-    inside.tell(box_again=master.stop())
+    inside.report(box_again=master.stop())
 
 
 def name_of(pid):
@@ -131,24 +131,24 @@ def refused():
     master = Master(text, prefix=within(crowd), name="crowd")
     master.wait_started("plain")
     line = master.wait_line("web: cgroup .*")[0]
-    inside.tell(crowd=line, crowd_own=str(cgroup_of(master.pid)), intruder=other.pid)
+    inside.report(crowd=line, crowd_own=str(cgroup_of(master.pid)), intruder=other.pid)
     other.kill()
     other.wait()
     master.wait_started("web")
-    inside.tell(crowd_code=master.stop(), crowd_left=trace(crowd))
+    inside.report(crowd_code=master.stop(), crowd_left=trace(crowd))
 
     made("above", "memory")
     below = made("above/below")
     master = Master(text, prefix=within(below), name="below")
-    inside.tell(below=master.wait_line("web: cgroup .*")[0], below_code=master.stop())
+    inside.report(below=master.wait_line("web: cgroup .*")[0], below_code=master.stop())
 
     text = "[daemon:web]\ncommand = sleep 3600\ncgroup_cpuset_cpus = 77\n"
     master = Master(text, name="value")
-    inside.tell(value=master.wait_line("web: cgroup .*")[0], value_code=master.stop())
+    inside.report(value=master.wait_line("web: cgroup .*")[0], value_code=master.stop())
 
     text = "[daemon:web]\ncommand = sleep 3600\ncgroup_io_max = 1:2:3 nonsense=1\n"
     master = Master(text, name="value")
-    inside.tell(nonsense=master.wait_line("web: cgroup .*")[0], nonsense_code=master.stop())
+    inside.report(nonsense=master.wait_line("web: cgroup .*")[0], nonsense_code=master.stop())
 
 
 def smart():
@@ -169,7 +169,7 @@ def smart():
     # The old cgroup now has subtree controllers, so the new master must start elsewhere.
     master = Master(text.replace("24M", "48M"), name="smart")
     lines = [master.wait_line(r"(db|in): adopted, running .*")[0] for _ in "12"]
-    inside.tell(
+    inside.report(
         smart_code=first,
         kept=kept,
         found=sorted(re.sub(r"(\w+):.*?(, kill domain \w+)?: .*", r"\1\2", line) for line in lines),
@@ -180,7 +180,7 @@ def smart():
     # This master is not the parent, so it may not learn the exit status.
     master.wait_line(r"db: pid \d+ (ended|was killed by SIGKILL \(9\)) " + OUT_OF)
     db = master.wait_started("db")
-    inside.tell(next=read(cgroup_of(db), "memory.max"))
+    inside.report(next=read(cgroup_of(db), "memory.max"))
     master.stop()
     for pid in (db, inner):
         os.kill(pid, signal.SIGKILL)
@@ -195,12 +195,12 @@ def option():
     plain = Master(f"{lines}attach-daemon = sleep 3600\n", name="plain")
     plain.wait_started("sleep")
     place = ROOT / "place"
-    inside.tell(
+    inside.report(
         place=read(place, "memory.max", "pids.max"),
         plain=str(cgroup_of(plain.pid)),
         plain_code=plain.stop(),
     )
-    inside.tell(place_left=place.exists())
+    inside.report(place_left=place.exists())
     first = Master(text, name="first")
     web = first.wait_started("web")
     second = Master(text, name="second")
@@ -215,14 +215,14 @@ def option():
     first.signal(signal.SIGHUP)
     refusal = first.wait_line("a reload cannot .*cgroup.*")[0]
     codes = [first.stop(), second.stop()]
-    inside.tell(
+    inside.report(
         names=names, changed=changed, refusal=refusal, codes=codes, place_gone=not place.exists()
     )
 
     master = Master("cgroup = /tmp/x\nattach-daemon = sleep 9\n", name="wrong")
-    inside.tell(wrong=master.wait_line("cgroup /tmp/x.*")[0], wrong_code=master.wait())
+    inside.report(wrong=master.wait_line("cgroup /tmp/x.*")[0], wrong_code=master.wait())
     master = Master("cgroup = /sys/fs/cgroup/a/b/c\nattach-daemon = sleep 9\n", name="wrong")
-    inside.tell(deep=master.wait_line("mkdir .*")[0], deep_code=master.wait())
+    inside.report(deep=master.wait_line("mkdir .*")[0], deep_code=master.wait())
 
 
 def dropped():
@@ -236,7 +236,7 @@ def dropped():
     master.wait_line(r"web: pid \d+ was killed by SIGKILL \(9\) " + OUT_OF)
     code = master.stop()
     wait_until(lambda: trace(box) == [[], "", ""], f"an empty {box}: {trace(box)}")
-    inside.tell(dropped_code=code)
+    inside.report(dropped_code=code)
 
 
 def systemd():
@@ -245,19 +245,19 @@ def systemd():
     text = "[daemon:web]\ncommand = sleep 3600\ncgroup_memory_max = 24M\n"
     unit = made("unit.service", "memory")
     master = Master(text, prefix=within(unit), name="unit")
-    inside.tell(unit=master.wait_line("web: cgroup .*")[0], unit_own=str(cgroup_of(master.pid)))
+    inside.report(unit=master.wait_line("web: cgroup .*")[0], unit_own=str(cgroup_of(master.pid)))
     master.stop()
 
     os.setxattr(unit, "user.delegate", b"1")
     master = Master(text, prefix=within(unit), name="unit")
     web = master.wait_started("web")
-    inside.tell(delegated=read(cgroup_of(web), "memory.max"), delegated_code=master.stop())
+    inside.report(delegated=read(cgroup_of(web), "memory.max"), delegated_code=master.stop())
 
     subgroup = unit / "main"
     subgroup.mkdir()
     master = Master(text, prefix=within(subgroup), name="unit")
     web = master.wait_started("web")
-    inside.tell(
+    inside.report(
         subgroup=[str(cgroup_of(master.pid).relative_to(unit)), cgroup_of(web).parents[2].name],
         subgroup_code=master.stop(),
         subgroup_left=trace(unit)[0],
@@ -279,7 +279,7 @@ def jail():
         name="jail",
     )
     daemon = master.pid_of("busybox")
-    inside.tell(
+    inside.report(
         jail=[
             cgroup_of(master.pid).name,
             cgroup_of(daemon).name,
@@ -305,7 +305,7 @@ def jailed_hog():
     )
     master.wait_line(r"hog: pid \d+ was killed by SIGKILL \(9\) " + OUT_OF)
     why = ["/usr/bin/lowsuper", "why", "-n", str(master.path), "hog"]
-    inside.tell(
+    inside.report(
         jailed_why=subprocess.run(why, check=False, stdout=subprocess.PIPE, text=True).stdout,
         jailed_code=master.stop(),
         jailed_left=trace(box),

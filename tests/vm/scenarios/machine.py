@@ -17,7 +17,7 @@ def run(*words):
     return subprocess.run(words, check=True, capture_output=True, text=True).stdout
 
 
-def ask(*words):
+def run_cli(*words):
     """Run a lowsuper command, retrying while a new master starts."""
 
     def succeeds():
@@ -36,7 +36,7 @@ def master():
     return int(words[0]) if words else 0
 
 
-inside.tell(
+inside.report(
     comm=Path("/proc/1/comm").read_text().strip(),
     hostname=os.uname().nodename,
     controllers=Path("/sys/fs/cgroup/cgroup.subtree_control").read_text().split(),
@@ -48,17 +48,19 @@ inside.tell(
 # Wall clock jumps of decades must not affect timers.
 uptime = time.monotonic()
 time.clock_settime(time.CLOCK_REALTIME, time.time() + 30 * 365 * 86400)
-ask("restart", "web")
+run_cli("restart", "web")
 time.clock_settime(time.CLOCK_REALTIME, time.monotonic() + 60)  # cannot be less than the uptime
-ask("restart", "web")
-inside.tell(restarts=time.monotonic() - uptime)
+run_cli("restart", "web")
+inside.report(restarts=time.monotonic() - uptime)
 
 # Without an RTC, the clock is restored from a file's timestamp.
 witness = "/run/seed"
 Path(witness).touch()
 os.utime(witness, (1_900_000_000, 1_900_000_000))
 said = clock.set_clock(reads_rtc=False, timestamp_file=witness)
-inside.tell(said=said, now=time.time(), rtc=clock.read_rtc("/dev/rtc0"), by_kernel=clock.find_rtc())
+inside.report(
+    said=said, now=time.time(), rtc=clock.read_rtc("/dev/rtc0"), by_kernel=clock.find_rtc()
+)
 
 # Kill the master. The smart daemon survives, and its exit status is still reported later.
 before = master()
@@ -69,11 +71,11 @@ os.kill(before, signal.SIGKILL)
 inside.wait_until(
     lambda: Path("/run/lowsuper/init.lock").exists() and master() not in (0, before), "a master"
 )
-ask("wait", "smart", "web", "--running")
+run_cli("wait", "smart", "web", "--running")
 same = int(Path("/run/smart.pid").read_text()) == smart and inside.is_alive(smart)
 Path("/run/end").write_text("7")
 os.kill(smart, signal.SIGTERM)
-inside.wait_until(lambda: "exited with 7" in ask("why", "smart"), "its exit status")
+inside.wait_until(lambda: "exited with 7" in run_cli("why", "smart"), "its exit status")
 same = same and Path("/run/lowsuper/lease.eth0.pid").read_text() == client
-inside.tell(survived=same, hostname2=os.uname().nodename, why=ask("why", "smart"))
-inside.hear()
+inside.report(survived=same, hostname2=os.uname().nodename, why=run_cli("why", "smart"))
+inside.receive()

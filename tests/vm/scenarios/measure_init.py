@@ -57,6 +57,6 @@ before = cpu_s(own)
 subprocess.run(("/orphans", str(ORPHANS)), check=True)
 inside.wait_until(lambda: not has_zombies(), "the last orphan")
 found["orphan_us"] = (cpu_s(own) - before) * 1e6 / ORPHANS
-inside.tell(**found, asked_s=time.monotonic() - ahead_s)
+inside.report(**found, asked_s=time.monotonic() - ahead_s)
 subprocess.run(json.loads(Path("/scenario.json").read_text()), check=True)
 time.sleep(1000)

@@ -42,19 +42,19 @@ pidfiles = filter(Path.exists, (Path("/run/smart.pid"), Path("/var/smart.pid")))
 pidfile = int(next(pidfiles).read_text())
 sleeps = subprocess.run(("busybox", "pidof", "sleep"), check=False, capture_output=True).stdout
 os.sync()
-inside.tell(
+inside.report(
     alive=all(inside.is_alive(daemons[name]) for name in names),
     pidfile=pidfile == daemons["smart"],
     sleeps=len(sleeps.split()),
     error=error,
     hostname=os.uname().nodename,
 )
-inside.tell(
+inside.report(
     mounts=[line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()],
     swaps=Path("/proc/swaps").read_text(),
     checks=Path("/run/checks").read_text() if Path("/run/checks").exists() else "",
 )
-order = inside.hear()
+order = inside.receive()
 if order["end"] == "kexec":
     load_next_kernel()
 subprocess.run(("lowsuper", order["end"]), check=True)

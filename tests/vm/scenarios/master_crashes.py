@@ -16,7 +16,7 @@ inside.open_port()
 M = 1 << 20
 
 
-def look():
+def read_pids():
     """Return the pids of the daemons, and the master's own as "" if one answers."""
     with contextlib.suppress(lowsuper.ClientError, OSError), lowsuper.connect() as master:
         found = {daemon.name: daemon.pid for daemon in master.status().values()}
@@ -24,7 +24,7 @@ def look():
     return {}
 
 
-def ask_to_reload():
+def request_reload():
     """Ask for something that the master may not survive."""
     with contextlib.suppress(lowsuper.ClientError, OSError), lowsuper.connect() as master:
         master.request("reload")
@@ -45,16 +45,18 @@ def confine(pid):
     cgroup.mkdir()
     (cgroup / "memory.max").write_text(str(M))
     (cgroup / "cgroup.procs").write_text(str(pid))
-    ask_to_reload()
+    request_reload()
 
 
 def die(way):
     """Let the master die, and return what became of the daemons."""
-    before = look()
+    before = read_pids()
     way(before[""])
     wait_until(lambda: not is_alive(before[""]), "the end of the master")
-    wait_until(lambda: look().get("dumb") not in (None, before["dumb"]), "another master's daemon")
-    after = look()
+    wait_until(
+        lambda: read_pids().get("dumb") not in (None, before["dumb"]), "another master's daemon"
+    )
+    after = read_pids()
     return {
         "dumb is another": not is_alive(before["dumb"]) and is_alive(after["dumb"]),
         "smart is the same": before["smart"] == after["smart"] and is_alive(after["smart"]),
@@ -70,11 +72,11 @@ def count_zombies():
     return found
 
 
-wait_until(lambda: look().get("smart") and look().get("dumb"), "the start")
+wait_until(lambda: read_pids().get("smart") and read_pids().get("dumb"), "the start")
 for way in (kill, fault, confine):
-    inside.tell(**{way.__name__: die(way)})
+    inside.report(**{way.__name__: die(way)})
 
 began = time.monotonic()
 subprocess.run(("/orphans", "10000"), check=True)
 wait_until(lambda: not count_zombies(), "the last orphan")
-inside.tell(orphans=time.monotonic() - began, answers=bool(look()))
+inside.report(orphans=time.monotonic() - began, answers=bool(read_pids()))

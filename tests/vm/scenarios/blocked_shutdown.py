@@ -11,7 +11,7 @@ INIT_REQUEST = 26
 HEADER = struct.Struct("=IIQQIIII")
 
 
-def sleep_for_ever():
+def deadlock_process():
     """Leave a process deadlocked in uninterruptible sleep (state D).
 
     Once a FUSE server has read a request, the caller cannot be interrupted. The connection is
@@ -39,7 +39,7 @@ def sleep_for_ever():
 
 
 inside.open_port()
-sleep_for_ever()
+deadlock_process()
 # Fill the console, which the test does not read.
 console = os.open("/dev/ttyS0", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
 line = b"nobody reads this\n" * 50
@@ -50,5 +50,5 @@ while written < 1 << 20:
     except BlockingIOError:
         if not inside.select.select([], [console], [], 3.0)[1]:
             break
-inside.tell(written=written)
+inside.report(written=written)
 os.execvp("lowsuper", ["lowsuper", "poweroff"])

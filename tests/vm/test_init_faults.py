@@ -74,7 +74,7 @@ for timeout in ("24", "4"):
     inside.wait_until(lambda: read_timeout() == timeout, f"a time-out of {timeout} s")
 fed = count_writes() + 6
 inside.wait_until(lambda: count_writes() >= fed, "six meals, for which it has to live on")
-inside.tell(outlived=True)
+inside.report(outlived=True)
 os.kill(pid, signal.SIGSTOP)
 """
 # A master in which a signal triggers an unhandled error.
@@ -109,7 +109,7 @@ def press_keys(guest):
 
 def test_machine_outlives_its_master_and_reaps_ten_thousand_orphans(boot, orphans):
     files = {"/orphans": orphans, "/srv/faulty": FAULTY}
-    guest = boot("life.py", "/srv/faulty", **describe(DAEMONS, files=files))
+    guest = boot("master_crashes.py", "/srv/faulty", **describe(DAEMONS, files=files))
     well = {"dumb is another": True, "smart is the same": True}
     for way in ("kill", "fault", "confine"):
         assert guest.wait(way)[way] == well, guest.text
@@ -132,7 +132,7 @@ def make_next(directory):
 def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     files = {"/srv/good.ini": describe(MENDED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
     text = MENDED.replace("hostname", "hostnme")
-    guest = boot("tell_daemons.py", **describe(text + DAEMONS, files=files))
+    guest = boot("report_state.py", **describe(text + DAEMONS, files=files))
     guest.wait_text("emergency shell")
     assert "init.ini:3: error: hostnme" in guest.text
     guest.type("busybox cp /srv/good.ini /etc/lowsuper/init.ini; exit\n")
@@ -149,7 +149,7 @@ def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
 
 def test_hangs_do_not_prevent_shutdown(boot):
     text = "[machine]\nmodules = fuse\nshutdown_timeout = 20s\n" + DAEMONS + STUBBORN
-    guest = boot("ends.py", hears=False, **describe(text, "fuse"))
+    guest = boot("blocked_shutdown.py", reads_console=False, **describe(text, "fuse"))
     guest.wait("written")
     assert guest.wait_off() == "guest-shutdown"
 
@@ -181,17 +181,17 @@ def test_machine_boots_after_a_power_cut_and_from_a_read_only_disk(boot, tmp_pat
     }
     disk = tmp_path / "disk"
     well = {"alive": True, "pidfile": True, "sleeps": 2, "error": None, "hostname": "disk"}
-    first = boot("tell_daemons.py", disk=disk, append="ro", **given)
+    first = boot("report_state.py", disk=disk, append="ro", **given)
     assert first.wait("alive") == well
     found = first.wait("mounts")
     assert "/data" in found["mounts"]
     assert "/swap" in found["swaps"]
     first.cut_power()
-    second = boot("tell_daemons.py", disk=disk, append="ro", **given)
+    second = boot("report_state.py", disk=disk, append="ro", **given)
     assert second.wait("alive") == well, second.text
     second.cut_power()
     third = boot(
-        "tell_daemons.py", disk=disk, append="ro lowsuper.config=/etc/lowsuper/other.ini", **given
+        "report_state.py", disk=disk, append="ro lowsuper.config=/etc/lowsuper/other.ini", **given
     )
     assert third.wait("alive") == {**well, "error": errno.EROFS}, third.text
     third.send(end="poweroff")

@@ -1,4 +1,4 @@
-"""Run lowsuper with event loop timing: `turns.py REPORT ARGUMENT...`.
+"""Run lowsuper with event loop timing: `loop_timing.py REPORT ARGUMENT...`.
 
 REPORT receives a JSON line for each iteration, with the CPU time and blocked time in milliseconds
 between two calls of epoll_wait(2). A spawn counts as blocked until the child execs; see CLONE_VFORK
