@@ -5,8 +5,8 @@ becomes lord and stops it before the lease expires. The daemon holds a lock whil
 enforces its own deadline even if the contender dies, as the guard does for real daemons. A `clash`
 entry in the journal means that two daemons ran concurrently.
 
-    python etcds.py contend ORDERS      run a contender
-    python etcds.py hold JOURNAL ...    run a contender's daemon
+    python etcd.py contend ORDERS      run a contender
+    python etcd.py hold JOURNAL ...    run a contender's daemon
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from tests.support.polling import attempts
+if __name__ != "__main__":  # the subprocesses cannot import the tests, and do not poll
+    from tests.support.polling import attempts
 
 DEADLINE = 20.0
 STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
