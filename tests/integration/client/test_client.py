@@ -69,7 +69,7 @@ assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.base.errors",
     "lowsuper.core", "lowsuper.core.base.record", "lowsuper._record", "lowsuper.linux",
     "lowsuper.control", "lowsuper.control.instance_lock", "lowsuper.control.discovery",
     "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.safepath",
-    "lowsuper.core.base.units"}, loaded
+    "lowsuper.linux.primitives", "lowsuper.core.base.units"}, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()
 """

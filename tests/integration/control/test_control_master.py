@@ -332,33 +332,21 @@ def test_idle_master_imports_nothing_and_never_wakes(masters):
     path = masters.write(sleeper("web"))
     master = masters.adopt(PatchedMaster(PRINT_IMPORTS, str(path), cwd=masters.directory))
     master.wait_ready()
-    wait_asleep(master.pid)
+    master.wait_idle()
     assert not master.has_line("IMPORT _json")
     with Client(socket_of(masters)) as client:
         client.done("status")
         master.wait_output("IMPORT _json")
         # An idle client does not wake the master.
-        wait_asleep(master.pid)
+        master.wait_idle()
         before = read_switches(master.pid)
-        poll_nothing(0.3)
+        time.sleep(0.3)  # this wait is the measurement
         assert read_switches(master.pid) == before
 
 
 def read_switches(pid: int) -> int:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt"))
-
-
-def wait_asleep(pid: int) -> None:
-    end = time.monotonic() + 10
-    while Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "S":
-        assert time.monotonic() < end
-
-
-def poll_nothing(seconds: float) -> None:
-    import select
-
-    select.select([], [], [], seconds)
 
 
 @pytest.mark.parametrize("option", ["control", "stats", "metrics"])
@@ -372,9 +360,9 @@ def test_out_of_band_byte_does_not_block_server(masters, option):
         odd.send(b"x", socket.MSG_OOB)
         for _ in range(3):
             client.done("hello")
-        wait_asleep(master.pid)
+        master.wait_idle()
         before = read_switches(master.pid)
-        poll_nothing(0.3)
+        time.sleep(0.3)  # this wait is the measurement
         assert read_switches(master.pid) == before
         odd.send(b"y", socket.MSG_OOB)
         client.done("hello")
