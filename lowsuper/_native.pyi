@@ -58,6 +58,23 @@ class TeeMessage(Pointer):
     value: int
     label: bytes
 
+class Refusal(Pointer):
+    reason: int
+    is_group: int
+    id: int
+    user: Chars
+    component: Chars
+
+class Path(Pointer):
+    root_fd: int
+    trusted_uid: int
+    dir_fd: int
+    fd: int
+    trust: int
+    is_fixed: int
+    name: Chars
+    refusal: Refusal
+
 class Chars(Pointer): ...
 
 class Signal(Pointer):
@@ -88,6 +105,10 @@ class _FFI(Protocol):
     def new(self, cdecl: Literal["struct lowsuper_log_msg *"]) -> LogMessage: ...
     @overload
     def new(self, cdecl: Literal["struct lowsuper_tee_msg *"]) -> TeeMessage: ...
+    @overload
+    def new(self, cdecl: Literal["struct lowsuper_refusal *"]) -> Refusal: ...
+    @overload
+    def new(self, cdecl: Literal["struct lowsuper_path *"]) -> Path: ...
     @overload
     def new(self, cdecl: Literal["char[]"], init: int) -> Chars: ...
     @overload
@@ -187,11 +208,22 @@ class _Lib(Protocol):
     LOWSUPER_LOG_APPEND: int
     LOWSUPER_LOG_READ: int
     LOWSUPER_LOG_RDWR: int
-    LOWSUPER_LOG_SYMLINK: int
-    LOWSUPER_LOG_BAD_TYPE: int
-    LOWSUPER_LOG_BAD_OWNER: int
-    LOWSUPER_LOG_HARD_LINK: int
-    LOWSUPER_LOG_NO_READER: int
+    LOWSUPER_PATH_SEARCH: int
+    LOWSUPER_PATH_WRITE: int
+    LOWSUPER_PATH_READ: int
+    LOWSUPER_PATH_OWN: int
+    LOWSUPER_PATH_ENTRY: int
+    LOWSUPER_PATH_NOFOLLOW: int
+    LOWSUPER_PATH_NO_MAGIC: int
+    LOWSUPER_PATH_PARENTS: int
+    LOWSUPER_PATH_OUTPUT: int
+    LOWSUPER_PATH_STRICT: int
+    LOWSUPER_REFUSED_LINK: int
+    LOWSUPER_REFUSED_MOVABLE_LINK: int
+    LOWSUPER_REFUSED_HARD_LINK: int
+    LOWSUPER_REFUSED_TYPE: int
+    LOWSUPER_REFUSED_OWNER: int
+    LOWSUPER_REFUSED_NO_READER: int
     LOWSUPER_LOG_NUMBERED: int
     LOWSUPER_LOG_TIME: int
     LOWSUPER_LOG_FIXED: int
@@ -296,13 +328,16 @@ class _Lib(Protocol):
     ) -> int: ...
     def lowsuper_fsmount(self, fd: int, attributes: int) -> int: ...
     def lowsuper_finit_module(self, fd: int, parameters: bytes, flags: int) -> int: ...
-    def lowsuper_log_directory(
-        self, path: bytes, name: Chars, shared: Number, reason: Number
+    def lowsuper_has_private_group(self, fd: int, uid: int) -> int: ...
+    def lowsuper_path_resolve(self, path: bytes, use: int, result: Path) -> int: ...
+    def lowsuper_path_open(
+        self, path: bytes, use: int, flags: int, mode: int, refusal: Refusal
     ) -> int: ...
+    def lowsuper_log_check(self, path: Path, uid: int, access: int, refusal: Refusal) -> int: ...
     def lowsuper_log_file(
-        self, dir_fd: int, name: Chars, shared: int, uid: int, access: int, reason: Number
+        self, dir_fd: int, name: Chars, trust: int, uid: int, access: int, refusal: Refusal
     ) -> int: ...
-    def lowsuper_log_open(self, path: bytes, uid: int, access: int, reason: Number) -> int: ...
+    def lowsuper_log_open(self, path: bytes, uid: int, access: int, refusal: Refusal) -> int: ...
     def lowsuper_receive(self, fd: int, message: Pointer, size: int, passed_fd: Number) -> int: ...
     def lowsuper_send(self, fd: int, message: Pointer | bytes, size: int, pass_fd: int) -> int: ...
 

@@ -4,7 +4,9 @@
  * The build takes the cdef from the text between the cffi markers of these headers, so C and Python
  * cannot disagree. Only fixed-width integers, plain structs, enums and prototypes may appear there.
  */
+#include "common/accounts.h"
 #include "common/channel.h"
+#include "common/pathpolicy.h"
 #include "common/logfile.h"
 #include "common/settings.h"
 #include "common/spawn.h"

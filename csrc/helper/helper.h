@@ -6,6 +6,7 @@
 #include <sys/types.h>
 
 #include "common/settings.h"
+#include "common/pathpolicy.h"
 #include "protocol/plan.h"
 
 struct task {
@@ -28,6 +29,7 @@ struct task {
 	char **envp;
 	char **paths;			/* one for each entry of `fds` whose `fd` is -1 */
 	char **mount_paths;		/* source and target of each mount */
+	struct lowsuper_refusal refusal; /* why the last path was refused, if it was */
 	int is_prepared;		/* child_prepare() has run */
 	pid_t parent;			/* PID of the keeper, or 0 if the master is the parent */
 };

@@ -29,7 +29,7 @@ enum lowsuper_step {
 	LOWSUPER_STEP_ROOT,		/* arg: 0 for opening the root, 1 for entering it */
 	LOWSUPER_STEP_PROC,
 	LOWSUPER_STEP_MOUNTS,		/* arg: index in the plan */
-	LOWSUPER_STEP_LOG,		/* arg: enum lowsuper_log_reason */
+	LOWSUPER_STEP_LOG,
 	LOWSUPER_STEP_NETNS,		/* arg: 0 for open, 1 for setns */
 	LOWSUPER_STEP_FENCE,		/* the deadline has passed or its timer failed */
 	LOWSUPER_STEP_TTY,		/* acquire the controlling terminal */
@@ -37,7 +37,10 @@ enum lowsuper_step {
 	LOWSUPER_STEP_COUNT		/* COUNT + id identifies a failed lowsuper_setting */
 };
 
-/* A record on the error pipe. It is smaller than PIPE_BUF, so writes are atomic. */
+/*
+ * A record on the error pipe. If a path was refused, a lowsuper_refusal precedes it. Together they
+ * are smaller than PIPE_BUF, so writes are atomic.
+ */
 struct lowsuper_error {
 	int32_t step;
 	int32_t err;

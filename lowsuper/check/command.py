@@ -8,7 +8,13 @@ from importlib.util import find_spec
 from lowsuper.check import facts as machine
 from lowsuper.check.devices import check_devices
 from lowsuper.check.facts import read_privileges
-from lowsuper.check.jail import find_jail_problems, find_network_problems, split_jailed
+from lowsuper.check.jail import (
+    JailSystemFacts,
+    find_jail_problems,
+    find_jail_refusals,
+    find_network_problems,
+    split_jailed,
+)
 from lowsuper.check.privileges import privilege_warnings
 from lowsuper.check.problems import find_problems
 from lowsuper.check.timing import timing_warnings
@@ -197,10 +203,9 @@ def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
 
 def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigProblem]:
     """Check a configuration with a jail, both on the host and inside the jail's root."""
-    from lowsuper.check.jail import JailSystemFacts
-
     assert spec.jail is not None
     found = find_jail_problems(spec, os.path.exists, tuple(list_mounts()))
+    found += find_jail_refusals(spec)
     if spec.jail.needs_network_setup or spec.jail.netns is not None:
         found += find_network_problems(spec, os.path.exists, has_link, _can_import)
     if spec.jail.users is not None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import ExitStack
 from errno import EACCES
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin
-from lowsuper.linux import proc
+from lowsuper.linux import pathpolicy, proc, safepath
 from lowsuper.process.plan import DEFAULT_PATH, UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
     from lowsuper.check.privileges import Privileges
     from lowsuper.check.problems import EnvFile
+    from lowsuper.config.paths import ConfiguredPath
 
 _HEAD_BYTES = 256
 _ELF = b"\x7fELF"
@@ -256,8 +258,6 @@ class HostFacts:
             path: An absolute path.
             identity: The user that the master switches to, or None for the current user.
         """
-        from lowsuper.linux import safepath
-
         parent, account = os.path.dirname(path.rstrip("/")), identity or self.master
         while not os.path.lexists(parent):
             parent, path = os.path.dirname(parent), parent
@@ -273,6 +273,8 @@ class HostFacts:
                 status.st_uid != self.master.uid or os.listdir(path)
             ):
                 return f"directory is owned by uid {status.st_uid}"
+            with pathpolicy.ResolvedPath(path, "inspect") as directory:
+                is_shared = safepath.has_other_writers(directory.fd, status, account.uid)
             problem = f"directory {READ_ONLY}" if _is_read_only(path) else ""
         except safepath.UntrustedPathError as error:
             # Trust can only be checked for the current user. The master checks it again after
@@ -280,11 +282,33 @@ class HostFacts:
             return f"unsafe path: {error}" if account.uid == self.master.uid else ""
         except OSError as error:
             return os.strerror(error.errno or 0)
-        return (
-            "directory is writable by other users"
-            if status.st_mode & safepath.OTHERS_WRITE
-            else problem
-        )
+        return "directory is writable by other users" if is_shared else problem
+
+    def find_refusal(
+        self, configured: ConfiguredPath, uid: int, master_uid: int
+    ) -> tuple[str, bool]:
+        """Return why the path policy refuses a path, or "", and whether a link is the cause.
+
+        `uid` is the daemon's user, and `master_uid` the user that opens the path.
+        """
+        is_resolved = False
+        try:
+            with ExitStack() as stack:
+                root_fd = -1
+                if configured.root is not None:
+                    root_fd = os.open(configured.root, os.O_PATH | os.O_CLOEXEC)
+                    stack.callback(os.close, root_fd)
+                with pathpolicy.ResolvedPath(
+                    configured.path, configured.use, root_fd=root_fd, trusted_uid=master_uid
+                ) as file:
+                    is_resolved = True
+                    if file.fd >= 0 and not stat.S_ISDIR(os.fstat(file.fd).st_mode):
+                        file.check_log(uid)
+        except pathpolicy.PathRefusedError as error:
+            return str(error.strerror), not is_resolved
+        except OSError:
+            pass  # a missing path is reported separately
+        return "", False
 
     def _check_format(self, path: str, *, by_shell: bool) -> str:
         """Return an error message if the file's executable format is invalid, else ""."""

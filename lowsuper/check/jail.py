@@ -12,6 +12,7 @@ from errno import ENOENT
 
 from lowsuper.check import facts
 from lowsuper.check.mount_points import find_mount_problems
+from lowsuper.config.paths import list_jail_paths
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
     from lowsuper.check.problems import EnvFile
+    from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
@@ -87,13 +89,26 @@ def validate_replacement(
     for bind_mount in new.keeps:
         if not bind_mount.optional and not os.path.exists(bind_mount.source):
             raise KernelError("namespace-keep-mount", ENOENT, bind_mount.source, "create it first")
-    problems = find_mount_problems(after, temporary, with_chdir=not after.hooks)
+    problems = find_jail_refusals(after)
+    problems += find_mount_problems(after, temporary, with_chdir=not after.hooks)
     if new.needs_network_setup or new.netns is not None:
         problems += find_network_problems(after, os.path.exists, has_link, lambda _: True)
     if errors := [each for each in problems if each.is_error]:
         raise ConfigError(errors)
     if new.published:
         check_replacement(old, new.published)
+
+
+def find_jail_refusals(spec: MasterSpec) -> list[ConfigProblem]:
+    """Return an error for each path that the jail is built from and the path policy refuses."""
+    assert spec.jail is not None
+    problems = []
+    for each in list_jail_paths(spec):
+        system = facts.HostFacts({}) if each.root is None else JailSystemFacts({}, spec.jail)
+        reason, _ = system.find_refusal(each.replace(root=None), 0, 0)
+        if reason:
+            problems.append(ConfigProblem(each.origin, reason))
+    return problems
 
 
 def _require_ids(identity: UserIdentity, count: int, origin: ConfigOrigin, daemon: str) -> None:
@@ -246,6 +261,20 @@ class JailSystemFacts:
         """Return "": the state directory is not checked in a jail."""
         del path, identity
         return ""
+
+    def find_refusal(
+        self, configured: ConfiguredPath, uid: int, master_uid: int
+    ) -> tuple[str, bool]:
+        """Apply the path policy to a path in the jail, within the mount that contains it."""
+        root, path = self._root, os.path.join("/", configured.path)
+        if configured.root is not None:
+            root = self.host_path(configured.root)
+        else:
+            for bind_mount in self._jail.keeps:
+                if configured.path.startswith(f"{bind_mount.target}/"):
+                    root, path = bind_mount.source, configured.path[len(bind_mount.target) :]
+        outside = configured.replace(root=root, path=path)
+        return facts.HostFacts({}).find_refusal(outside, uid, master_uid)
 
     def check_cgroup(self, path: str) -> str:
         """Skip the check: the master joins its cgroup before entering the jail."""

@@ -146,7 +146,8 @@ class _MountTree:
                 self._sources[path] = _UNKNOWN
             elif stat.S_ISLNK(status.st_mode):
                 links += 1
-                self._check_link(path, status.st_uid, links)
+                if links > _MAX_SYMLINKS:
+                    raise _PathError("too many levels of symbolic links", _CHANGE_PATH)
                 if not needs_directory:
                     break  # a file can be mounted even on a dangling link
                 text = os.readlink(host_path)
@@ -171,13 +172,6 @@ class _MountTree:
         else:
             is_kept = status.st_size > 0
         return status if is_kept else None
-
-    def _check_link(self, path: str, owner: int, count: int) -> None:
-        if count > _MAX_SYMLINKS:
-            raise _PathError("too many levels of symbolic links", _CHANGE_PATH)
-        if self._jail.users is None and owner not in (0, os.geteuid()):
-            reason = f"the symbolic link {path} is owned by uid {owner} instead of root"
-            raise _PathError(reason, "specify the path that it points to")
 
     def _check_creatable(self, path: str, mount: str, host_path: str, *, is_linked: bool) -> None:
         if is_linked:

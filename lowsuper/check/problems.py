@@ -6,6 +6,7 @@ This module performs no I/O; all queries go through `SystemFacts`.
 from __future__ import annotations
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
+from lowsuper.config.paths import ETCD_FILES, chdir_use, list_daemon_paths, list_master_paths
 from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec
@@ -17,6 +18,7 @@ from lowsuper.core.spec.lifecycle import (
     STOP_COMMAND,
     parse_lifecycle_command,
 )
+from lowsuper.core.spec.model import LOG_FILE_HOOKS
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.process.plan import DEFAULT_PATH
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from typing import Protocol
 
+    from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Command, EnvChange
@@ -104,10 +107,13 @@ if TYPE_CHECKING:
         def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
             """Describe an untrusted user that can replace files in a directory, or return ""."""
 
+        def find_refusal(
+            self, configured: ConfiguredPath, uid: int, master_uid: int
+        ) -> tuple[str, bool]:
+            """Return why the path policy refuses a path, or "", and whether a link is the cause."""
+
 
 _WATCH_ADVICE = "the file will be detected once it is created"
-_LOG_HOOKS = ("logfile-chmod", "logfile-chown")
-ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _DIRECTORY_FIELDS = (
     ("pidfile", "pidfile"),
     ("pidfile2", "pidfile2"),
@@ -127,14 +133,18 @@ class _ConfigChecker:
         self._facts = facts
         self._problems: list[ConfigProblem] = []
         # A missing path is only a warning if a hook might create it.
-        self._missing_is_error = all(hook.origin.key in _LOG_HOOKS for hook in spec.hooks)
+        self._missing_is_error = all(hook.origin.key in LOG_FILE_HOOKS for hook in spec.hooks)
         self._file = spec.files[0] if spec.files else "command line"
+        self._master_uid = 0  # after the privilege drop
 
     def check(self) -> list[ConfigProblem]:
         """Run all checks and return the problems found."""
         spec = self._spec
         self._check_master_paths()
         user = self._resolve(spec.user, spec.group, self._origin("uid"), add_groups=spec.add_groups)
+        self._master_uid = 0 if user is None or spec.master_as_root else user.uid
+        for path in list_master_paths(spec):
+            self._check_policy(path.replace(use=chdir_use(spec)) if path.use == "enter" else path)
         for hook in spec.hooks:
             drops = hook.phase.startswith("as-user") and not spec.master_as_root
             self._check_hook(hook, user if drops else None)
@@ -181,6 +191,18 @@ class _ConfigChecker:
                     location = self._origin(location.key, location.value)
                 self._problems.append(problem.replace(origin=location))
             return None
+
+    def _check_policy(self, configured: ConfiguredPath, uid: int = 0) -> None:
+        """Report a path that the path policy refuses. `uid` is the user of its daemon."""
+        is_before_drop = not configured.daemon and not configured.is_after_drop
+        if configured.root is None and (configured.daemon or configured.origin.key != "chdir"):
+            configured = configured.replace(path=join_path(self._spec.chdir or "", configured.path))
+        reason, is_link = self._facts.find_refusal(
+            configured, uid or self._master_uid, 0 if is_before_drop else self._master_uid
+        )
+        if reason:  # a hook may well change the owner of a file
+            is_error = is_link or self._missing_is_error
+            self._report(configured.origin, reason, configured.daemon, is_error=is_error)
 
     def _check_master_paths(self) -> None:
         """Check the directories and the cgroup that the master's options refer to."""
@@ -282,6 +304,7 @@ class _ConfigChecker:
             else:
                 self._check_numeric_uid(daemon)
         directory = self._spec.chdir or ""
+        self._check_daemon_paths(daemon, 0 if identity is None else identity.uid)
         self._check_isolation(daemon)
         self._check_limits(daemon)
         if daemon.chdir is not None and daemon.root is None:
@@ -312,6 +335,11 @@ class _ConfigChecker:
         if problem is not None:
             # One of the daemon's mounts may provide the program.
             self._report(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
+
+    def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
+        for each in list_daemon_paths(daemon, is_root=not uid):
+            if each.use != "input":  # `_check_environment` reads these
+                self._check_policy(each, uid)
 
     def _check_lifecycle(
         self, daemon: DaemonSpec, directory: str, identity: UserIdentity | None, search_path: str

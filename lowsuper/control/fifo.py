@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import os
 import stat
+from errno import EPERM
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
 
 TYPE_CHECKING = False
@@ -82,7 +85,8 @@ class MasterFifo:
         if remove:
             for path in self._created_paths:
                 try:
-                    os.unlink(path)
+                    with pathpolicy.ResolvedPath(path, "entry") as entry:
+                        _remove_fifo(entry)
                 except FileNotFoundError:
                     continue
                 except OSError as error:
@@ -91,16 +95,12 @@ class MasterFifo:
 
     def _open(self, path: str) -> int:
         try:
-            try:
-                if stat.S_ISFIFO(os.lstat(path).st_mode):
-                    os.unlink(path)
-            except FileNotFoundError:
-                pass
-            os.mkfifo(path, MODE)
-            self._created_paths.add(path)
-            # The umask can only restrict MODE, so other users never gain access.
-            flags = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW
-            fd = os.open(path, flags)
+            with pathpolicy.ResolvedPath(path, "entry") as entry:
+                _remove_fifo(entry)
+                # The umask can only restrict MODE, so other users never gain access.
+                os.mkfifo(entry.name, MODE, dir_fd=entry.dir_fd)
+                self._created_paths.add(path)
+                return _open_own_fifo(entry)
         except FileExistsError as error:
             # A shell redirection creates a regular file if no master is running.
             advice = (
@@ -109,8 +109,7 @@ class MasterFifo:
             )
             raise KernelError("master-fifo", error.errno or 0, path, advice) from error
         except OSError as error:
-            raise KernelError("master-fifo", error.errno or 0, path) from error
-        return fd
+            raise pathpolicy.wrap("master-fifo", path, error) from error
 
     def _close_fd(self) -> None:
         if self._fd >= 0:
@@ -126,3 +125,19 @@ class MasterFifo:
             return
         for byte in commands:
             self._callback(chr(byte))
+
+
+def _remove_fifo(entry: pathpolicy.ResolvedPath) -> None:
+    if entry.fd >= 0 and stat.S_ISFIFO(os.fstat(entry.fd).st_mode):
+        unlink_if_exists(entry.name, entry.dir_fd)
+
+
+def _open_own_fifo(entry: pathpolicy.ResolvedPath) -> int:
+    """Open the FIFO just created. The directory's owner must not substitute one of their own."""
+    flags = os.O_RDWR | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC | os.O_NOFOLLOW
+    fd = os.open(entry.name, flags, dir_fd=entry.dir_fd)
+    status = os.fstat(fd)
+    if not stat.S_ISFIFO(status.st_mode) or not (entry.is_fixed or status.st_uid == os.geteuid()):
+        os.close(fd)
+        raise KernelError("open", EPERM, entry.name, "another user has replaced the FIFO")
+    return fd

@@ -361,7 +361,7 @@ def _open_directory(path: str) -> int:
     finally:
         os.close(parent_fd)
     status = os.fstat(fd)
-    if not safepath.is_owned(status):
+    if not safepath.is_owned(fd, status):
         os.close(fd)
         has_trusted_owner = status.st_uid in (0, os.geteuid())
         reason = (
@@ -396,7 +396,7 @@ def _config_lock_name(file: str) -> str:
 def _open_lock(name: str, dir_fd: int) -> int:
     fd = os.open(name, LOCK_FLAGS, LOCK_MODE, dir_fd=dir_fd)
     status = os.fstat(fd)
-    if not stat.S_ISREG(status.st_mode) or not safepath.is_owned(status) or status.st_nlink > 1:
+    if not stat.S_ISREG(status.st_mode) or not safepath.is_owned(fd, status) or status.st_nlink > 1:
         os.close(fd)
         raise safepath.UntrustedPathError(f"{name} is not a valid lowsuper lock file")
     return fd

@@ -180,7 +180,7 @@ def _read(path: str) -> str:
     from lowsuper.config.read.files import RequestExecutor
     from lowsuper.config.read.requests import FileContents, ReadFile
 
-    result = RequestExecutor({}).execute(ReadFile(path))
+    result = RequestExecutor({}).execute(ReadFile(path, is_trusted=True))
     if not isinstance(result, FileContents):
         raise ConvertError(getattr(result, "reason", "cannot read the file"))
     text = result.text.removeprefix("\ufeff").replace("\r\n", "\n")

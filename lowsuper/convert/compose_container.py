@@ -8,7 +8,7 @@ import re
 from lowsuper.config.daemon.keys import find_key, sanitize_name
 from lowsuper.convert.compose_project import as_list, as_mapping
 from lowsuper.convert.compose_values import as_text, locate
-from lowsuper.convert.quoting import quote
+from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 
@@ -147,11 +147,11 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
                 f"stored in {source}, which is initially empty; copy the data and set its owner"
             )
             values.report("volumes", target, reason)
-            config.set("exec-as-root", f"mkdir -p -m 700 {quote(parent)}")
+            config.set("hook-as-root", mkdirs_hook(parent, "700"))
         if not is_bind or (
             isinstance(entry, str) and "\0" not in source and not os.path.exists(source)
         ):
-            config.set("exec-as-root", f"test -e {quote(source)} || mkdir -p {quote(source)}")
+            config.set("hook-as-root", mkdirs_hook(source))
         mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
         values.daemon.set("mounts", mount + ":ro" * is_read_only)
 

@@ -11,7 +11,7 @@ import re
 import shlex
 
 from lowsuper.config.read.expand import find_references
-from lowsuper.convert.model import REFERENCE
+from lowsuper.convert.model import REFERENCE, ConvertError, display_text
 from lowsuper.core.spec.command import parse_command
 
 _SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
@@ -54,6 +54,16 @@ def join_templates(words: list[str]) -> str:
 def protect_template(text: str) -> str:
     """Write the characters of a template that an ini value cannot hold as `${#CODE}`."""
     return _NEEDS_CODE.sub(lambda found: f"${{#{ord(found[0])}}}", text)
+
+
+def mkdirs_hook(path: str, *attributes: str) -> str:
+    """Return a hook that creates a directory, unlike install(1) without following a user's link."""
+    if " " in path or REFERENCE.search(path):
+        mark = "'" if '"' in path else '"'
+        if mark in path:
+            raise ConvertError(f"{display_text(path)}: unsupported mix of quotes in a path")
+        path = mark + path + mark
+    return " ".join((f"mkdirs:{path}", *attributes))
 
 
 def quote(word: str) -> str:

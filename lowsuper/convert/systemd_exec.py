@@ -8,7 +8,7 @@ import re
 
 from lowsuper.config.daemon.keys import NAMES
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
-from lowsuper.convert.quoting import join, quote, template
+from lowsuper.convert.quoting import mkdirs_hook, template
 from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
@@ -125,11 +125,10 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
         paths.append(f"{_DIRECTORIES[key]}/{name.rstrip('/')}")
     if not paths:
         return []
-    owner = quote(user or "root")
-    command = f"install -d -o {owner} -g {quote(group) if group else f'`id -g {owner}`'}"
-    if key == "ConfigurationDirectory":
-        command = "mkdir -p"  # stays with root, and keeps its mode if it exists
-    unit.daemon.config.set("exec-as-root", f"{command} -m {mode} {join(paths)}")
+    # A configuration directory stays with root, and keeps its mode if it exists.
+    owner = () if key == "ConfigurationDirectory" else (user or "root", group)
+    for path in paths:
+        unit.daemon.config.set("hook-as-root", mkdirs_hook(path, mode, *filter(None, owner)))
     if key == "RuntimeDirectory" and (
         unit.choice(f"{key}Preserve", "false", ("true", "false", "restart")) != "true"
     ):

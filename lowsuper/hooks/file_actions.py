@@ -7,23 +7,31 @@ so the master never makes them itself: see `process.worker`.
 from __future__ import annotations
 
 import os
-from errno import ENODEV, ENXIO, EPERM
-from stat import S_IMODE
+from contextlib import ExitStack
+from errno import ENODEV, ENOENT, ENOTDIR, ENXIO, EPERM
+from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO
+from time import sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
 from lowsuper.core.spec.hook import (
+    MS_BIND,
+    MS_MOVE,
+    MS_REMOUNT,
     ChangeMode,
     ChangeOwner,
+    MakeDirectories,
     MakeDirectory,
     Mount,
     Unlink,
     Unmount,
     WriteFifo,
     WriteFile,
+    mount_source_use,
 )
+from lowsuper.linux import mount, passwd, pathpolicy, proc
 from lowsuper.linux.fork import CHANNEL_FD
-from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.native import lib
+from lowsuper.linux.pathpolicy import ResolvedPath
 from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
@@ -32,12 +40,10 @@ if TYPE_CHECKING:
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
-MS_REMOUNT, MS_BIND, MS_REC = 0x20, 0x1000, 0x4000
+MS_REC = 0x4000
 MS_PROPAGATION = 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20  # unbindable, private, slave, shared
-MNT_DETACH = 2
+MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 ATTRIBUTES = 0xF  # ro, nosuid, nodev, noexec: the same bits in mount(2) and mount_setattr(2)
-AT_FDCWD = -100
-AT_RECURSIVE = 0x8000
 
 
 def run_in_worker(action: FileAction) -> int:
@@ -66,104 +72,199 @@ def perform_action(action: FileAction) -> str:
             _unmount(action)
         case WriteFile(path=path, text=text, append=append):
             _write(path, text, os.O_CREAT | (os.O_APPEND if append else os.O_TRUNC))
-        case WriteFifo(path=path, text=text):
-            return _write_fifo(path, text)
-        case Unlink() | MakeDirectory() | ChangeMode() | ChangeOwner():
-            call = _CALLS[type(action)]
+        case WriteFifo():
+            return _write_fifo(action)
+        case Unlink() | MakeDirectory() | MakeDirectories() | ChangeMode() | ChangeOwner():
             try:
                 _modify_path(action)
             except OSError as error:
-                raise KernelError(call, error.errno or 0, action.path) from None
+                raise pathpolicy.wrap(
+                    _CALLS.get(type(action), "mkdir"), action.path, error
+                ) from None
         case _:
             assert_never(action)
     return ""
 
 
-_CALLS = {Unlink: "unlink", MakeDirectory: "mkdir", ChangeMode: "chmod", ChangeOwner: "chown"}
+_CALLS = {Unlink: "unlink", ChangeMode: "chmod", ChangeOwner: "chown"}
 
 
-def _modify_path(action: Unlink | MakeDirectory | ChangeMode | ChangeOwner) -> None:
+def _modify_path(
+    action: Unlink | MakeDirectory | MakeDirectories | ChangeMode | ChangeOwner,
+) -> None:
     match action:
         case Unlink(path=path):
-            os.unlink(path)
+            with ResolvedPath(path, "entry") as file:
+                os.unlink(file.name, dir_fd=file.dir_fd)
         case MakeDirectory(path=path):
-            os.mkdir(path)
+            with ResolvedPath(path, "entry") as file:
+                os.mkdir(file.name, dir_fd=file.dir_fd)
+        case MakeDirectories():
+            make_directories(action)
         case ChangeMode(path=path, mode=mode, add=add):
-            os.chmod(path, S_IMODE(os.stat(path).st_mode) | mode if add else mode)
+            with ResolvedPath(path, "own") as file:
+                os.chmod(file.path, S_IMODE(os.stat(file.path).st_mode) | mode if add else mode)
         case ChangeOwner(path=path, user=user, group=group):
-            os.chown(path, resolve_uid(user), resolve_gid(group))
+            with ResolvedPath(path, "own") as file:
+                os.chown(file.path, resolve_uid(user), resolve_gid(group))
         case _:
             assert_never(action)
 
 
+def make_directories(action: MakeDirectories) -> None:
+    """Create a directory and its parents, and set its owner and mode as the action says."""
+    with ResolvedPath(action.path, "inspect", parents=True) as file:
+        is_new = file.fd < 0
+    if is_new:
+        with ResolvedPath(action.path, "entry") as file:
+            os.mkdir(file.name, 0o777 if action.mode is None else action.mode, dir_fd=file.dir_fd)
+    if action.mode is None or not (is_new or action.user):
+        return
+    with ResolvedPath(action.path, "own") as file:
+        if not S_ISDIR(os.stat(file.path).st_mode):
+            raise NotADirectoryError(ENOTDIR, os.strerror(ENOTDIR))
+        if action.user:
+            os.chown(file.path, *_find_owner(action.user, action.group))
+        os.chmod(file.path, action.mode)
+
+
+def _find_owner(user: str, group: str) -> tuple[int, int]:
+    uid = resolve_uid(user)
+    if group:
+        return uid, resolve_gid(group)
+    entry = passwd.find_user_by_uid(uid)
+    return uid, -1 if entry is None else entry.pw_gid
+
+
 def _write(path: str, text: str, flags: int) -> None:
-    """Write text to a file, FIFO or device, following symbolic links as uWSGI does."""
+    """Write text to a file, FIFO or device."""
     data = text.encode("utf-8", "surrogateescape")
     call = "open"
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_NOCTTY | os.O_CLOEXEC | flags, 0o666)
+        fd = pathpolicy.open_path(path, "write", os.O_WRONLY | os.O_NOCTTY | flags, 0o666)
         call = "write"
         while data:
             data = data[os.write(fd, data) :]
     except OSError as error:
-        raise KernelError(call, error.errno or 0, path) from None
+        raise pathpolicy.wrap(call, path, error) from None
 
 
-def _write_fifo(path: str, text: str) -> str:
+def _is_fifo(path: str) -> bool:
     try:
-        _write(path, text, os.O_NONBLOCK)
+        return S_ISFIFO(os.stat(path).st_mode)
+    except OSError:
+        return False
+
+
+def _write_fifo(action: WriteFifo) -> str:
+    while action.waits and not _is_fifo(action.path):
+        sleep(1)  # as uWSGI does
+    try:
+        _write(action.path, action.text, 0 if action.waits else os.O_NONBLOCK)
     except KernelError as error:
         if error.call != "open" or error.errno not in (ENXIO, ENODEV):
             raise
-        return f"FIFO {path} has no reader; nothing was written"
+        return f"FIFO {action.path} has no reader; nothing was written"
     return ""
 
 
+def _pin_source(action: Mount, stack: ExitStack) -> str:
+    """Return a name for the source of a mount that no other user can redirect."""
+    use = mount_source_use(action)
+    if use is None:
+        return action.source
+    try:
+        source = stack.enter_context(pathpolicy.pin("mount", action.source, use))
+    except KernelError as error:
+        if error.errno != ENOENT or action.flags & (MS_BIND | MS_MOVE) or _needs_device(action):
+            raise
+        return action.source  # a name such as //server/share
+    is_device = not source.is_fixed and S_ISBLK(os.fstat(source.fd).st_mode)
+    return os.path.realpath(source.path) if is_device else source.path  # for the mount table
+
+
+def _needs_device(action: Mount) -> bool:
+    return f"\n\t{action.fstype}\n" in "\n" + proc.read_file("/proc/filesystems")
+
+
 def _mount(action: Mount) -> None:
-    """Mount a file system. A bind mount needs extra calls to apply its flags."""
-    source, target = os.fsencode(action.source), os.fsencode(action.target)
-    flags = action.flags
-
-    def mount(flags: int, fstype: str = "", data: str = "") -> None:
-        _check_result(
-            lib.lowsuper_mount(source, target, os.fsencode(fstype), flags, os.fsencode(data)),
-            "mount",
-            action.target,
-        )
-
-    if not flags & MS_BIND or flags & MS_REMOUNT:
+    with ExitStack() as stack:
+        source = _pin_source(action, stack)
+        target = stack.enter_context(pathpolicy.pin("mount", action.target, "replace"))
+        if action.flags & MS_BIND and not action.flags & MS_REMOUNT:
+            _bind(action, source, target)
+            return
         try:
-            mount(flags, action.fstype, action.data)
+            _call_mount(action, source, target.path)
         except KernelError as error:
-            if error.errno != EPERM or not flags & MS_REMOUNT:
+            if error.errno != EPERM or not action.flags & MS_REMOUNT:
                 raise
             # A remount clears the flags that it omits, which a user namespace may forbid.
-            locked = os.statvfs(target).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
-            mount(flags | locked, action.fstype, action.data)
+            locked = os.statvfs(target.path).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
+            _call_mount(action.replace(flags=action.flags | locked), source, target.path)
+
+
+def _call_mount(action: Mount, source: str, target: str) -> None:
+    fstype, data = os.fsencode(action.fstype), os.fsencode(action.data)
+    result = lib.lowsuper_mount(
+        os.fsencode(source), os.fsencode(target), fstype, action.flags, data
+    )
+    _check_result(result, "mount", action.target)
+
+
+def _bind(action: Mount, source: str, target: ResolvedPath) -> None:
+    """Create a bind mount. mount(2) ignores its other flags, so set them before it appears."""
+    if not action.flags & (ATTRIBUTES | MS_PROPAGATION):
+        _call_mount(action, source, target.path)
         return
-    mount(flags & (MS_BIND | MS_REC))
+    tree_fd = mount.clone_tree(source, recursive=bool(action.flags & MS_REC))
     try:
-        if flags & ATTRIBUTES:
-            recursive = AT_RECURSIVE if flags & MS_REC else 0
-            result = lib.lowsuper_mount_setattr(AT_FDCWD, target, recursive, flags & ATTRIBUTES, 0)
-            _check_result(result, "mount_setattr", action.target)
-        if flags & MS_PROPAGATION:
-            mount(flags & (MS_PROPAGATION | MS_REC))
+        mount.set_attributes(tree_fd, action.flags & ATTRIBUTES, action.target)
+        mount.attach(tree_fd, target.fd, action.target)
+        if action.flags & MS_PROPAGATION:  # attaching a tree can change its propagation
+            _set_propagation(action, target.path if target.is_fixed else f"/proc/self/fd/{tree_fd}")
+    finally:
+        os.close(tree_fd)
+
+
+def _set_propagation(action: Mount, target: str) -> None:
+    try:
+        _call_mount(action.replace(flags=action.flags & (MS_PROPAGATION | MS_REC)), "none", target)
     except KernelError:
-        # Do not leave a writable mount behind when a restricted one was requested.
-        lib.lowsuper_umount(target, MNT_DETACH)
+        mount.detach(target)  # do not leave a mount that is more exposed than was requested
         raise
 
 
 def _unmount(action: Unmount) -> None:
     if action.recursive:
-        prefix = os.path.realpath(action.target).rstrip("/") + "/"
-        for path in reversed(list(list_mounts())):
+        with pathpolicy.pin("umount", action.target, "replace") as target:
+            prefix = os.path.realpath(target.path).rstrip("/") + "/"
+        for path in reversed(list(mount.list_mounts())):
             if path.startswith(prefix) and path != "/":
-                _check_result(lib.lowsuper_umount(os.fsencode(path), action.flags), "umount", path)
-    _check_result(
-        lib.lowsuper_umount(os.fsencode(action.target), action.flags), "umount", action.target
-    )
+                _unmount_one(path, action.flags)
+    _unmount_one(action.target, action.flags)
+
+
+def _unmount_one(path: str, flags: int) -> None:
+    """Unmount by name: a descriptor would keep the mount busy, and a dead server never answers."""
+    directory, name = os.path.split(path.rstrip("/") or "/")
+    with pathpolicy.pin("umount", directory or ".", "replace") as parent:
+        entry = os.path.join(parent.path, name)
+        if flags & UMOUNT_NOFOLLOW or not _is_link(entry):
+            _check_result(
+                lib.lowsuper_umount(os.fsencode(entry), flags | UMOUNT_NOFOLLOW), "umount", path
+            )
+            return
+    with pathpolicy.pin("umount", path, "replace") as target:
+        real_path = os.path.realpath(target.path)
+    _unmount_one(real_path, flags | UMOUNT_NOFOLLOW)
+
+
+def _is_link(path: str) -> bool:
+    try:
+        return bool(os.readlink(path))
+    except OSError:
+        return False
 
 
 def _check_result(result: int, call: str, subject: str) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import fcntl
 import os
 
-from lowsuper.config.daemon.images import FILE_TRANSPORTS
+from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.linux import mount, safepath
@@ -33,11 +33,8 @@ class ImageError(LowsuperError):
 
 def normalize(reference: str) -> str:
     """Make the path in a reference absolute."""
-    transport, _, name = reference.partition(":")
-    if transport not in FILE_TRANSPORTS:
-        return reference
-    path, colon, tag = name.partition(":")
-    return f"{transport}:{os.path.abspath(path)}{colon}{tag}"
+    transport, path, tag = split_file_reference(reference)
+    return f"{transport}:{os.path.abspath(path)}{tag}" if path else reference
 
 
 def lock(path: str, operation: int) -> int:

@@ -12,8 +12,11 @@ import subprocess
 from contextlib import ExitStack, suppress
 from errno import EEXIST, ENOENT, ENOTEMPTY
 
+from lowsuper.config.daemon.images import split_file_reference
+from lowsuper.core.base.errors import KernelError
 from lowsuper.image.cache import ImageError, lock, remove_scratch, rename_over, unlock
 from lowsuper.image.settings import read_settings
+from lowsuper.linux import pathpolicy
 from lowsuper.linux.fork import die_with
 from lowsuper.linux.native import openat2
 from lowsuper.linux.safepath import make_directory
@@ -60,7 +63,8 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
         stack.callback(remove_scratch, scratch)
         stack.callback(unlock, scratch_fd)
         progress(f"fetching {reference}")
-        copy = ["copy", "--remove-signatures", "--", reference, "oci:layout:image"]
+        source = _pin_source(reference, stack)
+        copy = ["copy", "--remove-signatures", "--", source, "oci:layout:image"]
         advice = (
             "check the reference for typos, and make sure that the image "
             "source is reachable and intact"
@@ -85,6 +89,19 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
                 _install(f"{scratch}/image/rootfs", root, scratch)
         cache.set_reference(reference, digest, scratch)
     return digest
+
+
+def _pin_source(reference: str, stack: ExitStack) -> str:
+    """Return a reference whose file, if it has one, no other user can redirect."""
+    transport, path, tag = split_file_reference(reference)
+    if not path:
+        return reference
+    try:
+        file = stack.enter_context(pathpolicy.pin("open", path, "read"))
+    except KernelError as error:
+        raise ImageError(str(error)) from None
+    pinned = file.path if file.is_fixed else f"/proc/{os.readlink('/proc/self')}/fd/{file.fd}"
+    return f"{transport}:{pinned}{tag}"
 
 
 def _install(source: str, target: str, scratch: str) -> None:

@@ -8,7 +8,8 @@ from errno import EINVAL, ENODATA, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import unlink_if_exists
 
 DEVICES = "/sys/class/rtc"
 READ_TIME = 0x80247009  # RTC_RD_TIME, see rtc(4)
@@ -91,10 +92,10 @@ def load_seed(path: str) -> str:
     """
     seed = b""
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
+        fd = pathpolicy.open_path(path, "read", os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
     except OSError as error:
         if error.errno != ENOENT:
-            raise KernelError("open", error.errno or 0, path) from None
+            raise pathpolicy.wrap("open", path, error) from None
     else:
         seed = os.read(fd, SEED_BYTES)
         os.close(fd)
@@ -122,21 +123,26 @@ def save_seed(path: str, previous_seed: bytes = b"") -> None:
         blake2b(previous_seed + fresh, salt=number.to_bytes(16, "big")).digest()
         for number in range(SEED_BYTES // 64)
     )
-    partial = f"{path}.part"
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
     try:
-        fd = os.open(partial, flags, MODE)
-        try:
-            os.write(fd, seed)
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        os.rename(partial, path)
-        # Otherwise a power failure could undo the rename, and the old seed would be reused.
-        fd = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        with pathpolicy.ResolvedPath(path, "entry") as file:
+            _replace_durably(file.dir_fd, file.name, seed)
     except OSError as error:
-        raise KernelError("write", error.errno or 0, path) from None
+        raise pathpolicy.wrap("write", path, error) from None
+
+
+def _replace_durably(dir_fd: int, name: str, data: bytes) -> None:
+    partial = f"{name}.part"
+    unlink_if_exists(partial, dir_fd)
+    fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE, dir_fd=dir_fd)
+    try:
+        os.write(fd, data)
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+    os.rename(partial, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+    # Otherwise a power failure could undo the rename, and the old seed would be reused.
+    fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

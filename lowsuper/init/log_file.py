@@ -9,6 +9,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.linux import pathpolicy
 from lowsuper.log.master import open_log
 
 TYPE_CHECKING = False
@@ -72,7 +73,8 @@ def _probe(path: str, reader_timeout: float) -> None:
     """Raise OSError if a log file cannot be opened or created. Leave no new file behind."""
     if not os.path.exists(path):
         os.close(open_log(path))
-        os.unlink(os.path.realpath(path))  # the master may have to create it as another user
+        with pathpolicy.ResolvedPath(path, "replace") as file:
+            os.unlink(file.entry)  # the master may have to create it as another user
     elif S_ISFIFO(os.stat(path).st_mode):
         _probe_fifo(path, reader_timeout)
     else:
@@ -84,7 +86,7 @@ def _probe_fifo(path: str, timeout: float) -> None:
     deadline = monotonic() + timeout
     while True:
         try:
-            fd = os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            fd = pathpolicy.open_path(path, "master-log", os.O_WRONLY | os.O_NONBLOCK)
             break
         except OSError as error:
             if error.errno != ENXIO or monotonic() >= deadline:

@@ -10,11 +10,12 @@ import os
 from fcntl import ioctl
 from struct import Struct, calcsize
 
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.hook import MakeDirectories
 from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.hooks.file_actions import make_directories
 from lowsuper.init.steps import DONE, MountedFileSystem
-from lowsuper.linux import devices, proc
+from lowsuper.linux import devices, pathpolicy, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,13 +45,12 @@ def create(path: str) -> None:
     Raises:
         KernelError: Creation failed, usually because the file system is read-only.
     """
-    if os.path.exists(path):
-        return  # may be a file, as the target of a bind mount
     try:
-        os.makedirs(path)
+        make_directories(MakeDirectories(path))
     except OSError as error:
-        advice = "add this directory to the root file system image"
-        raise KernelError("mkdir", error.errno or 0, path, advice) from None
+        failure = pathpolicy.wrap("mkdir", path, error)
+        failure.advice = failure.advice or "add this directory to the root file system image"
+        raise failure from None
 
 
 def protect(path: str) -> None:

@@ -16,7 +16,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import CHROOT, PIVOT
 from lowsuper.jail import root
-from lowsuper.linux import mount
+from lowsuper.linux import mount, pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -146,15 +146,17 @@ def _proc_matches_namespace() -> bool:
 
 def _change_root(path: str) -> None:
     try:
-        os.chroot(path)
+        with pathpolicy.ResolvedPath(path, "read") as directory:
+            os.chroot(directory.path)
     except OSError as error:
-        raise KernelError("chroot", error.errno or 0, path) from None
+        raise pathpolicy.wrap("chroot", path, error) from None
     os.chdir("/")
 
 
 def _pivot(path: str, old_root: str | None) -> None:
     """Pivot into `path`, which need not be a mount point; keep the old root at `old_root`."""
-    root.attach_and_chdir(mount.clone_tree(path), path)
+    with pathpolicy.pin("pivot-root", path, "read") as directory:
+        root.attach_and_chdir(mount.clone_tree(directory.path), directory.path)
     if old_root is None:
         mount.pivot_to_cwd()
         return

@@ -7,26 +7,28 @@ root, each jail holds a shared lock on its mount points, and removal requires an
 
 The order matters. Propagation is made private first; a tree cloned earlier would stay shared and
 leak mounts to the host. Bind mounts are attached after the pivot, so that a symbolic link cannot
-redirect them out of the jail. Only links owned by root are followed; otherwise any user could
-redirect a mount onto /etc.
+redirect them out of the jail. The path policy applies to sources and targets; otherwise
+any user could redirect a mount onto /etc.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
+from errno import EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
-from lowsuper.linux import locks, mount, native, proc
+from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.paths import PathUse
     from lowsuper.core.spec.values import BindMount
 
 DEV_PTS, PTMX = "/dev/pts", "/dev/ptmx"
@@ -38,7 +40,6 @@ Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
-_MAX_SYMLINKS = 40  # as in path_resolution(7)
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _PROC = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
 
@@ -87,15 +88,13 @@ def enter(
         share_pipe(2)
     private_trees: list[tuple[str, int]] = []
     trees: list[tuple[BindMount, int]] = []
+    assert jail.root is not None
     try:
-        private_trees += _private_filesystems(jail, on_resolver)
-        for bind in jail.keeps:
-            if jail.users is not None and bind.target == DEV_PTS:
-                continue  # the jail has a private devpts
-            tree_fd = _clone_bind_source(bind, userns_fd)
-            if tree_fd >= 0:
-                trees.append((bind, tree_fd))
-        _change_root(jail, userns_fd)
+        with pathpolicy.pin("namespace", jail.root, jail_root_use(jail)) as directory:
+            jail = jail.replace(root=directory.path)
+            private_trees += _private_filesystems(jail, on_resolver)
+            trees += _clone_bind_sources(jail, userns_fd)
+            _change_root(jail, userns_fd)
         if jail.users is not None:
             # Host UID 0 is unmapped in the new root and could not create mount points there.
             mount.set_file_ids(jail.users[0], jail.users[0])
@@ -187,13 +186,23 @@ def _make_dev(ids: tuple[int, int]) -> Iterator[tuple[str, int]]:
     yield DEV_PTS, users.create_devpts(ids)
 
 
+def _clone_bind_sources(jail: JailSpec, userns_fd: int) -> Iterator[tuple[BindMount, int]]:
+    for bind in jail.keeps:
+        if jail.users is not None and bind.target == DEV_PTS:
+            continue  # the jail has a private devpts
+        tree_fd = _clone_bind_source(bind, userns_fd)
+        if tree_fd >= 0:
+            yield bind, tree_fd
+
+
 def _clone_bind_source(bind: BindMount, userns_fd: int) -> int:
     """Clone a bind mount's source; return its descriptor, or -1 if optional and missing."""
     try:
-        if bind.mapped and userns_fd >= 0:
-            tree_fd = users.clone_mapped(bind.source, userns_fd, recursive=True)
-        else:
-            tree_fd = mount.clone_tree(bind.source)
+        with pathpolicy.pin("namespace-keep-mount", bind.source, keep_mount_use(bind)) as source:
+            if bind.mapped and userns_fd >= 0:
+                tree_fd = users.clone_mapped(source.path, userns_fd, recursive=True)
+            else:
+                tree_fd = mount.clone_tree(source.path)
     except KernelError as error:
         if error.errno != ENOENT:
             raise
@@ -371,7 +380,7 @@ class _MountPoints:
         """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
         self._on_created, self._hold_lock = on_created, hold_lock
         self.own_mount_ids: frozenset[int] | None = None
-        self.root_id = 0  # symbolic links owned by this UID are followed
+        self.root_id = 0  # the host UID of the jail's root user
         self._private_devices: set[int] = set()
 
     def attach_private(self, tree_fd: int, path: str) -> None:
@@ -412,50 +421,46 @@ class _MountPoints:
 
     def _find(self, path: str, is_directory: bool) -> int:
         """Open a mount point with O_PATH, creating it if missing; the caller closes it."""
-        fd = os.open("/", _DIRECTORY)
-        names = _split(path)
-        links = 0
-        remaining = len(names)  # components left in `path`; any before them come from a symlink
+        names = [name for name in path.split("/") if name]
         try:
-            while names:
-                as_directory = is_directory or len(names) > 1
-                is_linked = len(names) > remaining
-                name = names.pop(0)
-                remaining = min(remaining, len(names))
-                next_fd = self._open_component(fd, name, path, as_directory, is_linked)
-                if stat.S_ISLNK(os.fstat(next_fd).st_mode):
-                    links += 1
-                    target = _read_link(next_fd, path, links, self.root_id)
-                    if not (as_directory or os.access(name, os.F_OK, dir_fd=fd)):
-                        os.close(fd)
-                        return next_fd  # a file can be mounted on the dangling link itself
-                    names[:0] = _split(target)
-                    if not target.startswith("/"):
-                        os.close(next_fd)
-                        continue
-                    os.close(next_fd)
-                    next_fd = os.open("/", _DIRECTORY)
-                os.close(fd)
-                fd = next_fd
+            for count in range(1, len(names)):
+                os.close(self._open_component("/" + "/".join(names[:count]), path, is_parent=True))
+            fd = self._open_component(path, path, as_directory=is_directory)
+        except KernelError:
+            raise
+        except OSError as error:
+            raise pathpolicy.wrap("open", path, error) from None
+        try:
             _check_kind(fd, path, is_directory)
-        except BaseException:
+        except KernelError:
             os.close(fd)
             raise
         return fd
 
     def _open_component(
-        self, parent_fd: int, name: str, path: str, as_directory: bool, is_linked: bool
+        self, prefix: str, path: str, *, is_parent: bool = False, as_directory: bool = True
     ) -> int:
-        """Open one path component with O_PATH and O_NOFOLLOW, creating it if missing."""
-        flags = _PATH_FLAGS | os.O_NOFOLLOW
-        try:
-            return os.open(name, flags, dir_fd=parent_fd)
-        except FileNotFoundError:
-            if is_linked:
+        """Open the first components of `path` with O_PATH, creating the last one if missing."""
+        with (
+            suppress(FileNotFoundError),
+            self._resolve(prefix, "enter" if is_parent else "replace") as file,
+        ):
+            if file.fd >= 0:
+                return os.dup(file.fd)
+        with self._resolve(prefix, "entry") as entry:
+            if entry.fd < 0:
+                return self._create(entry.dir_fd, entry.name, path, as_directory)
+            if as_directory and stat.S_ISLNK(os.fstat(entry.fd).st_mode):
                 advice = "the path contains a dangling symbolic link"
-                raise KernelError("open", ELOOP, path, advice) from None
-        except OSError as error:
-            raise KernelError("open", error.errno or 0, path) from None
+                raise KernelError("open", ELOOP, path, advice)
+            return os.dup(entry.fd)  # a file can be mounted on the dangling link itself
+
+    def _resolve(self, path: str, use: PathUse) -> pathpolicy.ResolvedPath:
+        return pathpolicy.ResolvedPath(path, use, confined=True, trusted_uid=self.root_id)
+
+    def _create(self, parent_fd: int, name: str, path: str, as_directory: bool) -> int:
+        """Create a mount point or one of its parents, and open it with O_PATH."""
+        flags = _PATH_FLAGS | os.O_NOFOLLOW
         if self.own_mount_ids is not None and read_mount_id(parent_fd) not in self.own_mount_ids:
             advice = "cannot create a mount point inside another namespace-keep-mount directory"
             raise KernelError("mkdir", ENOENT, path, advice)
@@ -469,22 +474,6 @@ class _MountPoints:
             CreatedMountPoint(_path_of(fd, path), status.st_dev, status.st_ino, as_directory)
         )
         return fd
-
-
-def _split(path: str) -> list[str]:
-    return [name for name in path.split("/") if name not in ("", ".")]
-
-
-def _read_link(fd: int, path: str, count: int, root_id: int) -> str:
-    """Return a symbolic link's target after checking its owner and the link limit."""
-    if count > _MAX_SYMLINKS:
-        raise KernelError("open", ELOOP, path)
-    owner = os.fstat(fd).st_uid
-    target = os.readlink("", dir_fd=fd)
-    if owner not in (root_id, os.geteuid()):
-        advice = f"the symbolic link to {target} is owned by uid {owner} instead of root"
-        raise KernelError("open", EACCES, path, advice)
-    return target
 
 
 def _check_kind(fd: int, path: str, is_directory: bool) -> None:
@@ -523,8 +512,7 @@ def _make_entry(parent_fd: int, name: str, path: str, as_directory: bool) -> boo
     call = "mkdir" if as_directory else "open"
     try:
         if as_directory:
-            os.mkdir(name, dir_fd=parent_fd)
-            os.chmod(name, 0o755, dir_fd=parent_fd)  # noqa: S103  # override the umask
+            os.close(safepath.make_directory(name, parent_fd, 0o755))
         else:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             os.close(os.open(name, flags, 0o600, dir_fd=parent_fd))
@@ -566,7 +554,7 @@ def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) ->
 
 def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
     parent, _, name = mount_point.path.rpartition("/")
-    root_fd = os.open(root, _DIRECTORY)
+    root_fd = pathpolicy.open_path(root, "read", _DIRECTORY)
     try:
         fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=_STRICT)
     finally:

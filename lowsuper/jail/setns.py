@@ -20,7 +20,7 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.jail.chroot import NamespaceFd, unshare_flags
-from lowsuper.linux import discard, mount, unix
+from lowsuper.linux import discard, mount, pathpolicy, unix
 from lowsuper.linux.listener import ConnectionAcceptor, Listener
 from lowsuper.linux.loop import READ
 
@@ -214,7 +214,8 @@ class NamespaceClient:
         )
         self._loop.watch(self._socket.fileno(), READ, self._on_response)
         try:
-            self._socket.connect(self._path)
+            with pathpolicy.ResolvedPath(self._path, "write") as file:
+                self._socket.connect(file.path)
             _, uid, _ = unix.peer_credentials(self._socket)
         except OSError as error:
             self._retry_later(error.strerror or "no response")

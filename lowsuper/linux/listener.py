@@ -12,9 +12,9 @@ import stat
 from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.linux import discard, safepath
+from lowsuper.linux import discard, pathpolicy, safepath
 from lowsuper.linux.inherited_fds import InheritedFd
-from lowsuper.linux.native import move_high, openat2
+from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 
 BACKLOG = 128
 MAX_SOCKET_PATH = 107  # size of sun_path without the NUL; see unix(7)
-RESOLVE_NO_SYMLINKS = 0x04
-DIRECTORY_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 MAX_ACCEPTS = 8  # per event loop iteration
 ACCEPT_RETRY_DELAY: Ns = 1_000_000_000  # after running out of descriptors
@@ -134,8 +132,8 @@ class Listener:
         _open[self._key] = self
 
     def _bind_file(self, mode: int | None, owner: tuple[int, int], *, guarded: bool) -> None:
-        directory, _, name = self.path.rpartition("/")
-        self._dir_fd, is_trusted = open_socket_directory(directory or "/", guarded=guarded)
+        name = self.path.rpartition("/")[2]
+        self._dir_fd, is_trusted = open_directory_of(self.path, guarded=guarded)
         remove_stale_socket(name, self._dir_fd, None if guarded else owner[0])
         # Binding through /proc avoids the path length limit and uses the verified directory.
         bind_path = f"/proc/self/fd/{self._dir_fd}/{name}"
@@ -152,10 +150,17 @@ class Listener:
             finally:
                 os.umask(umask)
         self._name = name
-        status = os.stat(name, dir_fd=self._dir_fd, follow_symlinks=False)
-        self._file_id = status.st_dev, status.st_ino
-        if owner != (-1, -1):
-            os.chown(name, *owner, dir_fd=self._dir_fd, follow_symlinks=False)
+        # The directory's owner may already have put another file in the socket's place.
+        fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._dir_fd)
+        try:
+            status = os.fstat(fd)
+            if not stat.S_ISSOCK(status.st_mode) or status.st_nlink != 1:
+                raise KernelError("bind", EADDRINUSE, name, "the socket file has been replaced")
+            self._file_id = status.st_dev, status.st_ino
+            if owner != (-1, -1):
+                os.chown(f"/proc/self/fd/{fd}", *owner)
+        finally:
+            os.close(fd)
 
     @property
     def file(self) -> tuple[int, int] | None:
@@ -197,8 +202,8 @@ class Listener:
         if self._dir_fd < 0 or os.path.lexists(directory):
             return
         before = os.fstat(self._dir_fd)
-        parent, name = os.path.split(directory)
-        parent_fd, is_trusted = open_socket_directory(parent)
+        name = os.path.basename(directory)
+        parent_fd, is_trusted = open_directory_of(directory)
         try:
             if not is_trusted and os.geteuid() == 0:
                 return  # another user could swap the directory before the chown
@@ -289,24 +294,23 @@ def resume(saved: Mapping[str, SavedListener]) -> None:
     _unclaimed.update(saved)
 
 
-def open_socket_directory(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
-    """Open a socket's directory; return a descriptor to close and whether it is trusted.
+def open_directory_of(path: str, *, guarded: bool = False) -> tuple[int, bool]:
+    """Open a file's directory; return a descriptor to close and whether it is trusted.
 
-    A path that other users can modify must contain no symbolic links, so that they cannot redirect
-    it outside their own directories. With `guarded`, such a path is rejected.
+    With `guarded`, a directory that other users can redirect is rejected.
 
     Raises:
-        KernelError: The directory is inaccessible or unsafe.
+        OSError: The directory is inaccessible or unsafe.
     """
     try:
-        return safepath.open_trusted(directory, sticky=True), True
+        return safepath.open_trusted(os.path.dirname(path) or "/", sticky=True), True
     except safepath.UntrustedPathError as error:
         if guarded:
-            raise KernelError("open", EACCES, directory, str(error)) from None
-        try:
-            return openat2(-100, directory, DIRECTORY_FLAGS, resolve=RESOLVE_NO_SYMLINKS), False
-        except OSError as failure:
-            raise KernelError("open", failure.errno or 0, directory, str(error)) from None
+            raise KernelError("open", EACCES, os.path.dirname(path), str(error)) from None
+    try:
+        return pathpolicy.open_parent(path, "entry")[0], False
+    except OSError as error:
+        raise pathpolicy.wrap("open", path, error) from None
 
 
 def remove_stale_socket(name: str, dir_fd: int, owner: int | None) -> None:

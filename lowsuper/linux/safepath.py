@@ -1,13 +1,13 @@
-"""Resolve paths while verifying that other users cannot redirect them.
+"""Open directories that must be private to the master: those that no other user can redirect.
+
+This is stricter than `pathpolicy`, which applies to all other paths.
 
 A path is resolved one component at a time through descriptors. It is trusted if every directory
 involved, including those that contain symbolic links, is owned by root or our user and is not
 writable by others. Checking only the resolved path is not enough: a user's link `run -> /run`
 points to a root-owned directory, but the user can change it.
 
-A group-writable directory is untrusted regardless of its group, because some containers run every
-program in group root. The group bits also show the mask of a POSIX ACL, so write access through an
-ACL is detected too.
+Write permission for a user's private group counts as that user's; see `csrc/common/accounts.h`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import stat
 from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
+from lowsuper.linux.native import lib
 
-OTHERS_WRITE = 0o022
 MAX_LINKS = 40  # as in path_resolution(7)
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755
@@ -28,9 +28,17 @@ class UntrustedPathError(LowsuperError):
     """Another user could modify or redirect a path."""
 
 
-def is_owned(status: os.stat_result) -> bool:
-    """Return whether a file is owned by root or our user and writable only by its owner."""
-    return status.st_uid in (0, os.geteuid()) and not status.st_mode & OTHERS_WRITE
+def has_other_writers(fd: int, status: os.stat_result, uid: int = 0) -> bool:
+    """Return whether a file's mode lets anyone but its owner, our user and `uid` write to it."""
+    if not status.st_mode & stat.S_IWGRP or status.st_mode & stat.S_IWOTH:
+        return bool(status.st_mode & stat.S_IWOTH)
+    users = {status.st_uid, os.geteuid(), uid}
+    return not any(lib.lowsuper_has_private_group(fd, user) for user in users)
+
+
+def is_owned(fd: int, status: os.stat_result) -> bool:
+    """Return whether a file is owned by root or our user, and no other user can write to it."""
+    return status.st_uid in (0, os.geteuid()) and not has_other_writers(fd, status)
 
 
 def is_named(fd: int, name: str, dir_fd: int) -> bool:
@@ -75,26 +83,6 @@ def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> in
     return resolver.fd
 
 
-def resolve_trusted_links(path: str) -> str:
-    """Resolve the symbolic links in an absolute path, if no other user can replace them.
-
-    Shared directories with the sticky bit are accepted. An untrusted or missing path is returned
-    unchanged, so the caller must still open the result safely.
-    """
-    resolver, rest = _PathResolver(sticky=True, create=False), path
-    try:
-        while True:
-            directory, name = os.path.split(rest)
-            resolver.follow(directory)
-            rest = resolver.target_of(name)
-            if not rest:
-                return os.path.join(os.readlink(f"/proc/self/fd/{resolver.fd}"), name)
-    except (OSError, UntrustedPathError):
-        return path
-    finally:
-        os.close(resolver.fd)
-
-
 class _PathResolver:
     """Resolves a path from the root. `fd` is the current directory; the caller closes it."""
 
@@ -125,14 +113,6 @@ class _PathResolver:
             self.follow("/".join((target, *names[index + 1 :])))
             return
 
-    def target_of(self, name: str) -> str:
-        """Return the target of a trusted link in the current directory, or "" for another file."""
-        fd = self._open(name)
-        try:
-            return self._read_link(fd) if stat.S_ISLNK(os.fstat(fd).st_mode) else ""
-        finally:
-            os.close(fd)
-
     def _open(self, name: str) -> int:
         try:
             return os.open(name, PATH_FLAGS, dir_fd=self.fd)
@@ -150,7 +130,7 @@ class _PathResolver:
         status = os.fstat(fd)
         if not stat.S_ISDIR(status.st_mode):
             raise NotADirectoryError(ENOTDIR, os.strerror(ENOTDIR), describe_fd(fd))
-        self._is_shared = bool(status.st_mode & OTHERS_WRITE)
+        self._is_shared = has_other_writers(fd, status)
         if status.st_uid not in (0, os.geteuid()):
             raise UntrustedPathError(f"{describe_fd(fd)} belongs to uid {status.st_uid}")
         if self._is_shared and not (self._sticky and status.st_mode & stat.S_ISVTX):

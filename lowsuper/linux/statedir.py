@@ -111,7 +111,7 @@ def open_private(name: str, parent_fd: int) -> int:
     reason = ""
     if status.st_uid != os.geteuid():
         reason = f"the directory belongs to uid {status.st_uid}"
-    elif status.st_mode & safepath.OTHERS_WRITE:
+    elif safepath.has_other_writers(fd, status):
         reason = "the directory is writable by other users"
     if reason:
         os.close(fd)

@@ -19,6 +19,7 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.loop import READ
@@ -32,7 +33,6 @@ from lowsuper.log.streams import (
     backup_name,
     logger_specs,
     open_log_directory,
-    rotates_master,
     stream_of,
     stream_of_master,
 )
@@ -105,7 +105,7 @@ class LoggerClient:
             for daemon in spec.daemons
             for each in logger_specs(daemon)
         ]
-        if rotates_master(spec) and self._log.path is not None:
+        if is_rotated(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))
         self._streams = {stream.name: stream for stream in streams}
         for name in previous.keys() - self._streams.keys():

@@ -14,13 +14,15 @@ import time
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import KernelError, escape_controls
+from lowsuper.core.base.errors import escape_controls
+from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedLog
+    from lowsuper.core.spec.paths import PathUse
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import DrainTimeout
 
@@ -211,14 +213,14 @@ def _write_file(fd: int, text: bytes) -> int:
     return written
 
 
-def open_log(path: str) -> int:
+def open_log(path: str, use: PathUse = "master-log") -> int:
     """Open or create a log file for appending. The caller closes the descriptor.
 
     Raises:
         OSError: The file cannot be opened.
     """
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY
-    return os.open(path, flags, MODE)
+    return pathpolicy.open_path(path, use, flags, MODE)
 
 
 PREFIX = "lowsuper: "
@@ -237,6 +239,7 @@ class MasterLog:
         self._encode: Callable[[object], str] | None = None
         self._set_format(date_format, line_format)
         self.path: str | None = None  # absolute path of the log file
+        self.use: PathUse = "master-log"  # see `core.spec.paths.master_log_use`
         self.tap: list[str] | None = None  # if set, receives a copy of every message
         self.uses_logger = False  # output goes through the logger's FIFO
         self.has_new = False  # lines were added since the last flush
@@ -316,9 +319,9 @@ class MasterLog:
         """
         path = os.path.abspath(path)
         try:
-            fd = open_log(path)
+            fd = open_log(path, self.use)
         except OSError as error:
-            raise KernelError("logto", error.errno or 0, path) from error
+            raise pathpolicy.wrap("logto", path, error) from error
         self.flush()
         os.dup2(fd, 1)
         os.dup2(fd, 2)
@@ -368,7 +371,8 @@ class MasterLog:
             return
         try:
             if rotate:
-                os.rename(self.path, f"{self.path}.{int(time.time())}")
+                with pathpolicy.ResolvedPath(self.path, "entry") as file:
+                    os.rename(file.entry, f"{file.entry}.{int(time.time())}")
             self.open(self.path)
         except OSError as error:
             self.put(f"cannot reopen the log file: {error}")

@@ -1,8 +1,8 @@
 """Choose the standard output and error of a daemon that has a `log` setting.
 
 For a plain `log = PATH`, the spawn helper opens the file and the daemon writes to it directly;
-`logfile.c` describes the safety checks. Rotated and in-memory logs pass through a FIFO to the
-logger process. Its module, `log.logger`, is imported only when needed.
+`pathpolicy.c` and `logfile.c` describe the safety checks. Rotated and in-memory logs pass through a
+FIFO to the logger process. Its module, `log.logger`, is imported only when needed.
 """
 
 from __future__ import annotations

@@ -15,9 +15,10 @@ from fcntl import F_SETPIPE_SZ, fcntl
 from stat import S_ISREG
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux import pathpolicy
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
-from lowsuper.linux.native import ffi, lib, move_high
+from lowsuper.linux.native import lib, move_high
 from lowsuper.process.plan import EXEC, LOG_FD, OPEN_AS_LOG, FdSource, SpawnPlan
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -337,13 +338,13 @@ class OutputRelays:
 def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
     """Return a descriptor, nonblocking if possible, for the daemon's original destination."""
     if source.path and source.flags != OPEN_AS_LOG:
-        return os.open(source.path, source.flags | os.O_NOFOLLOW | _REOPEN)
+        return pathpolicy.open_path(
+            os.fsdecode(source.path), "write", source.flags | os.O_NOFOLLOW | _REOPEN
+        )
     if source.path or source.fd == LOG_FD:
         path = source.path or plan.log
         assert path is not None
-        fd = lib.lowsuper_log_open(path, uid, lib.LOWSUPER_LOG_APPEND, ffi.new("int32_t *"))
-        if fd < 0:
-            raise OSError(-fd, os.strerror(-fd))
+        fd = pathpolicy.open_log(os.fsdecode(path), "log", uid)
         os.set_blocking(fd, False)
         return fd
     if S_ISREG(os.fstat(source.fd).st_mode):

@@ -8,8 +8,9 @@ from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.linux.native import ffi, lib
-from lowsuper.process.plan import LOG_REASONS
+from lowsuper.core.spec.model import is_rotated
+from lowsuper.linux import pathpolicy
+from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,8 +22,7 @@ def uses_logger(spec: DaemonSpec) -> bool:
     output = spec.log
     if output is None or output.kind not in ("file", "ring"):
         return False
-    rotation = (spec.log_maxsize, spec.log_max_age, spec.log_backups)
-    return output.kind == "ring" or rotation != (None, None, None)
+    return output.kind == "ring" or is_rotated(spec)
 
 
 def stderr_spec(spec: DaemonSpec) -> DaemonSpec:
@@ -41,15 +41,9 @@ def logger_specs(spec: DaemonSpec) -> list[DaemonSpec]:
     return list(filter(uses_logger, (spec,) if errors is spec else (spec, errors)))
 
 
-def rotates_master(spec: MasterSpec) -> bool:
-    """Return whether rotation is configured for the master's log file."""
-    rotation = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
-    return rotation != (None, None, None, None)
-
-
 def needs_logger(spec: MasterSpec) -> bool:
     """Return whether a configuration needs the logger process."""
-    return rotates_master(spec) or any(map(logger_specs, spec.daemons))
+    return is_rotated(spec) or any(map(logger_specs, spec.daemons))
 
 
 MASTER = ".master"
@@ -126,19 +120,12 @@ def open_log_directory(stream: LogStream) -> tuple[int, bytes, int]:
     Raises:
         KernelError: The directory or the file cannot be opened.
     """
-    name = ffi.new("char[]", lib.LOWSUPER_NAME_SIZE)
-    shared, reason = ffi.new("int32_t *"), ffi.new("int32_t *")
-    path = os.fsencode(stream.path)
-    dir_fd = lib.lowsuper_log_directory(path, name, shared, reason)
-    if dir_fd < 0:
-        raise KernelError("log", -dir_fd, stream.path + LOG_REASONS[reason[0]])
-    access = lib.LOWSUPER_LOG_RDWR
-    fd = lib.lowsuper_log_file(dir_fd, name, shared[0], stream.uid, access, reason)
-    if fd < 0:
-        os.close(dir_fd)
-        raise KernelError("log", -fd, stream.path + LOG_REASONS[reason[0]])
-    os.close(fd)
-    return dir_fd, ffi.string(name), shared[0]
+    try:
+        with pathpolicy.ResolvedPath(stream.path, "rotated-log") as file:
+            os.close(file.open_log(stream.uid))
+            return os.dup(file.dir_fd), os.fsencode(file.name), file.trust
+    except OSError as error:
+        raise pathpolicy.wrap("log", stream.path, error) from None
 
 
 def read_ring(fd: int, start: int = 0, offset: int = 0) -> tuple[bytes, int]:

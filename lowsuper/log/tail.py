@@ -1,8 +1,7 @@
 """Read the last lines of a daemon's output, and follow new output.
 
 Output is read directly from the log file or ring buffer. Files are opened with the same checks as
-for writing (see `logfile.c`). Symlinks are not followed in directories that other users can write
-to, so they cannot expose root's files to a client.
+for writing (see `logfile.c`), so a user's link cannot expose root's files to a client.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ from fcntl import F_SETFL, fcntl
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux.native import ffi, lib, move_high
+from lowsuper.linux import pathpolicy
+from lowsuper.linux.native import move_high
 from lowsuper.log.streams import read_ring, uses_logger
-from lowsuper.process.plan import LOG_REASONS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.paths import PathUse
     from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.loop import EventLoop
 
@@ -122,7 +122,7 @@ def open_file(path: str, uid: int) -> int:
     Raises:
         KernelError: The file cannot be opened or fails the safety checks.
     """
-    return _open_as(path, uid, lib.LOWSUPER_LOG_READ)
+    return _open_as(path, uid, "input")
 
 
 def open_log(path: str) -> int:
@@ -131,17 +131,16 @@ def open_log(path: str) -> int:
     Raises:
         KernelError: The file cannot be opened or fails the safety checks.
     """
-    fd = move_high(_open_as(path, os.geteuid(), lib.LOWSUPER_LOG_RDWR))
+    fd = move_high(_open_as(path, os.geteuid(), "rotated-log"))
     fcntl(fd, F_SETFL, os.O_APPEND)
     return fd
 
 
-def _open_as(path: str, uid: int, access: int) -> int:
-    reason = ffi.new("int32_t *")
-    fd = lib.lowsuper_log_open(os.fsencode(path), uid, access, reason)
-    if fd < 0:
-        raise KernelError("log", -fd, path + LOG_REASONS[reason[0]])
-    return fd
+def _open_as(path: str, uid: int, use: PathUse) -> int:
+    try:
+        return pathpolicy.open_log(path, use, uid)
+    except OSError as error:
+        raise pathpolicy.wrap("log", path, error) from None
 
 
 def _open_ring(name: str, rings: RingBufferSource | None) -> tuple[int, int]:

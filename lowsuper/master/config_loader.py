@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import os
+from errno import ENOENT
 
 from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
-from lowsuper.core.spec.model import apply_defaults, uses_images, without_machine_section
+from lowsuper.core.spec.model import (
+    apply_defaults,
+    master_log_use,
+    uses_images,
+    without_machine_section,
+)
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
+from lowsuper.process.environment import enter_working_directory
 from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False
@@ -91,6 +98,7 @@ class ConfigLoader:
         spec = self._adapt(spec)
         if (spec.jail is not None) != self._is_jailed:
             raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
+        self._log.use = master_log_use(spec)
         path = self._log_path or spec.logto2 or spec.logto
         self._log.configure(
             path and os.path.join(self.start_directory, path), spec.log_date, spec.log_format
@@ -165,16 +173,15 @@ def _resolve_chdir(spec: MasterSpec, start_directory: str) -> str | None:
         return None
     path = os.path.join(start_directory, spec.chdir)
     try:
-        os.chdir(path)
+        enter_working_directory(path, spec)
     except OSError as error:
         fallback = ConfigOrigin(
             spec.files[0] if spec.files else "command line", 0, "chdir", spec.chdir
         )
         origin = next((each for each in spec.origins if each.key == "chdir"), fallback)
         reason = f"cannot change directory to {path}: {error.strerror}"
-        raise ConfigError(
-            [ConfigProblem(origin, reason, advice="create the directory first")]
-        ) from None
+        advice = "create the directory first" if error.errno == ENOENT else ""
+        raise ConfigError([ConfigProblem(origin, reason, advice=advice)]) from None
     return path
 
 

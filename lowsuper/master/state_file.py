@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import lowsuper
-from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.linux import listener, native
 from lowsuper.linux.native import lib
@@ -79,8 +79,8 @@ def _upgrade_to_2(fields: dict[str, Any]) -> None:
         path = rest.rpartition(" ")[0]
         directory_fd = -1
         if kind == "unix":
-            with suppress(KernelError):  # the socket file is then never removed
-                directory_fd = listener.open_socket_directory(path.rpartition("/")[0] or "/")[0]
+            with suppress(OSError):  # the socket file is then never removed
+                directory_fd = listener.open_directory_of(path)[0]
         listeners[key] = [fd, directory_fd, *file]
 
 

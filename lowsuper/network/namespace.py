@@ -12,7 +12,7 @@ from fcntl import ioctl
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import mount
+from lowsuper.linux import mount, pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,11 +35,12 @@ def join_netns(jail: JailSpec) -> None:
         return
     try:
         # O_NONBLOCK prevents a FIFO from blocking; setns then rejects it with EINVAL.
-        fd = os.open(jail.netns, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
+        fd = pathpolicy.open_path(jail.netns, "own", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
     except OSError as error:
-        name = jail.netns.rpartition("/")[2]
-        advice = f"create it with: ip netns add {name}" if error.errno == ENOENT else ""
-        raise KernelError("open", error.errno or 0, jail.netns, advice) from None
+        failure = pathpolicy.wrap("open", jail.netns, error)
+        if error.errno == ENOENT:
+            failure.advice = f"create it with: ip netns add {os.path.basename(jail.netns)}"
+        raise failure from None
     try:
         mount.setns(fd, mount.NEWNET)
     except KernelError as error:

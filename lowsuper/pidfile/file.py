@@ -8,8 +8,8 @@ and follows no link. Only a regular file with a single hard link is then reopene
 descriptor. A user therefore cannot block the master or make it read another user's file. File
 contents never appear in messages, because they could be secret.
 
-Limitation: the directory is resolved normally, so a hung network or FUSE file system can block the
-master. Root can only enter a user's FUSE mount if fuse.conf has `user_allow_other`.
+The directory is resolved by `linux.pathpolicy`. Limitation: a hung network or FUSE file system can
+block the master. Root can only enter a user's FUSE mount if fuse.conf has `user_allow_other`.
 """
 
 from __future__ import annotations
@@ -33,13 +33,15 @@ from errno import (
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
-from lowsuper.linux import native, safepath
+from lowsuper.linux import native, pathpolicy, safepath
 from lowsuper.linux.files import write_and_rename
 from lowsuper.pidfile.verify import PidfileContents
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+
+    from lowsuper.core.spec.paths import PathUse
 
 
 MODE = 0o644
@@ -50,7 +52,6 @@ MAX_PID = 1 << 22  # PID_MAX_LIMIT, see proc_sys_kernel(5)
 MAX_TEMP_NAMES = 100  # temporary file names to try
 MAX_READ_ATTEMPTS = 10
 
-DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -94,7 +95,7 @@ def read_pidfile(path: str) -> PidfileContents:
     Takes about 0.05 ms. Uses openat2(2) (Linux 5.6) if available.
     """
     try:
-        dir_fd, name = _open_parent(path)
+        dir_fd, name = _open_parent(path, "inspect")
     except FileNotFoundError:
         return PidfileContents(
             reason=f"{PIDFILE_MISSING}, and neither does its directory", missing=True
@@ -111,23 +112,11 @@ def read_pidfile(path: str) -> PidfileContents:
         os.close(dir_fd)
 
 
-def _open_parent(path: str) -> tuple[int, str]:
+def _open_parent(path: str, use: PathUse = "entry") -> tuple[int, str]:
     """Return a descriptor for the parent directory, which the caller closes, and the name."""
-    directory, name = os.path.split(path)
-    if name in ("", ".", ".."):
+    if os.path.basename(path) in ("", ".", ".."):
         raise IsADirectoryError(EISDIR, os.strerror(EISDIR), path)
-    try:
-        dir_fd = os.open(directory or ".", DIRECTORY)
-    except ValueError:  # a NUL byte or an unencodable character
-        raise OSError(EINVAL, os.strerror(EINVAL), path) from None
-    try:
-        is_valid = b"\0" not in os.fsencode(name)  # C would truncate the name
-    except UnicodeEncodeError:
-        is_valid = False
-    if not is_valid:
-        os.close(dir_fd)
-        raise OSError(EINVAL, os.strerror(EINVAL), path)
-    return dir_fd, name
+    return pathpolicy.open_parent(path, use)
 
 
 def _read_at(dir_fd: int, name: str) -> PidfileContents:
@@ -145,7 +134,7 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 pid, complete = parse_pid(_read_start(fd, status))
             except _InvalidPidfileError as refused:
                 return PidfileContents(reason=str(refused), owner=status.st_uid)
-            safe = safepath.is_owned(status)
+            safe = safepath.is_owned(fd, status)
             return PidfileContents(
                 pid,
                 owner=status.st_uid,
@@ -186,7 +175,7 @@ def _was_replaced(fd: int, dir_fd: int, name: str, status: os.stat_result) -> bo
         return True
     if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
         return False
-    if safepath.is_owned(os.fstat(dir_fd)):
+    if safepath.is_owned(dir_fd, os.fstat(dir_fd)):
         return False  # only root and the master's user can modify the directory
     try:
         _wait_for_removals(dir_fd)
@@ -298,7 +287,7 @@ def write_pidfile(path: str, pid: int) -> None:
     try:
         dir_fd, name = _open_parent(path)
     except OSError as error:
-        raise KernelError("pidfile", error.errno or 0, path) from error
+        raise pathpolicy.wrap("pidfile", path, error) from error
     try:
         _replace_atomically(dir_fd, name, b"%d\n" % pid)
     except OSError as error:
@@ -339,7 +328,7 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise KernelError("unlink", error.errno or 0, path) from error
+        raise pathpolicy.wrap("unlink", path, error) from error
     try:
         contents = _read_at(dir_fd, name)
         if pid in (None, contents.pid):

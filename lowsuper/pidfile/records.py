@@ -380,7 +380,7 @@ class RecordStore:
             raise InvalidRecordError("is not a regular file")
         if status.st_uid != self._uid:
             raise InvalidRecordError(f"belongs to uid {status.st_uid}")
-        if status.st_mode & safepath.OTHERS_WRITE or status.st_nlink != 1:
+        if safepath.has_other_writers(fd, status) or status.st_nlink != 1:
             raise InvalidRecordError("is writable by other users or has multiple hard links")
 
     def _wrap_error(self, call: str, error: OSError, name: str) -> KernelError:

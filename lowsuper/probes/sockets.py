@@ -22,7 +22,7 @@ from struct import pack
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux import discard
+from lowsuper.linux import discard, pathpolicy
 from lowsuper.linux.loop import WRITE
 from lowsuper.probes.address_conflicts import split_target
 from lowsuper.probes.runner import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
@@ -100,16 +100,11 @@ class UnixProbe:
         try:
             if self._path.startswith("@"):
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
-            if len(os.fsencode(self._path)) <= MAX_UNIX_PATH:
-                return sock.connect_ex(self._path)
-            try:
-                path_fd = os.open(self._path, os.O_PATH | os.O_CLOEXEC)
-            except (FileNotFoundError, NotADirectoryError):
-                return MISSING_ERRNOS[0]
-            try:
-                return sock.connect_ex(f"/proc/self/fd/{path_fd}")
-            finally:
-                os.close(path_fd)
+            with pathpolicy.ResolvedPath(self._path, "write") as file:
+                is_short = len(os.fsencode(file.path)) <= MAX_UNIX_PATH
+                return sock.connect_ex(file.path if is_short else f"/proc/self/fd/{file.fd}")
+        except (FileNotFoundError, NotADirectoryError):
+            return MISSING_ERRNOS[0]
         finally:
             discard.close_connection(sock)
 

@@ -16,7 +16,7 @@ from errno import EFBIG, EPERM
 from stat import S_ISREG
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import mount, safepath
+from lowsuper.linux import mount
 from lowsuper.linux.native import lib, openat2
 from lowsuper.process import envfile
 from lowsuper.process.plan import SpawnMount
@@ -38,8 +38,7 @@ def read_credential(path: str, uid: int) -> bytes:
         KernelError: The file is unreadable or untrusted.
     """
     try:
-        # Kubernetes links each secret through `..data` in a directory with mode 1777.
-        return envfile.read_bytes(safepath.resolve_trusted_links(os.path.abspath(path)), uid)
+        return envfile.read_bytes(os.path.abspath(path), uid)
     except KernelError as error:
         raise KernelError(CALL, error.errno or 0, error.subject, error.advice) from None
 

@@ -159,8 +159,9 @@ class DaemonRun:
             case spawn.ExecOk():
                 self._executed = True
                 self._post_started()
-            case spawn.StepFailed(step=step, errno=errno, arg=arg):
+            case spawn.StepFailed(step=step, errno=errno, arg=arg, refusal=refusal):
                 subject = describe_step(self._plan, step, arg) if self._plan.argv else ""
+                subject += f" ({refusal})" if refusal else ""
                 self._post(SpawnFailed(self.run, step, errno, subject, cloned=True))
             case spawn.KilledBeforeExec():
                 self._post(SpawnFailed(self.run, "", 0, "", cloned=True))

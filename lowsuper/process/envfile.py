@@ -1,20 +1,17 @@
 """Environment files (`envfile`), read as root at each start of a daemon.
 
-Their contents never appear in messages. They are opened like log files (`logfile.c`): in a
-directory that non-root users can modify, symbolic links are not followed and the file must belong
-to root or the daemon's user. A user therefore cannot trick root into disclosing another file.
+Their contents never appear in messages. They are opened like log files (`logfile.c`), so that no
+user can trick root into disclosing another file.
 """
 
 from __future__ import annotations
 
 import os
-import stat
 from errno import EFBIG, EINVAL, ENOENT, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.linux.native import ffi, lib
-from lowsuper.process.plan import LOG_REASONS
+from lowsuper.linux import pathpolicy, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,7 +21,6 @@ if TYPE_CHECKING:
 
 CALL = "envfile"
 MAX_BYTES = 256 * 1024
-OTHERS_WRITE = 0o022
 
 
 def read_envfiles(spec: DaemonSpec, uid: int) -> list[EnvChange]:
@@ -50,12 +46,12 @@ def read_bytes(path: str, uid: int) -> bytes:
         KernelError: The file is unreadable, untrusted or not a regular file.
     """
     is_optional, path = path.startswith("-"), os.path.abspath(path.removeprefix("-"))
-    reason = ffi.new("int32_t *")
-    fd = lib.lowsuper_log_open(os.fsencode(path), uid, lib.LOWSUPER_LOG_READ, reason)
-    if fd < 0:
-        if fd == -ENOENT and is_optional:
+    try:
+        fd = pathpolicy.open_log(path, "input", uid)
+    except OSError as error:
+        if error.errno == ENOENT and is_optional:
             return b""
-        raise KernelError(CALL, -fd, path + LOG_REASONS[reason[0]])
+        raise pathpolicy.wrap(CALL, path, error) from None
     try:
         return _read(fd, path, uid)
     finally:
@@ -64,12 +60,12 @@ def read_bytes(path: str, uid: int) -> bytes:
 
 def _read(fd: int, path: str, uid: int) -> bytes:
     status = os.fstat(fd)
-    if not stat.S_ISREG(status.st_mode):
-        raise KernelError(CALL, EINVAL, path, "must be a regular file")
     if status.st_uid not in (0, os.geteuid(), uid):
-        raise KernelError(CALL, EPERM, path, f"owned by untrusted uid {status.st_uid}")
-    if status.st_mode & OTHERS_WRITE:
-        raise KernelError(CALL, EPERM, path, "must not be writable by group or others")
+        advice = f"owned by untrusted uid {status.st_uid}; give it to root or to the daemon's user"
+        raise KernelError(CALL, EPERM, path, advice)
+    if safepath.has_other_writers(fd, status, uid):
+        advice = "must not be writable by group or others; run chmod go-w on it"
+        raise KernelError(CALL, EPERM, path, advice)
     parts, size = [], 0
     while chunk := os.read(fd, MAX_BYTES):
         parts.append(chunk)

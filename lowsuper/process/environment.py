@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import HookFinished
 from lowsuper.core.spec.hook import SetVariable
 from lowsuper.core.spec.values import EnvChange
+from lowsuper.linux import pathpolicy
 from lowsuper.process.plan import (
     Environment,
     build_environment,
@@ -32,6 +32,22 @@ if TYPE_CHECKING:
 FAILED = 1 << 8  # the wait status of exit(1)
 
 
+def enter_working_directory(path: str, spec: MasterSpec | None) -> None:
+    """Change the master's working directory, against which `spec` has its paths resolved.
+
+    Raises:
+        OSError: The directory cannot be entered, or the path policy refuses it.
+    """
+    try:
+        pathpolicy.change_directory(path, "replace")
+    except pathpolicy.PathRefusedError:
+        if spec is None:
+            raise
+        from lowsuper.config.paths import chdir_use
+
+        pathpolicy.change_directory(path, chdir_use(spec))
+
+
 class ExecContext:
     """The environment, working directory and umask for the master's next child process."""
 
@@ -44,6 +60,7 @@ class ExecContext:
         self._user_variables: tuple[EnvChange, ...] = ()
         self._hook_variables: dict[str, EnvChange] = {}
         self._return_directory: str | None = None
+        self._spec: MasterSpec | None = None
         self.environment = Environment({})
 
     def configure(self, spec: MasterSpec) -> None:
@@ -52,9 +69,10 @@ class ExecContext:
         Raises:
             OSError: The `chdir` directory cannot be entered.
         """
+        self._spec = spec
         self.restore(spec.env)
         if spec.chdir is not None:
-            os.chdir(spec.chdir)
+            enter_working_directory(spec.chdir, spec)
         os.umask(self._umask if spec.umask is None else spec.umask)
 
     def restore(self, env: tuple[EnvChange, ...]) -> None:
@@ -63,9 +81,9 @@ class ExecContext:
         self.environment = build_environment(self._inherited, changes)
         if self._return_directory is not None:
             try:
-                os.chdir(self._return_directory)
+                pathpolicy.change_directory(self._return_directory, "replace")
             except OSError as error:
-                self._log_line(str(KernelError("chdir", error.errno or 0, self._return_directory)))
+                self._log_line(str(pathpolicy.wrap("chdir", self._return_directory, error)))
             self._return_directory = None
 
     def export_hook_variables(self) -> None:
@@ -87,7 +105,7 @@ class ExecContext:
 
     def resume(self, spec: MasterSpec, saved: SavedEnvironment) -> None:
         """Rebuild the environment. The working directory and the umask are inherited."""
-        self._umask = saved["umask"]
+        self._spec, self._umask = spec, saved["umask"]
         self._user_variables = tuple(EnvChange(*each) for each in saved["user"])
         self._hook_variables = {name: EnvChange(name, value) for name, value in saved["variables"]}
         self.restore(spec.env)
@@ -108,9 +126,9 @@ class ExecContext:
             return HookFinished(0)
         try:
             before = os.getcwd()
-            os.chdir(action.path)
+            enter_working_directory(action.path, self._spec)
         except OSError as error:
-            return HookFinished(FAILED, str(KernelError("chdir", error.errno or 0, action.path)))
+            return HookFinished(FAILED, str(pathpolicy.wrap("chdir", action.path, error)))
         if self._return_directory is None:
             self._return_directory = before
         return HookFinished(0)

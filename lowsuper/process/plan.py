@@ -128,16 +128,6 @@ NAMESPACES = {
 }
 """CLONE_NEW* flags by configuration name; see namespaces(7)."""
 
-LOG_REASONS = (
-    "",
-    " (symbolic link in a directory that non-root users can modify)",
-    " (must be a regular file, or a FIFO or device in a directory that only root can modify)",
-    " (owned by another user, in a directory that non-root users can modify)",
-    " (hard link in a directory that non-root users can modify)",
-    " (FIFO has no reader)",
-)
-"""Error message suffixes, indexed by enum lowsuper_log_reason."""
-
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 _NO_ISOLATION = (None,) * 4
@@ -375,7 +365,7 @@ def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911
             program = plan.argv[0] if len(plan.programs) > 1 else plan.programs[0]
             return program.decode("utf-8", "surrogateescape")
         case "log":
-            return _decode(plan.log) + LOG_REASONS[arg]
+            return _decode(plan.log)
         case "tty":
             return _decode(plan.fds[0].path)
         case "setresuid":

@@ -19,6 +19,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux.native import ffi, lib, pid_of, reap
+from lowsuper.linux.pathpolicy import REFUSAL_SIZE, describe_refusal
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
 
@@ -87,6 +88,7 @@ class StepFailed(Record):
     step: str
     errno: int
     arg: int  # index of the failed item, if the step has several
+    refusal: str = ""  # why the path policy refused a path, if it did
 
 
 class KilledBeforeExec(Record):
@@ -414,7 +416,7 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     record means failure, and no record means that the helper was killed.
     """
     try:
-        records = os.read(error_fd, 4 * _ERROR.size)
+        records = os.read(error_fd, 4 * _ERROR.size + REFUSAL_SIZE)
     except BlockingIOError:
         raise AssertionError("read_outcome called before the pipe was closed") from None
     if not records:
@@ -422,7 +424,9 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     step, errno, arg = _ERROR.unpack_from(records, len(records) - _ERROR.size)
     if not errno and step == _STEP_EXECVE:
         return EXEC_OK
-    return StepFailed(ffi.string(lib.lowsuper_step_name(step)).decode(), errno, arg)
+    refusal = records[: -_ERROR.size][-REFUSAL_SIZE:]
+    reason = describe_refusal(refusal) if len(refusal) == REFUSAL_SIZE else ""
+    return StepFailed(ffi.string(lib.lowsuper_step_name(step)).decode(), errno, arg, reason)
 
 
 def receive(channel_fd: int) -> MainStarted | MainExited | ChannelClosed | None:

@@ -256,7 +256,7 @@ def test_symlink_of_another_user_cannot_redirect_a_mount(tree, tmp_path):
     answer = play(
         JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
     )
-    assert "link to /etc is owned by uid 1234" in answer["error"]
+    assert "/home/data is a symbolic link owned by uid 1234" in answer["error"]
     os.chown(link, 0, 0, follow_symlinks=False)
     answer = play(
         JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
@@ -335,7 +335,7 @@ def test_read_only_keep_mount_cannot_be_written(tree, tmp_path):
 def test_missing_keep_mount_is_an_error_with_a_remedy(tree):
     answer = play(JailSpec(str(tree), keeps=(BindMount("/no/such", "/x"),)), lambda: None)
     assert answer["error"] == (
-        "open_tree /no/such: No such file or directory; "
+        "namespace-keep-mount /no/such: No such file or directory; "
         "create it, or specify optional:/no/such in namespace-keep-mount"
     )
 

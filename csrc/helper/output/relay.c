@@ -187,7 +187,7 @@ void relay_run(struct task *task)
 	int fds[] = { relay.source, relay.channel, relay.destination };
 	char block[BLOCK];
 	struct backlog backlog = { .bytes = block, .capacity = sizeof block };
-	int32_t reason;
+	struct lowsuper_refusal refusal;
 
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	setsid();
@@ -196,7 +196,7 @@ void relay_run(struct task *task)
 	close_fds_except(fds, opens_log ? 2 : 3);
 	if (opens_log) /* here, so that a hung mount cannot block the master */
 		relay.destination =
-			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &reason);
+			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
 	if (opens_log)
 		prepare_to_run_ahead(&backlog);
 	drop_capabilities(0);

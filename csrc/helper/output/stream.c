@@ -93,8 +93,8 @@ static int64_t creation_time(int fd)
 
 int stream_open(struct stream *stream)
 {
+	struct lowsuper_refusal refusal;
 	struct stat status;
-	int32_t reason;
 	char last;
 	int fd;
 
@@ -102,7 +102,7 @@ int stream_open(struct stream *stream)
 		close(stream->file_fd);
 	fd = stream->file_fd =
 		lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
-				  stream->config.uid, LOWSUPER_LOG_RDWR, &reason);
+				  stream->config.uid, LOWSUPER_LOG_RDWR, &refusal);
 	if (fd < 0 || fstat(fd, &status))
 		return fd < 0 ? -fd : errno;
 	stream->size = (uint64_t)status.st_size;

@@ -8,24 +8,13 @@
 #include <sys/xattr.h>
 #include <unistd.h>
 
+#include "common/accounts.h"
 #include "common/logfile.h"
 #include "common/subtree.h"
 #include "helper/helper.h"
 #include "helper/start/steps.h"
 #include "protocol/constants.h"
 #include "protocol/plan.h"
-
-/* See acl(5) and linux/posix_acl_xattr.h. */
-#define ACL_NAME "system.posix_acl_access"
-#define ACL_VERSION 2
-#define ACL_WRITE 2
-
-enum acl_tag { ACL_OWNER = 1, ACL_USER = 2, ACL_GROUP = 4, ACL_MASK = 16, ACL_OTHER = 32 };
-
-struct acl_entry {
-	uint16_t tag, permissions;
-	uint32_t id;
-};
 
 static struct acl_entry pack(enum acl_tag tag, mode_t mode, uint32_t id)
 {
@@ -39,8 +28,8 @@ static void set_acl(int fd, mode_t mode, uint32_t uid)
 		uint32_t version;
 		struct acl_entry entries[5];
 	} acl = { htole32(ACL_VERSION),
-		  { pack(ACL_OWNER, mode >> 6, 0), pack(ACL_USER, ACL_WRITE, uid),
-		    pack(ACL_GROUP, mode >> 3, 0), pack(ACL_MASK, mode >> 3 | ACL_WRITE, 0),
+		  { pack(ACL_OWNER, mode >> 6, 0), pack(ACL_USER, W_OK, uid),
+		    pack(ACL_OWNING_GROUP, mode >> 3, 0), pack(ACL_MASK, mode >> 3 | W_OK, 0),
 		    pack(ACL_OTHER, mode, 0) } };
 
 	fsetxattr(fd, ACL_NAME, &acl, sizeof acl, 0);
@@ -85,7 +74,7 @@ static int is_relayed(const struct task *task, int target)
 }
 
 /* Open a log file with the checks of logfile.c. Returns -1 and sets errno on failure. */
-static int open_log(const struct task *task, int target, const char *path, int32_t *reason)
+static int open_log(struct task *task, int target, const char *path)
 {
 	const struct lowsuper_plan *plan = task->plan;
 	const int needs_access =
@@ -96,7 +85,7 @@ static int open_log(const struct task *task, int target, const char *path, int32
 	if (getresuid(&real, &effective, &saved))
 		return -1;
 	fd = lowsuper_log_open(path, plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
-			       LOWSUPER_LOG_APPEND, reason);
+			       LOWSUPER_LOG_APPEND, &task->refusal);
 	if (fd >= 0 && needs_access)
 		allow_log_reopen(fd, plan->uid);
 	if (fd >= 0)
@@ -105,10 +94,21 @@ static int open_log(const struct task *task, int target, const char *path, int32
 	return -1;
 }
 
-/* O_NOCTTY: a session leader would otherwise acquire a terminal that it opens. See open(2). */
-static int open_path(const char *path, const struct lowsuper_fd *entry, int first)
+int task_open(struct task *task, const char *path, int use, int flags, uint32_t mode)
 {
-	int fd = open(path, entry->flags | O_CLOEXEC | O_NOCTTY, entry->mode);
+	const int fd = lowsuper_path_open(path, use, flags, mode, &task->refusal);
+
+	if (fd >= 0)
+		return fd;
+	errno = -fd;
+	return -1;
+}
+
+/* O_NOCTTY: a session leader would otherwise acquire a terminal that it opens. See open(2). */
+static int open_path(struct task *task, const char *path, const struct lowsuper_fd *entry, int first)
+{
+	int fd = task_open(task, path, LOWSUPER_PATH_READ | LOWSUPER_PATH_WRITE,
+			   entry->flags | O_NOCTTY, (uint32_t)entry->mode);
 	int moved = fd;
 
 	if (fd < 0 || fd >= first)
@@ -122,9 +122,10 @@ static int open_path(const char *path, const struct lowsuper_fd *entry, int firs
 /* Open the log file as root. This is done here so that a hung mount cannot block the master. */
 int step_log(struct task *task, int32_t *arg)
 {
+	(void)arg;
 	if (!(task->plan->flags & LOWSUPER_HAS_LOG))
 		return 0;
-	task->log_fd = open_log(task, STDOUT_FILENO, task->log, arg);
+	task->log_fd = open_log(task, STDOUT_FILENO, task->log);
 	return task->log_fd < 0 ? -1 : 0;
 }
 
@@ -156,13 +157,11 @@ int step_fds(struct task *task, int32_t *arg)
 			if (move_fd(&fds[i].fd, first))
 				return -1;
 		} else if (fds[i].flags == LOWSUPER_OPEN_AS_LOG) {
-			int32_t reason;
-
-			fds[i].fd = open_log(task, fds[i].target, *path++, &reason);
+			fds[i].fd = open_log(task, fds[i].target, *path++);
 			if (fds[i].fd < 0 || move_fd(&fds[i].fd, first))
 				return -1;
 		} else {
-			fds[i].fd = open_path(*path++, &fds[i], first);
+			fds[i].fd = open_path(task, *path++, &fds[i], first);
 			if (fds[i].fd < 0)
 				return -1;
 		}

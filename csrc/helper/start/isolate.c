@@ -63,7 +63,7 @@ int step_netns(struct task *task, int32_t *arg)
 
 	if (!task->netns)
 		return 0;
-	fd = open(task->netns, O_RDONLY | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
+	fd = task_open(task, task->netns, LOWSUPER_PATH_OWN, O_RDONLY | O_NONBLOCK | O_NOCTTY, 0);
 	if (fd < 0)
 		return -1;
 	*arg = 1;

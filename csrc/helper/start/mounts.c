@@ -22,21 +22,24 @@
 #define MOVE_MOUNT_F_EMPTY_PATH_ 0x04u
 #define MOVE_MOUNT_T_EMPTY_PATH_ 0x40u
 #define MOUNT_ATTR_RDONLY_ 1u
-#define RESOLVE_NO_MAGICLINKS_ 2u
 
 #define NOT_BIND \
 	(LOWSUPER_MOUNT_NEW | LOWSUPER_MOUNT_PROTECT | LOWSUPER_MOUNT_SYMLINK | LOWSUPER_MOUNT_JOIN)
 
-/*
- * Open a mount source or target. Symlinks are followed, except the magic links in /proc/PID, which
- * can lead outside the current root.
- */
-static int open_mount_path(const char *path, uint64_t flags)
+/* Open a mount source or target. The magic links in /proc/PID could lead outside the root. */
+static int open_mount_path(struct task *task, const char *path, int use)
 {
-	const struct sys_open_how how = { .flags = flags | O_PATH | O_CLOEXEC,
-					  .resolve = RESOLVE_NO_MAGICLINKS_ };
+	return task_open(task, path, use | LOWSUPER_PATH_NO_MAGIC, O_PATH, 0);
+}
 
-	return sys_openat2(AT_FDCWD, path, &how);
+/* Return the use of a mount's source. The kernel limits what an unprivileged daemon does there. */
+static int source_use(const struct task *task, const struct lowsuper_mount *mount)
+{
+	const int is_unprivileged = task->plan->flags & LOWSUPER_HAS_UID && task->plan->uid;
+
+	if (is_unprivileged || mount->flags & LOWSUPER_MOUNT_READ_ONLY)
+		return LOWSUPER_PATH_READ;
+	return LOWSUPER_PATH_READ | LOWSUPER_PATH_WRITE;
 }
 
 /* Return a detached, recursive copy of the mounts at `path_fd`. See open_tree(2). */
@@ -79,7 +82,7 @@ int step_sources(struct task *task, int32_t *arg)
 
 		if (mount->fd >= 0 || mount->flags & NOT_BIND)
 			continue; /* the master has passed a mount tree, or none is needed */
-		path_fd = open_mount_path(task->mount_paths[2 * i], 0);
+		path_fd = open_mount_path(task, task->mount_paths[2 * i], source_use(task, mount));
 		*arg = (int32_t)i;
 		if (path_fd < 0 && is_skipped(mount))
 			continue;
@@ -106,8 +109,8 @@ int step_root(struct task *task, int32_t *arg)
 
 	if (!task->root)
 		return 0;
-	path_fd = open_mount_path(task->root, O_DIRECTORY);
-	if (path_fd < 0)
+	path_fd = open_mount_path(task, task->root, LOWSUPER_PATH_READ);
+	if (path_fd < 0 || fchdir(path_fd))
 		return -1;
 	tree = clone_tree(path_fd);
 	if (tree < 0)
@@ -145,52 +148,47 @@ static int types_match(int tree, int path_fd)
 	return 0;
 }
 
-/* Create `path` unless it exists. `slash` points to its last slash. */
-static int create_entry(char *path, char *slash, int is_directory)
+/* Create a mount point and its parents. A file can be mounted on a dangling symbolic link. */
+static int create_target(struct task *task, const char *path, int is_directory)
 {
-	int parent_fd;
+	const int use = LOWSUPER_PATH_ENTRY | LOWSUPER_PATH_NOFOLLOW | LOWSUPER_PATH_NO_MAGIC;
+	struct lowsuper_path found = { .root_fd = -1 };
+	const int result = lowsuper_path_resolve(path, use | LOWSUPER_PATH_PARENTS, &found);
 
-	*slash = '\0';
-	parent_fd = open_mount_path(slash == path ? "/" : path, O_DIRECTORY);
-	*slash = '/';
-	if (parent_fd < 0)
+	task->refusal = found.refusal;
+	if (result) {
+		errno = -result;
 		return -1;
-	if ((is_directory ? syscall(SYS_mkdirat, parent_fd, slash + 1, 0755) :
-			    syscall(SYS_mknodat, parent_fd, slash + 1, S_IFREG | 0644, 0)) &&
-	    errno != EEXIST)
-		return -1;
-	return close(parent_fd);
+	}
+	if (found.fd < 0) {
+		if ((is_directory ? mkdirat(found.dir_fd, found.name, 0755) :
+				    mknodat(found.dir_fd, found.name, S_IFREG | 0644, 0)) &&
+		    errno != EEXIST)
+			return -1;
+		found.fd = openat(found.dir_fd, found.name, O_PATH | O_NOFOLLOW | O_CLOEXEC);
+	}
+	return found.fd < 0 || close(found.dir_fd) ? -1 : found.fd;
 }
 
-/* Open the mount point at an absolute path, creating it and its parents if `flags` permits. */
-static int open_target(char *path, uint32_t flags, int is_directory)
+/* Open the mount point at an absolute path, creating it if `flags` permits. */
+static int open_target(struct task *task, const char *path, uint32_t flags, int is_directory)
 {
-	const int fd = open_mount_path(path, 0);
+	const int fd = open_mount_path(task, path, LOWSUPER_PATH_ENTRY);
 
 	if (fd >= 0 || errno != ENOENT || !(flags & LOWSUPER_MOUNT_CREATE))
 		return fd;
-	for (char *slash = path, *next; slash; slash = next) {
-		next = strchr(slash + 1, '/');
-		if (next)
-			*next = '\0';
-		if (slash[1] && create_entry(path, slash, next || is_directory))
-			return -1;
-		if (next)
-			*next = '/';
-	}
-	/* A file can be mounted on a dangling symbolic link. */
-	return open_mount_path(path, O_NOFOLLOW);
+	return create_target(task, path, is_directory);
 }
 
 /* Attach a tree at `target` and close it. */
-static int bind_tree(int tree, char *target, uint32_t flags)
+static int bind_tree(struct task *task, int tree, const char *target, uint32_t flags)
 {
 	struct stat source;
 	int path_fd;
 
 	if (fstat(tree, &source))
 		return -1;
-	path_fd = open_target(target, flags, S_ISDIR(source.st_mode));
+	path_fd = open_target(task, target, flags, S_ISDIR(source.st_mode));
 	if (path_fd < 0 || !types_match(tree, path_fd) || attach_tree(tree, path_fd))
 		return -1;
 	close(path_fd);
@@ -198,11 +196,11 @@ static int bind_tree(int tree, char *target, uint32_t flags)
 }
 
 /* Mount a new file system and store a descriptor of it. This changes the working directory. */
-static int mount_new(struct lowsuper_mount *mount, char *type, char *target)
+static int mount_new(struct task *task, struct lowsuper_mount *mount, char *type, char *target)
 {
 	const unsigned long flags =
 		MS_NOSUID | (mount->flags & LOWSUPER_MOUNT_DEVICES ? 0 : MS_NODEV);
-	const int path_fd = open_target(target, mount->flags, 1);
+	const int path_fd = open_target(task, target, mount->flags, 1);
 	char *options = strchr(type, ',');
 
 	if (options)
@@ -211,19 +209,19 @@ static int mount_new(struct lowsuper_mount *mount, char *type, char *target)
 	    syscall(SYS_mount, type, ".", type, flags, options))
 		return -1;
 	close(path_fd);
-	mount->fd = open_mount_path(target, O_DIRECTORY);
+	mount->fd = open_mount_path(task, target, LOWSUPER_PATH_SEARCH);
 	return mount->fd < 0 ? -1 : 0;
 }
 
 /* Make everything but the kernel's file systems read-only. A mount on / would have no effect. */
-static int protect_root(int root_fd)
+static int protect_root(struct task *task, int root_fd)
 {
 	static const char *const exempt[] = { "/dev", "/proc", "/sys" };
 	enum { COUNT = sizeof exempt / sizeof *exempt };
 	int paths[COUNT], trees[COUNT];
 
 	for (int i = 0; i < COUNT; i++) {
-		paths[i] = open_mount_path(exempt[i], 0);
+		paths[i] = open_mount_path(task, exempt[i], LOWSUPER_PATH_SEARCH);
 		trees[i] = paths[i] < 0 ? -1 : clone_tree(paths[i]);
 		if (trees[i] < 0 && errno != ENOENT)
 			return -1;
@@ -241,15 +239,15 @@ static int protect_root(int root_fd)
 	return close(root_fd);
 }
 
-static int protect(const char *path)
+static int protect(struct task *task, const char *path)
 {
-	const int path_fd = open_mount_path(path, 0);
+	const int path_fd = open_mount_path(task, path, 0);
 	int tree;
 
 	if (path_fd < 0)
 		return -1;
 	if (!path[1])
-		return protect_root(path_fd);
+		return protect_root(task, path_fd);
 	tree = clone_tree(path_fd);
 	if (tree < 0 || make_read_only(tree, AT_RECURSIVE_) || attach_tree(tree, path_fd))
 		return -1;
@@ -264,19 +262,19 @@ static int join_namespace(const char *path)
 	return fd < 0 || syscall(SYS_setns, fd, CLONE_NEWNS) ? -1 : close(fd);
 }
 
-static int apply_mount(struct lowsuper_mount *mount, char *source, char *target)
+static int apply_mount(struct task *task, struct lowsuper_mount *mount, char *source, char *target)
 {
 	switch (mount->flags & NOT_BIND) {
 	case LOWSUPER_MOUNT_NEW:
-		return mount_new(mount, source, target);
+		return mount_new(task, mount, source, target);
 	case LOWSUPER_MOUNT_PROTECT:
-		return protect(target);
+		return protect(task, target);
 	case LOWSUPER_MOUNT_SYMLINK:
 		return (int)syscall(SYS_symlinkat, source, AT_FDCWD, target);
 	case LOWSUPER_MOUNT_JOIN:
 		return join_namespace(source);
 	default:
-		return mount->fd < 0 ? 0 : bind_tree(mount->fd, target, mount->flags);
+		return mount->fd < 0 ? 0 : bind_tree(task, mount->fd, target, mount->flags);
 	}
 }
 
@@ -284,10 +282,10 @@ static int apply_mounts(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {
 		struct lowsuper_mount *const mount = &task->mounts[i];
+		char **const paths = &task->mount_paths[2 * i];
 
 		*arg = (int32_t)i;
-		if (apply_mount(mount, task->mount_paths[2 * i], task->mount_paths[2 * i + 1]) &&
-		    !is_skipped(mount))
+		if (apply_mount(task, mount, paths[0], paths[1]) && !is_skipped(mount))
 			return -1;
 	}
 	/* New file systems become read-only last, after the mount points in them were created. */
@@ -308,7 +306,7 @@ static int apply_mounts(struct task *task, int32_t *arg)
 int step_mounts(struct task *task, int32_t *arg)
 {
 	char directory[PATH_MAX];
-	int has_directory;
+	int has_directory, fd;
 	mode_t mask;
 
 	if (!(task->plan->flags & LOWSUPER_PRIVATE_MOUNTS))
@@ -319,5 +317,7 @@ int step_mounts(struct task *task, int32_t *arg)
 		return -1;
 	umask(mask);
 	/* The inherited working directory would give access to the files under the new mounts. */
-	return has_directory && !chdir(directory) ? 0 : chdir("/");
+	fd = has_directory ? task_open(task, directory, LOWSUPER_PATH_SEARCH, O_PATH, 0) : -1;
+	task->refusal.reason = LOWSUPER_REFUSED_NONE;
+	return fd >= 0 && !fchdir(fd) ? close(fd) : chdir("/");
 }

@@ -81,8 +81,13 @@ static int step_settings(struct task *task, int32_t *arg)
 /* Change directory as root, like uWSGI, because the daemon's user may lack access. */
 static int step_chdir(struct task *task, int32_t *arg)
 {
+	int fd;
+
 	(void)arg;
-	return task->chdir ? chdir(task->chdir) : 0;
+	if (!task->chdir)
+		return 0;
+	fd = task_open(task, task->chdir, LOWSUPER_PATH_SEARCH, O_PATH, 0);
+	return fd < 0 || fchdir(fd) ? -1 : close(fd);
 }
 
 /*

@@ -5,6 +5,9 @@
 #include "helper/helper.h"
 
 /* descriptors.c */
+
+/* Open a configured path; see pathpolicy.h. Returns the descriptor, or -1 and sets errno. */
+int task_open(struct task *task, const char *path, int use, int flags, uint32_t mode);
 int step_log(struct task *task, int32_t *arg);
 int step_fds(struct task *task, int32_t *arg);
 int step_tty(struct task *task, int32_t *arg);

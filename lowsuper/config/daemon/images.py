@@ -22,6 +22,15 @@ IMAGE_SIGNAL = -1
 IMAGE_ROOT = "/nonexistent/image"
 
 
+def split_file_reference(reference: str) -> tuple[str, str, str]:
+    """Return the transport, the path and the rest of a reference; the path is "" if it has none."""
+    transport, _, name = reference.partition(":")
+    if transport not in FILE_TRANSPORTS:
+        return transport, "", name
+    path, colon, tag = name.partition(":")
+    return transport, path or ".", colon + tag
+
+
 def parse_reference(text: str) -> str:
     """Validate a reference of the form TRANSPORT:NAME; see containers-transports(5)."""
     transport, _, name = text.partition(":")

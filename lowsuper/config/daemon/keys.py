@@ -18,6 +18,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.spec.paths import Declaration
+
 
 SOCKET = "socket"
 """The `listen` value that refers to the addresses of the master's `socket` options."""
@@ -31,6 +33,7 @@ class KeyDefinition(Record):
     field: str  # the field of DaemonSpec or Machine that stores the value
     value_type: str  # see `config.values`
     adds: bool = False  # the field is a tuple, and each occurrence appends to it
+    path: Declaration = ""  # how a path in the value is used; see `core.spec.paths`
 
     @property
     def is_flag(self) -> bool:
@@ -271,7 +274,7 @@ KEYS = (
     KeyDefinition(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
     KeyDefinition(("name",), parse_name, "name", values.NAME),
     KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
-    KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]"),
+    KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]", path="watch"),
     KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
     KeyDefinition(("reloadsignal", "reload_signal"), parse_signal, "reload_signal", values.SIGNAL),
     KeyDefinition(("pre_start",), parse_lifecycle, "pre_start", values.COMMAND, adds=True),
@@ -283,38 +286,44 @@ KEYS = (
     KeyDefinition(("on_failure",), parse_lifecycle, "on_failure", values.COMMAND, adds=True),
     KeyDefinition(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
     KeyDefinition(("stdin",), units.parse_bool, "stdin", values.BOOLEAN),
-    KeyDefinition(("tty",), parse_tty, "tty", "DEVICE"),
+    KeyDefinition(("tty",), parse_tty, "tty", "DEVICE", path="modify"),
     KeyDefinition(("uid", "user"), _parse_text, "user", values.USER),
     KeyDefinition(("gid", "group"), _parse_text, "group", values.GROUP),
     KeyDefinition(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
     KeyDefinition(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
-    KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY),
+    KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY, path="enter"),
     KeyDefinition(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
     KeyDefinition(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
-    KeyDefinition(("pidfile",), parse_pidfile, "pidfile", values.PATH),
+    KeyDefinition(("pidfile",), parse_pidfile, "pidfile", values.PATH, path="entry"),
     KeyDefinition(("freq",), parse_timeout, "freq", values.TIME),
     KeyDefinition(("daemonize", "daemon"), units.parse_bool, "daemonize", values.BOOLEAN),
     KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
     KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
-    KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
+    KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True, path="input"),
     KeyDefinition(
         ("envfile_syntax",), parse_envfile_syntax, "envfile_syntax", "sh|compose|honcho|systemd"
     ),
     KeyDefinition(("env_default",), parse_env_template, "env_default", "NAME=TEMPLATE", adds=True),
     KeyDefinition(("env_expand",), parse_env_template, "env_expand", "NAME=TEMPLATE", adds=True),
-    KeyDefinition(("expand_file",), parse_envfile, "expand_file", "[-]PATH", adds=True),
+    KeyDefinition(
+        ("expand_file",), parse_envfile, "expand_file", "[-]PATH", adds=True, path="input"
+    ),
     KeyDefinition(
         ("expand_command",), parse_expand_mode, "expand_command", "line|words|compose|systemd"
     ),
-    KeyDefinition(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
+    KeyDefinition(
+        ("credential",), parse_credential, "credentials", "NAME:PATH", adds=True, path="input"
+    ),
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
-    KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),
+    KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True, path="entry"),
     KeyDefinition(("type",), lazy("daemon.readiness.parse_type"), "kind", "simple|oneshot"),
     KeyDefinition(
         ("groups",), lazy("daemon.readiness.parse_names"), "groups", values.NAMES, adds=True
     ),
-    KeyDefinition(("ready",), lazy("daemon.readiness.parse_ready"), "ready", "PROBE"),
-    KeyDefinition(("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE"),
+    KeyDefinition(("ready",), lazy("daemon.readiness.parse_ready"), "ready", "PROBE", path="write"),
+    KeyDefinition(
+        ("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE", path="write"
+    ),
     KeyDefinition(("health_every",), parse_timeout, "health_every", values.TIME),
     KeyDefinition(("health_fails",), parse_count, "health_fails", values.INTEGER),
     KeyDefinition(("health_grace",), units.parse_duration, "health_grace", values.TIME),
@@ -336,9 +345,11 @@ KEYS = (
     KeyDefinition(
         ("notify_access",), lazy("daemon.readiness.parse_access"), "notify_access", "main|all"
     ),
-    KeyDefinition(("requires",), _parse_dependencies, "requires", values.NAMES, adds=True),
-    KeyDefinition(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True),
-    KeyDefinition(("after",), _parse_dependencies, "after", values.NAMES, adds=True),
+    KeyDefinition(
+        ("requires",), _parse_dependencies, "requires", values.NAMES, adds=True, path="watch"
+    ),
+    KeyDefinition(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True, path="watch"),
+    KeyDefinition(("after",), _parse_dependencies, "after", values.NAMES, adds=True, path="watch"),
     KeyDefinition(
         ("at",), lazy("daemon.cron.parse_at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True
     ),
@@ -360,13 +371,21 @@ KEYS = (
         adds=True,
     ),
     KeyDefinition(("hostname",), lazy("daemon.isolation.parse_hostname"), "hostname", "HOSTNAME"),
-    KeyDefinition(("netns",), lazy("daemon.isolation.parse_netns"), "netns", "NAME|PATH"),
-    KeyDefinition(("image",), lazy("daemon.images.parse_reference"), "image", "REFERENCE"),
+    KeyDefinition(
+        ("netns",), lazy("daemon.isolation.parse_netns"), "netns", "NAME|PATH", path="own"
+    ),
+    KeyDefinition(
+        ("image",), lazy("daemon.images.parse_reference"), "image", "REFERENCE", path="read"
+    ),
     KeyDefinition(
         ("entrypoint",), lazy("daemon.images.parse_entrypoint"), "entrypoint", "COMMAND|none"
     ),
     KeyDefinition(
-        ("root",), lazy("daemon.isolation.parse_absolute_path"), "root", values.DIRECTORY
+        ("root",),
+        lazy("daemon.isolation.parse_absolute_path"),
+        "root",
+        values.DIRECTORY,
+        path="read",
     ),
     KeyDefinition(
         ("mounts",),
@@ -374,6 +393,7 @@ KEYS = (
         "mounts",
         "SOURCE:TARGET[:ro][;...]",
         adds=True,
+        path="mount",
     ),
     KeyDefinition(("private_tmp",), units.parse_bool, "private_tmp", values.BOOLEAN),
     KeyDefinition(("private_devices",), units.parse_bool, "private_devices", values.BOOLEAN),
@@ -386,8 +406,12 @@ KEYS = (
         "protect_home",
         "BOOLEAN|read-only|tmpfs",
     ),
-    KeyDefinition(("log",), _parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
-    KeyDefinition(("log_stderr",), _parse_output, "log_stderr", "PATH|stdout|stderr|null"),
+    KeyDefinition(
+        ("log",), _parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]", path="log"
+    ),
+    KeyDefinition(
+        ("log_stderr",), _parse_output, "log_stderr", "PATH|stdout|stderr|null", path="log"
+    ),
     KeyDefinition(("log_maxsize",), lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
     KeyDefinition(
@@ -400,7 +424,7 @@ KEYS = (
     KeyDefinition(
         ("caps",), lazy("daemon.isolation.parse_caps"), "caps", "CAPABILITY,...|none", adds=True
     ),
-    KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|strict|PATH"),
+    KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|strict|PATH", path="read"),
     _limit("as", "SIZE[:SIZE]"),
     _limit("core", "SIZE[:SIZE]"),
     _limit("cpu", "TIME[:TIME]"),

@@ -17,6 +17,7 @@ from lowsuper.core.spec.hook import (
     Exec,
     Exit,
     Hook,
+    MakeDirectories,
     MakeDirectory,
     Mount,
     Print,
@@ -77,7 +78,6 @@ _WAIT_SCRIPT = """n=0; until %s; do
 n=$((n + 1)); sleep 1; done"""
 """A polling loop, as in uWSGI, because not every condition has a kernel notification."""
 _WAIT_TIMEOUT = 60
-_WRITE_WHEN_READ = 'until test -p "$1"; do sleep 1; done; printf %s "$2" >"$1"'
 
 _UWSGI_ONLY_HANDLERS = (
     "alarm",
@@ -218,6 +218,14 @@ def _parse_mkdir(text: str) -> MakeDirectory:
     return MakeDirectory(_parse_path(text, "DIRECTORY"))
 
 
+def _parse_mkdirs(text: str) -> MakeDirectories:
+    path, rest = split_first_word(text)
+    words = rest.split()
+    if not path or len(words) > 3:
+        raise ValueError("expected DIRECTORY [MODE [USER [GROUP]]]")
+    return MakeDirectories(path, parse_mode(words[0]) if words else None, *words[1:])
+
+
 def _parse_chmod(text: str) -> ChangeMode:
     path, mode = _split(text, 2, "FILE MODE")
     return ChangeMode(path, parse_mode(mode))
@@ -273,9 +281,9 @@ def _parse_hostname(text: str) -> WriteFile:
     return WriteFile("/proc/sys/kernel/hostname", text)
 
 
-def _parse_spinning_fifo(text: str) -> Exec:
+def _parse_spinning_fifo(text: str) -> WriteFifo:
     path, rest = _split(text, 2, "FIFO TEXT")
-    return _script_action(_WRITE_WHEN_READ, path, rest)
+    return WriteFifo(path, rest, waits=True)
 
 
 HANDLERS: dict[str, Callable[[str], HookAction]] = {
@@ -301,6 +309,7 @@ HANDLERS: dict[str, Callable[[str], HookAction]] = {
     "hostname": _parse_hostname,
     "unlink": _parse_unlink,
     "mkdir": _parse_mkdir,
+    "mkdirs": _parse_mkdirs,
     "chmod": _parse_chmod,
     "sticky": _parse_sticky,
     "chown": _parse_chown,

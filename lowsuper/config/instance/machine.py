@@ -168,9 +168,11 @@ MACHINE_KEYS = (
     KeyDefinition(("on_fsck_error",), parse_on_fsck_error, "on_fsck_error", "read-only|read-write"),
     KeyDefinition(("disk_timeout",), parse_timeout, "disk_timeout", values.TIME),
     KeyDefinition(("fstab",), units.parse_bool, "fstab", values.BOOLEAN),
-    KeyDefinition(("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True),
+    KeyDefinition(
+        ("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True, path="mount"
+    ),
     KeyDefinition(("rtc",), units.parse_bool, "rtc", values.BOOLEAN),
-    KeyDefinition(("random_seed",), parse_absolute_path, "random_seed", values.PATH),
+    KeyDefinition(("random_seed",), parse_absolute_path, "random_seed", values.PATH, path="entry"),
     KeyDefinition(("link",), parse_interface, "links", "INTERFACE[,PARAMETER...]", adds=True),
     KeyDefinition(("nameserver",), parse_nameservers, "nameservers", "IP,...", adds=True),
     KeyDefinition(("watchdog",), parse_watchdog, "watchdog", values.TIME),

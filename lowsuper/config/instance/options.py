@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, Final, Literal, TypeAlias
 
+    from lowsuper.core.spec.paths import Declaration
+
     Target: TypeAlias = Literal[
         "spec",
         "title",
@@ -76,6 +78,7 @@ class OptionDefinition(Record):
     adds: bool = False  # the field is a tuple, and each occurrence appends to it
     short: str = ""  # the short command-line option
     rank: int = 0  # hooks with a lower rank run first
+    path: Declaration = ""  # how a path in the value is used; see `core.spec.paths`
 
     @property
     def is_flag(self) -> bool:
@@ -97,13 +100,16 @@ def _row(
     *,
     adds: bool = False,
     short: str = "",
+    path: Declaration = "",
 ) -> OptionDefinition:
-    return OptionDefinition(tuple(names.split()), parse, field, value_type, target, adds, short)
+    return OptionDefinition(
+        tuple(names.split()), parse, field, value_type, target, adds, short, 0, path
+    )
 
 
 def _hook(names: str, parser: str, phase: str, value_type: str, order: str) -> OptionDefinition:
     """Declare a hook option that `hooks.read_<parser>` parses."""
-    row = _row(names, lazy(f"instance.hooks.read_{parser}"), phase, value_type, HOOK)
+    row = _row(names, lazy(f"instance.hooks.read_{parser}"), phase, value_type, HOOK, path="hook")
     return row.replace(rank=_HOOK_ORDER.index(order))
 
 
@@ -119,15 +125,15 @@ OPTIONS = (
     _row("attach-daemon", str, "command", values.COMMAND, DAEMON),
     _row("attach-control-daemon", str, "control", values.COMMAND, DAEMON),
     _row("attach-daemon2", str, "items", "KEY=VALUE,...", DAEMON),
-    _row("smart-attach-daemon", str, "pidfile", "PIDFILE[,FREQ] COMMAND", DAEMON),
-    _row("smart-attach-daemon2", str, "daemonize", "PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row("smart-attach-daemon", str, "pidfile", "PIDFILE[,FREQ] COMMAND", DAEMON, path="entry"),
+    _row("smart-attach-daemon2", str, "daemonize", "PIDFILE[,FREQ] COMMAND", DAEMON, path="entry"),
     _row("daemons-honour-stdin", parse_bool, "daemons_honour_stdin", values.BOOLEAN),
     _row("honour-stdin", parse_bool, "", values.BOOLEAN),
     _row("env", parse_env, "env", "NAME=VALUE", adds=True),
     _row("run-env", parse_list_item, "exports", "NAME=VALUE", adds=True),
     _row("unenv", parse_unenv, "env", "VARIABLE", adds=True),
-    _row("envdir", parse_envdir, "envdir", values.DIRECTORY, adds=True),
-    _row("chdir", parse_text, "chdir", values.DIRECTORY),
+    _row("envdir", parse_envdir, "envdir", values.DIRECTORY, adds=True, path="read"),
+    _row("chdir", parse_text, "chdir", values.DIRECTORY, path="enter"),
     _row("umask", parse_mode, "umask", values.MODE),
     _row("uid", parse_text, "user", values.USER),
     _row("gid", parse_text, "group", values.GROUP),
@@ -158,12 +164,18 @@ OPTIONS = (
     _row("exit-on-reload", parse_bool, "exit_on_reload", values.BOOLEAN),
     _row("on-failure", parse_lifecycle, "on_failure", values.COMMAND, adds=True),
     _row("exit-when-done", parse_bool, "exit_when_done", values.BOOLEAN),
-    _row("pidfile", parse_text, "pidfile", values.PATH),
-    _row("pidfile2", parse_text, "pidfile2", values.PATH),
-    _row("safe-pidfile safe-pidfile2", parse_text, "safe_pidfile", values.PATH),
-    _row("state-dir", parse_directory, "state_dir", values.DIRECTORY),
-    _row("runtime-dir", parse_directory, "runtime_dir", values.DIRECTORY),
-    _row("control-socket", lazy("instance.control.parse_socket"), "control_socket", "PATH|none"),
+    _row("pidfile", parse_text, "pidfile", values.PATH, path="entry"),
+    _row("pidfile2", parse_text, "pidfile2", values.PATH, path="entry"),
+    _row("safe-pidfile safe-pidfile2", parse_text, "safe_pidfile", values.PATH, path="entry"),
+    _row("state-dir", parse_directory, "state_dir", values.DIRECTORY, path="private"),
+    _row("runtime-dir", parse_directory, "runtime_dir", values.DIRECTORY, path="private"),
+    _row(
+        "control-socket",
+        lazy("instance.control.parse_socket"),
+        "control_socket",
+        "PATH|none",
+        path="private",
+    ),
     _row("control-mode", parse_mode, "control_mode", values.MODE),
     _row("control-owner", lazy("instance.control.parse_owner"), "control_owner", "USER[:GROUP]"),
     _row(
@@ -173,21 +185,31 @@ OPTIONS = (
         "USER|@GROUP REQUEST,...",
         adds=True,
     ),
-    _row("daemonize", parse_text, "daemonize", values.PATH, short="d"),
-    _row("daemonize2", parse_text, "daemonize2", values.PATH),
-    _row("logto", parse_text, "logto", values.PATH),
-    _row("logto2", parse_text, "logto2", values.PATH),
-    _row("logger", str, "logger", "file:PATH", COMPAT),
+    _row("daemonize", parse_text, "daemonize", values.PATH, short="d", path="master-log"),
+    _row("daemonize2", parse_text, "daemonize2", values.PATH, path="master-log"),
+    _row("logto", parse_text, "logto", values.PATH, path="master-log"),
+    _row("logto2", parse_text, "logto2", values.PATH, path="master-log"),
+    _row("logger", str, "logger", "file:PATH", COMPAT, path="master-log"),
     _row("logfile-chmod", parse_mode, "chmod", values.MODE, COMPAT),
     _row("logfile-chown", parse_bool, "chown", values.BOOLEAN, COMPAT),
-    _row("log", str, "", "PATH|stdout|stderr|null|ring[:SIZE]", DEFAULT_LOG),
+    _row("log", str, "", "PATH|stdout|stderr|null|ring[:SIZE]", DEFAULT_LOG, path="log"),
     _row("log-maxsize", lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     _row("log-max-age", parse_timeout, "log_max_age", values.TIME),
     _row("log-backups", lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER),
-    _row("log-backupname", lazy("daemon.logs.parse_backup_name"), "log_backupname", values.PATH),
+    _row(
+        "log-backupname",
+        lazy("daemon.logs.parse_backup_name"),
+        "log_backupname",
+        values.PATH,
+        path="trusted",
+    ),
     _row("log-format", parse_log_format, "log_format", "text|json"),
-    _row("touch-logrotate", parse_list_item, "touch_logrotate", values.PATH, adds=True),
-    _row("touch-logreopen", parse_list_item, "touch_logreopen", values.PATH, adds=True),
+    _row(
+        "touch-logrotate", parse_list_item, "touch_logrotate", values.PATH, adds=True, path="watch"
+    ),
+    _row(
+        "touch-logreopen", parse_list_item, "touch_logreopen", values.PATH, adds=True, path="watch"
+    ),
     _row("log-reopen", parse_bool, "", values.BOOLEAN),
     _row("log-date logdate", parse_log_date, "log_date", "BOOLEAN|FORMAT"),
     _row("log-prefix", parse_log_prefix, "log_prefix", values.BOOLEAN),
@@ -197,6 +219,7 @@ OPTIONS = (
         "touch_reload",
         values.PATH,
         adds=True,
+        path="watch",
     ),
     _row("touch-settle", parse_duration, "touch_settle", values.TIME),
     _row("procname-master procname", parse_text, "procname_master", "TITLE", TITLE),
@@ -206,7 +229,7 @@ OPTIONS = (
     _row("procname-append", parse_text, "procname_append", "SUFFIX", TITLE),
     _row("vacuum", parse_bool, "vacuum", values.BOOLEAN),
     _row("master", parse_bool, "", values.BOOLEAN, short="M"),
-    _row("master-fifo", parse_list_item, "master_fifo", values.PATH, adds=True),
+    _row("master-fifo", parse_list_item, "master_fifo", values.PATH, adds=True, path="entry"),
     _hook("touch-exec", "touch_exec", "touch", "PATH COMMAND", "touch-exec"),
     _hook("print iprint", "print", "asap", "MESSAGE", "shorthand"),
     *_hook_rows("asap"),
@@ -221,10 +244,10 @@ OPTIONS = (
         "INTERFACE",
         COMPAT,
     ),
-    _row("wait-for-fs", str, "fs", values.PATH, COMPAT),
-    _row("wait-for-file", str, "file", values.PATH, COMPAT),
-    _row("wait-for-dir", str, "dir", values.DIRECTORY, COMPAT),
-    _row("wait-for-mountpoint", str, "mountpoint", values.DIRECTORY, COMPAT),
+    _row("wait-for-fs", str, "fs", values.PATH, COMPAT, path="watch"),
+    _row("wait-for-file", str, "file", values.PATH, COMPAT, path="watch"),
+    _row("wait-for-dir", str, "dir", values.DIRECTORY, COMPAT, path="watch"),
+    _row("wait-for-mountpoint", str, "mountpoint", values.DIRECTORY, COMPAT, path="watch"),
     _row(
         "wait-for-interface-timeout wait-for-iface-timeout wait-interface-timeout"
         " wait-iface-timeout",
@@ -242,31 +265,42 @@ OPTIONS = (
     *_hook_rows("as-user-atexit", mounts=False),
     _hook("hook-touch", "touch_hook", "touch", "PATH HANDLER:ARGUMENTS", "hook-touch"),
     _row("instance", values.parse_name, "name", values.NAME),
-    _row("namespace ns", str, "namespace", "DIRECTORY[:HOSTNAME]", JAIL),
+    _row("namespace ns", str, "namespace", "DIRECTORY[:HOSTNAME]", JAIL, path="read"),
     _row(
-        "namespace-keep-mount", str, "keeps", "[ro:][optional:][mapped:]SOURCE[:TARGET[:ro]]", JAIL
+        "namespace-keep-mount",
+        str,
+        "keeps",
+        "[ro:][optional:][mapped:]SOURCE[:TARGET[:ro]]",
+        JAIL,
+        path="mount",
     ),
     _row("namespace-standard-mounts", str, "standard_mounts", values.BOOLEAN, JAIL),
     _row("namespace-readonly", str, "read_only", values.BOOLEAN, JAIL),
-    _row("namespace-tmpfs", str, "tmpfs", values.DIRECTORY, JAIL),
-    _row("namespace-image", str, "image", "REFERENCE", JAIL),
-    _row("image-dir", parse_directory, "image_dir", values.DIRECTORY),
+    _row("namespace-tmpfs", str, "tmpfs", values.DIRECTORY, JAIL, path="replace"),
+    _row("namespace-image", str, "image", "REFERENCE", JAIL, path="read"),
+    _row("image-dir", parse_directory, "image_dir", values.DIRECTORY, path="private"),
     _row("namespace-hide-mounts", str, "hides_mounts", values.BOOLEAN, JAIL),
-    _row("namespace-net ns-net", str, "net", "BOOLEAN|NAME|PATH", JAIL),
+    _row("namespace-net ns-net", str, "net", "BOOLEAN|NAME|PATH", JAIL, path="own"),
     _row("namespace-publish", str, "published", "[ADDRESS:]HOSTPORT:PORT[/udp]", JAIL),
     _row("namespace-net-link", str, "links", "veth|macvlan:INTERFACE[,KEY=VALUE...]", JAIL),
     _row("namespace-overlay", str, "overlay", values.BOOLEAN, JAIL),
-    _row("namespace-seccomp", str, "seccomp", "off|default|strict|PATH", JAIL),
+    _row("namespace-seccomp", str, "seccomp", "off|default|strict|PATH", JAIL, path="read"),
     _row("namespace-user", str, "users", "BOOLEAN|BASE[:COUNT]", JAIL),
-    _row("chroot", str, "chroot", values.DIRECTORY, JAIL),
-    _row("pivot-root", str, "pivot-root", "NEW_ROOT [OLD_ROOT]", JAIL),
+    _row("chroot", str, "chroot", values.DIRECTORY, JAIL, path="read"),
+    _row("pivot-root", str, "pivot-root", "NEW_ROOT [OLD_ROOT]", JAIL, path="read"),
     _row("unshare", str, "unshare", "NAMESPACE,...", JAIL),
     _row("unshare2", str, "unshare2", "NAMESPACE,...", JAIL),
-    _row("cgroup", str, "cgroup", values.DIRECTORY, CGROUP),
-    _row("cgroup-opt", str, "cgroup_settings", "FILE=VALUE", CGROUP),
+    _row("cgroup", str, "cgroup", values.DIRECTORY, CGROUP, path="trusted"),
+    _row("cgroup-opt", str, "cgroup_settings", "FILE=VALUE", CGROUP, path="trusted"),
     _row("cgroup-dir-mode", str, "cgroup_mode", values.MODE, CGROUP),
-    _row("setns", str, "setns", values.PATH, JAIL),
-    _row("setns-socket", lazy("instance.jail.parse_socket"), "setns_socket", values.PATH),
+    _row("setns", str, "setns", values.PATH, JAIL, path="write"),
+    _row(
+        "setns-socket",
+        lazy("instance.jail.parse_socket"),
+        "setns_socket",
+        values.PATH,
+        path="entry",
+    ),
     _row(
         "setns-socket-skip setns-skip",
         lazy("instance.jail.parse_skip"),
@@ -275,12 +309,18 @@ OPTIONS = (
         adds=True,
     ),
     _row("setns-preopen", parse_bool, "", values.BOOLEAN),
-    _row("stats stats-server", lazy("instance.stats.parse_endpoint"), "stats", values.ADDRESS),
+    _row(
+        "stats stats-server",
+        lazy("instance.stats.parse_endpoint"),
+        "stats",
+        values.ADDRESS,
+        path="entry",
+    ),
     _row("stats-http", parse_bool, "stats_http", values.BOOLEAN),
     _row("stats-minified stats-min", parse_bool, "stats_minified", values.BOOLEAN),
     _row("stats-no-cores", parse_bool, "", values.BOOLEAN),
     _row("stats-no-metrics", parse_bool, "", values.BOOLEAN),
-    _row("metrics", lazy("instance.stats.parse_endpoint"), "metrics", values.ADDRESS),
+    _row("metrics", lazy("instance.stats.parse_endpoint"), "metrics", values.ADDRESS, path="entry"),
     _row(
         "chmod-socket chmod", lazy("instance.stats.parse_socket_mode"), "socket_mode", values.MODE
     ),
@@ -306,8 +346,22 @@ OPTIONS = (
     _row("legion-node-joined", str, "", "LEGION ACTION", LEGION),
     _row("legion-node-left", str, "", "LEGION ACTION", LEGION),
     _row("legion-attach-daemon", str, "command", "LEGION COMMAND", DAEMON),
-    _row("legion-smart-attach-daemon", str, "pidfile", "LEGION PIDFILE[,FREQ] COMMAND", DAEMON),
-    _row("legion-smart-attach-daemon2", str, "daemonize", "LEGION PIDFILE[,FREQ] COMMAND", DAEMON),
+    _row(
+        "legion-smart-attach-daemon",
+        str,
+        "pidfile",
+        "LEGION PIDFILE[,FREQ] COMMAND",
+        DAEMON,
+        path="entry",
+    ),
+    _row(
+        "legion-smart-attach-daemon2",
+        str,
+        "daemonize",
+        "LEGION PIDFILE[,FREQ] COMMAND",
+        DAEMON,
+        path="entry",
+    ),
     _row("cron", lazy("daemon.cron.read", ""), "", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND", CRON),
     _row(
         "unique-cron",
@@ -334,14 +388,14 @@ OPTIONS = (
     _row("cron-harakiri", parse_seconds, "harakiri", "SECONDS", CRON),
     _row("legion-etcd", str, "", "LEGION URL[,URL...] [TTL]", LEGION),
     _row("legion-etcd-valor", str, "", "LEGION VALOR", LEGION),
-    _row("legion-etcd-ca", str, "", "LEGION PATH", LEGION),
-    _row("legion-etcd-cert", str, "", "LEGION PATH", LEGION),
-    _row("legion-etcd-key", str, "", "LEGION PATH", LEGION),
+    _row("legion-etcd-ca", str, "", "LEGION PATH", LEGION, path="read"),
+    _row("legion-etcd-cert", str, "", "LEGION PATH", LEGION, path="read"),
+    _row("legion-etcd-key", str, "", "LEGION PATH", LEGION, path="read"),
     _row("legion-etcd-user", str, "", "LEGION USER:PASSWORD", LEGION),
     _row("legion-user", parse_text, "legion_user", values.USER),
     _row("multicast-ttl", str, "", values.INTEGER, LEGION),
     _row("kill-domain", parse_kill_domain, "kill_domain", "auto|cgroup|shim"),
-    _row("binsh", str, "binsh", values.PATH, COMPAT),
+    _row("binsh", str, "binsh", values.PATH, COMPAT, path="trusted"),
     _row("ignore-options", str, "", values.NAMES),
     _row(
         "re-fork re-fork-as-root re-fork-post-jail refork refork-as-root refork-post-jail",

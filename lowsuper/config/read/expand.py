@@ -136,7 +136,9 @@ def split_scheme(path: str) -> tuple[str, str]:
     return "", path
 
 
-def read_source(path: str) -> RequestGenerator[FileContents | RequestFailure]:
+def read_source(
+    path: str, *, is_trusted: bool = False
+) -> RequestGenerator[FileContents | RequestFailure]:
     """Request the contents of a path, `-` or `exec://command`; reject other URL schemes."""
     scheme, rest = split_scheme(path)
     if scheme and scheme != "exec":
@@ -144,7 +146,7 @@ def read_source(path: str) -> RequestGenerator[FileContents | RequestFailure]:
             f"unsupported scheme {scheme}://",
             "use a file, or exec:// with a command that fetches it",
         )
-    response = yield (RunCommand(rest) if scheme else ReadFile(path))
+    response = yield (RunCommand(rest) if scheme else ReadFile(path, is_trusted))
     assert isinstance(response, FileContents | RequestFailure)
     return response
 

@@ -27,6 +27,7 @@ from lowsuper.config.read.requests import (
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
+from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -65,8 +66,8 @@ class RequestExecutor:
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         response: Response
         match request:
-            case ReadFile(path):
-                response = _try_read(lambda: _read_text(path))
+            case ReadFile(path, is_trusted):
+                response = _try_read(lambda: _read_text(path, is_trusted=is_trusted))
             case RunCommand(text):
                 response = FileContents(UNKNOWN)
                 if self._runs_commands:
@@ -192,13 +193,18 @@ def _try_read(read: Callable[[], FileContents]) -> FileContents | RequestFailure
 
 
 def _describe_error(error: OSError) -> str:
-    return os.strerror(error.errno) if error.errno else str(error)
+    return error.strerror or str(error)
 
 
 # Files.
 
 
-def _read_text(path: str) -> FileContents:
+def _open(path: str, *, is_trusted: bool = False) -> int:
+    flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
+    return os.open(path, flags) if is_trusted else pathpolicy.open_path(path, "read", flags)
+
+
+def _read_text(path: str, *, is_trusted: bool) -> FileContents:
     """Return a file's text, absolute path and inode number.
 
     Raises:
@@ -211,7 +217,7 @@ def _read_text(path: str) -> FileContents:
         raise _UnreadableError("missing path")
     if "\0" in path:
         raise _UnreadableError("path must not contain a NUL byte")
-    file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
+    file_fd = _open(path, is_trusted=is_trusted)
     try:
         mode = os.fstat(file_fd).st_mode
         if stat.S_ISDIR(mode):
@@ -272,7 +278,8 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
     """Read the variables of a daemontools envdir; an empty value unsets its variable."""
     variables: list[tuple[str, str]] = []
     try:
-        names = sorted(os.listdir(path))
+        with pathpolicy.ResolvedPath(path, "read") as directory:
+            names = sorted(os.listdir(directory.path))
     except OSError as error:
         return RequestFailure(_describe_error(error))
     for name in names:
@@ -290,7 +297,7 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
 
 def _read_variable(path: str) -> FileContents:
     """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
-    file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    file_fd = _open(path)
     try:
         data = _read_all(file_fd)
     finally:

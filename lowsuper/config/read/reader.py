@@ -343,7 +343,7 @@ class ConfigReader:
             return
         if not self._may_read(option):
             return
-        source = yield from expand.read_source(path)
+        source = yield from expand.read_source(path, is_trusted=True)
         if isinstance(source, RequestFailure):
             advice = source.advice or expand.advise_on_path(path, option.origin.file)
             self._error(option.origin, source.reason, advice)

@@ -21,6 +21,7 @@ class ReadFile(Record):
     """Request to read a file. The response is `FileContents` or `RequestFailure`."""
 
     path: str  # relative to the working directory; "-" is the standard input
+    is_trusted: bool = False  # a configuration file: choosing it already gives root's privileges
 
 
 class RunCommand(Record):

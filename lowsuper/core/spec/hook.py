@@ -1,9 +1,19 @@
-"""Hook specifications, with one record class for each uWSGI hook action."""
+"""Hook specifications, with one record class for each hook action.
+
+An action that takes a path declares its `path_use`; see `core.spec.paths`.
+"""
 
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.paths import source_use
 from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.paths import PathUse
+
+MS_RDONLY, MS_REMOUNT, MS_BIND, MS_MOVE = 0x1, 0x20, 0x1000, 0x2000
 
 
 class Exec(Record):
@@ -19,6 +29,7 @@ class Mount(Record):
     """Mount a file system in the master's mount namespace; see mount(2)."""
 
     wire_name = "Mount"
+    path_use = "mount"
 
     fstype: str
     source: str
@@ -27,10 +38,22 @@ class Mount(Record):
     data: str = ""
 
 
+def mount_source_use(action: Mount) -> PathUse | None:
+    """Return the use of a mount's source, or None if it is not a path, like `server:/export`."""
+    if action.flags & MS_REMOUNT:
+        return None
+    if action.flags & MS_MOVE:
+        return "replace"
+    if action.flags & MS_BIND or ("/" in action.source and ":" not in action.source):
+        return source_use(is_writable=not action.flags & MS_RDONLY)
+    return None
+
+
 class Unmount(Record):
     """Unmount a file system; see umount2(2)."""
 
     wire_name = "Unmount"
+    path_use = "replace"
 
     target: str
     flags: int = 0  # MNT_*
@@ -41,6 +64,7 @@ class WriteFile(Record):
     """Write text to a file, creating the file if necessary."""
 
     wire_name = "Write"
+    path_use = "write"
 
     path: str
     text: str
@@ -51,15 +75,18 @@ class WriteFifo(Record):
     """Write text to a FIFO if it has a reader."""
 
     wire_name = "WriteFifo"
+    path_use = "write"
 
     path: str
     text: str
+    waits: bool = False  # wait for the FIFO and for its reader
 
 
 class Unlink(Record):
     """Remove a file."""
 
     wire_name = "Unlink"
+    path_use = "entry"
 
     path: str
 
@@ -68,14 +95,28 @@ class MakeDirectory(Record):
     """Create a directory."""
 
     wire_name = "MakeDirectory"
+    path_use = "entry"
 
     path: str
+
+
+class MakeDirectories(Record):
+    """Create a directory and its parents, unless the path exists."""
+
+    wire_name = "MakeDirectories"
+    path_use = "own"
+
+    path: str
+    mode: int | None = None
+    user: str = ""  # if set, an existing directory also gets this owner and `mode`
+    group: str = ""  # "": the user's primary group
 
 
 class ChangeMode(Record):
     """Change the mode of a file."""
 
     wire_name = "ChangeMode"
+    path_use = "own"
 
     path: str
     mode: int
@@ -86,6 +127,7 @@ class ChangeOwner(Record):
     """Change the owner and group of a file, given as names or numeric ids."""
 
     wire_name = "ChangeOwner"
+    path_use = "own"
 
     path: str
     user: str
@@ -96,6 +138,7 @@ class ChangeDirectory(Record):
     """Change the working directory of the master and of the processes it starts later."""
 
     wire_name = "ChangeDirectory"
+    path_use = "enter"
 
     path: str
 
@@ -125,7 +168,15 @@ class Exit(Record):
 
 
 FileAction = (
-    Mount | Unmount | WriteFile | WriteFifo | Unlink | MakeDirectory | ChangeMode | ChangeOwner
+    Mount
+    | Unmount
+    | WriteFile
+    | WriteFifo
+    | Unlink
+    | MakeDirectory
+    | MakeDirectories
+    | ChangeMode
+    | ChangeOwner
 )
 """Hook actions that may block and therefore run in a worker process."""
 

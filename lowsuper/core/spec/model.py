@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.paths import PathUse
 
 
 WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
@@ -47,6 +48,8 @@ HOOK_PHASES = (
     "touch",
 )
 """The hook phases in execution order; `touch` hooks run whenever their file changes."""
+
+LOG_FILE_HOOKS = ("logfile-chmod", "logfile-chown")
 
 
 class DaemonSpec(Record):
@@ -291,6 +294,19 @@ def without_machine_section(spec: MasterSpec) -> MasterSpec:
             if each.name not in dhcp_daemons
         ),
     )
+
+
+def is_rotated(spec: MasterSpec | DaemonSpec) -> bool:
+    """Return whether rotation is configured for the log file of the master or of a daemon."""
+    if isinstance(spec, MasterSpec) and spec.log_backupname is not None:
+        return True
+    return (spec.log_maxsize, spec.log_max_age, spec.log_backups) != (None, None, None)
+
+
+def master_log_use(spec: MasterSpec) -> PathUse:
+    """Return what the master does with its log file."""
+    changes_access = any(hook.origin.key in LOG_FILE_HOOKS for hook in spec.hooks)
+    return "owned-log" if changes_access else "master-log"
 
 
 def uses_images(spec: MasterSpec) -> bool:

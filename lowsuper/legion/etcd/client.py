@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 import ssl
 from base64 import b64decode, b64encode
+from contextlib import ExitStack
 from errno import EINVAL
 from urllib.parse import quote_from_bytes, urlsplit
 
@@ -44,6 +45,7 @@ from lowsuper.legion.etcd.states import (
     WatchEnded,
     WatchKeys,
 )
+from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -136,10 +138,17 @@ def create_tls_context(etcd: EtcdSpec) -> ssl.SSLContext | None:
         return None
     path = etcd.ca or "the system's certificates"
     try:
-        context = ssl.create_default_context(cafile=etcd.ca)
-        if etcd.certificate is not None:
-            path = etcd.certificate
-            context.load_cert_chain(etcd.certificate, etcd.key, password="")
+        with ExitStack() as stack:
+            ca, certificate, key = (
+                file and stack.enter_context(pathpolicy.pin("open", file, "read")).path
+                for file in (etcd.ca, etcd.certificate, etcd.key)
+            )
+            context = ssl.create_default_context(cafile=ca)
+            if certificate is not None:
+                path = etcd.certificate or path
+                context.load_cert_chain(certificate, key, password="")
+    except KernelError:
+        raise
     except ssl.SSLError as error:
         advice = f"{error.reason or error}: expected a certificate and its key in PEM format"
         raise KernelError("load", EINVAL, path, advice) from None

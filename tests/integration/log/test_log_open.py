@@ -8,19 +8,17 @@ import stat
 import subprocess
 import sys
 import tempfile
-from errno import ELOOP, ENOENT, ENXIO, EPERM
+from errno import ELOOP, ENOENT
 from pathlib import Path
 
 import pytest
 
-from lowsuper.linux import native
 from lowsuper.process.plan import LOG_FD, FdSource
 from lowsuper.process.spawn import ExecOk, StepFailed
 from tests.support.spawning import NULL, SpawnedChild, make_plan, outcome_of
 
 pytestmark = pytest.mark.usefixtures("root")
 
-LIB = native.lib
 NOBODY, OTHER = 65534, 65533
 
 
@@ -77,6 +75,12 @@ def run_writer(spawner, path: Path, **fields):
         outcome = run.outcome()
         run.wait()
         return outcome
+
+
+def refusal_of(spawner, path: Path, **fields) -> str:
+    outcome = outcome_of(spawner, plan_for(path, **fields))
+    assert outcome.step == "log"
+    return outcome.refusal
 
 
 def test_missing_log_is_created_with_its_owner_and_group(spawner, place):
@@ -143,15 +147,13 @@ def test_log_that_is_a_link_of_a_user_is_refused(spawner, place, shared):
     secret = place / "secret"
     secret.write_text("secret\n")
     (shared / "web.log").symlink_to(secret)
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
-    assert outcome_of(spawner, plan_for(shared / "web.log")) == expected
+    assert "symbolic link" in refusal_of(spawner, shared / "web.log")
     assert secret.read_text() == "secret\n"
 
 
 def test_log_below_a_link_of_a_user_is_refused(spawner, place, shared):
     (shared / "logs").symlink_to(place)
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
-    assert outcome_of(spawner, plan_for(shared / "logs" / "web.log")) == expected
+    assert "symbolic link" in refusal_of(spawner, shared / "logs" / "web.log")
     assert not (place / "web.log").exists()
 
 
@@ -159,8 +161,7 @@ def test_log_below_a_directory_of_a_user_stays_shared(spawner, shared):
     # The user can replace this root-owned directory with their own.
     (shared / "root").mkdir()
     (shared / "root" / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
-    assert outcome_of(spawner, plan_for(shared / "root" / "web.log")) == expected
+    assert "symbolic link" in refusal_of(spawner, shared / "root" / "web.log")
 
 
 def test_log_is_created_in_a_user_owned_directory(spawner, shared):
@@ -175,8 +176,7 @@ def test_log_of_another_user_is_refused_unless_it_is_the_daemons_user(spawner, s
     path = shared / "web.log"
     path.write_text("")
     os.chown(path, OTHER, OTHER)
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_OWNER)
-    assert outcome_of(spawner, plan_for(path)) == expected
+    assert "is owned by" in refusal_of(spawner, path)
     user = {"uid": OTHER, "gid": OTHER, "groups": ()}
     assert run_writer(spawner, path, **user) == ExecOk()
     assert path.read_text() == "out\nerr\n"
@@ -186,16 +186,14 @@ def test_log_with_a_second_hard_link_is_refused(spawner, place, shared):
     secret = place / "secret"
     secret.write_text("")
     os.link(secret, shared / "web.log")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_HARD_LINK)
-    assert outcome_of(spawner, plan_for(shared / "web.log")) == expected
+    assert "hard link" in refusal_of(spawner, shared / "web.log")
 
 
-@pytest.mark.parametrize("mode", [0o775, 0o1777])
+@pytest.mark.parametrize("mode", [0o775, 0o777])
 def test_log_in_a_group_or_world_writable_directory_is_shared(spawner, place, mode):
     place.chmod(mode)
-    (place / "web.log").symlink_to(place / "target")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
-    assert outcome_of(spawner, plan_for(place / "web.log")) == expected
+    (place / "web.log").symlink_to("/etc/hostname")
+    assert "symbolic link" in refusal_of(spawner, place / "web.log")
 
 
 def test_log_below_a_directory_of_root_in_a_sticky_one_is_trusted(spawner, sticky):
@@ -214,8 +212,7 @@ def test_log_below_a_directory_of_others_in_a_sticky_one_is_shared(spawner, stic
     place.chmod(mode)
     os.chown(place, owner, owner)
     (place / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
-    assert outcome_of(spawner, plan_for(place / "web.log")) == expected
+    assert "symbolic link" in refusal_of(spawner, place / "web.log")
 
 
 def test_log_in_a_sticky_directory_below_one_of_a_user_is_shared(spawner, shared):
@@ -223,9 +220,8 @@ def test_log_in_a_sticky_directory_below_one_of_a_user_is_shared(spawner, shared
         path.mkdir()
     (shared / "sticky").chmod(0o1777)
     (shared / "sticky" / "root" / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     path = shared / "sticky" / "root" / "web.log"
-    assert outcome_of(spawner, plan_for(path)) == expected
+    assert "symbolic link" in refusal_of(spawner, path)
 
 
 def test_log_below_a_mount_in_a_sticky_directory_is_shared(sticky):
@@ -233,7 +229,7 @@ def test_log_below_a_mount_in_a_sticky_directory_is_shared(sticky):
     (sticky / "mount").mkdir()
     script = f"""
 import os
-from lowsuper.linux import mount, native
+from lowsuper.linux import mount, pathpolicy
 
 mount.unshare(mount.NEWNS)
 mount.make_private("/")
@@ -241,20 +237,20 @@ tree_fd = mount.create_filesystem("tmpfs", options=(("mode", "755"),))
 mount.attach(tree_fd, os.open({str(sticky / "mount")!r}, os.O_PATH), "mount")
 path = {str(sticky / "mount" / "web.log")!r}
 os.symlink("/etc/hostname", path)
-reason = native.ffi.new("int32_t *")
-log = os.fsencode(path)
-print(native.lib.lowsuper_log_open(log, 0, native.lib.LOWSUPER_LOG_READ, reason), reason[0])
+try:
+    pathpolicy.open_log(path, "log", 0)
+except pathpolicy.PathRefusedError:
+    print("refused")
 """
     command = [sys.executable, "-c", script]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=30).stdout
-    assert output.split() == [b"%d" % -ELOOP, b"%d" % LIB.LOWSUPER_LOG_SYMLINK]
+    assert output.split() == [b"refused"]
 
 
 def test_log_that_is_a_fifo_of_a_user_is_refused_immediately(spawner, shared, reading):
     os.mkfifo(shared / "fifo")
     reading(shared / "fifo")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_TYPE)
-    assert outcome_of(spawner, plan_for(shared / "fifo")) == expected
+    assert "regular file" in refusal_of(spawner, shared / "fifo")
 
 
 def test_fifo_in_a_sticky_directory_is_accepted_depending_on_its_owner(spawner, sticky, reading):
@@ -264,18 +260,16 @@ def test_fifo_in_a_sticky_directory_is_accepted_depending_on_its_owner(spawner, 
     assert run_writer(spawner, path) == ExecOk()
     assert os.read(reader, 100) == b"out\nerr\n"
     os.link(path, sticky / "other")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_HARD_LINK)
-    assert outcome_of(spawner, plan_for(path)) == expected
+    assert "hard link" in refusal_of(spawner, path)
+    (sticky / "other").unlink()
     os.chown(path, OTHER, OTHER)
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_TYPE)
-    assert outcome_of(spawner, plan_for(path, uid=OTHER, gid=OTHER, groups=())) == expected
+    assert "regular file" in refusal_of(spawner, path, uid=OTHER, gid=OTHER, groups=())
 
 
 def test_root_owned_fifo_is_written_once_it_has_a_reader(spawner, place, reading):
     path = place / "fifo"
     os.mkfifo(path)
-    expected = StepFailed("log", ENXIO, LIB.LOWSUPER_LOG_NO_READER)
-    assert outcome_of(spawner, plan_for(path)) == expected
+    assert "no reader" in refusal_of(spawner, path)
     reader = reading(path)
     assert run_writer(spawner, path) == ExecOk()
     assert os.read(reader, 100) == b"out\nerr\n"

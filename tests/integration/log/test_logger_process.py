@@ -525,6 +525,7 @@ def test_tail_shows_no_file_of_root_through_a_link(place):
     home = place / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
-    (home / "web.log").symlink_to("/etc/hostname")
+    (place / "secret").touch(0o600)
+    (home / "web.log").symlink_to(place / "secret")
     with pytest.raises(OSError, match="symbolic link"):
         tail(daemon("web", file(home / "web.log")), 5, None, 0)

@@ -16,7 +16,7 @@ def volume(tmp_path):
     tmp_path.chmod(0o1777)
     (tmp_path / "..2024_01_01").mkdir(0o755)
     (tmp_path / "..2024_01_01/key").write_text("secret")
-    (tmp_path / "..2024_01_01/key").chmod(0o644)
+    (tmp_path / "..2024_01_01/key").chmod(0o600)
     (tmp_path / "..data").symlink_to("..2024_01_01")
     (tmp_path / "key").symlink_to("..data/key")
     return tmp_path
@@ -27,14 +27,17 @@ def test_trusted_links_are_followed(volume):
 
 
 @needs_root
-@pytest.mark.parametrize("name", ["key", "..data", "."])
+@pytest.mark.parametrize("name", ["key", "..data"])
 def test_links_that_a_user_controls_are_rejected(volume, name):
     os.lchown(volume / name, 1234, -1)
     with pytest.raises(KernelError):
         read_credential(f"{volume}/key", 1234)
 
 
-def test_the_sticky_bit_is_required(volume):
-    volume.chmod(0o777)
+@needs_root
+def test_link_that_any_user_can_replace_does_not_lead_out_of_the_volume(volume):
+    (volume / "open").mkdir()
+    (volume / "open").chmod(0o777)
+    (volume / "open/key").symlink_to("../key")
     with pytest.raises(KernelError):
-        read_credential(f"{volume}/key", 1234)
+        read_credential(f"{volume}/open/key", 1234)

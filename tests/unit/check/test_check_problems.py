@@ -71,6 +71,9 @@ class World:
     def check_state_directory(self, path, identity):
         return "can be written to by others" if path in ("/srv/open", "/run/state-33") else ""
 
+    def find_refusal(self, configured, uid, master_uid):
+        return "", False
+
     def check_timezone(self, name):
         return "" if name == "Europe/Berlin" else "there is none"
 

@@ -221,7 +221,7 @@ def test_magic_hash_and_inode():
 def test_unused_facts_are_not_queried():
     world = FakeEnvironment({MAIN: "[uwsgi]\na = %n"})
     world.read("main.ini")
-    assert world.requests == [ReadFile("main.ini")]
+    assert world.requests == [ReadFile("main.ini", is_trusted=True)]
 
 
 def test_early_envdir_affects_later_options():

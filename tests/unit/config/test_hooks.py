@@ -10,6 +10,7 @@ from lowsuper.core.spec.hook import (
     ChangeMode,
     ChangeOwner,
     Exit,
+    MakeDirectories,
     MakeDirectory,
     Mount,
     Print,
@@ -47,6 +48,9 @@ GOOD = [
     ("hostname:web-1", WriteFile("/proc/sys/kernel/hostname", "web-1")),
     ("unlink:/f", Unlink("/f")),
     ("mkdir:/d", MakeDirectory("/d")),
+    ("mkdirs:/d", MakeDirectories("/d")),
+    ("mkdirs:'/d e' 750 app web", MakeDirectories("/d e", 0o750, "app", "web")),
+    ("spinningfifo:/f r", WriteFifo("/f", "r", waits=True)),
     ("chmod:/f 640", ChangeMode("/f", 0o640)),
     ("chmod:/f 4755", ChangeMode("/f", 0o4755)),
     ("sticky:/f", ChangeMode("/f", 0o1000, add=True)),
@@ -75,7 +79,7 @@ def test_handler_reads_its_arguments(text, deed):
 
 
 def test_good_has_every_handler():
-    commands = {"exec", "safeexec", "spinningfifo", "wait_for_fs", "wait_for_file", "wait_for_dir"}
+    commands = {"exec", "safeexec", "wait_for_fs", "wait_for_file", "wait_for_dir"}
     assert {text.partition(":")[0] for text, _ in GOOD} | commands == set(HANDLERS)
 
 

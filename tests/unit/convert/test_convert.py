@@ -376,7 +376,7 @@ def test_service_of_systemd():
     assert expand_arguments(web.expand_command, web.command.text, variables)[1:] == wanted
     assert not web.command.compound, "a shell would stay"
     assert (web.restart, web.backoff, web.user) == ("on-failure", (90 * 10**9,) * 2, "www-data")
-    assert "exec-as-root = install -d -o www-data -g `id -g www-data` -m 0750 /run/web\n" in text
+    assert "hook-as-root = mkdirs:/run/web 0750 www-data\n" in text
     assert "RuntimeDirectoryMode" not in text
     assert web.protect_system == "full"
     assert "; After = network.target" in text

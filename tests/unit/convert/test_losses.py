@@ -43,7 +43,7 @@ def convert(tmp_path):
         ("a.service", "PrivateDevices=on", "private_devices = true"),
         ("a.service", "ProtectHome=read-only", "protect_home = read-only"),
         ("a.service", "ProtectSystem=strict\nLogsDirectory=a", "mounts = /var/log/a:/var/log/a"),
-        ("a.service", "User=b\nConfigurationDirectory=a", "exec-as-root = mkdir -p -m 0755 /etc/a"),
+        ("a.service", "User=b\nConfigurationDirectory=a", "hook-as-root = mkdirs:/etc/a 0755"),
         ("a.service", "CapabilityBoundingSet=", "caps = none"),
         ("a.service", "User=b\nNoNewPrivileges=1\nCapabilityBoundingSet=CAP_KILL", "caps = none"),
         ("a.service", "StandardError=append:/e", "log_stderr = /e"),

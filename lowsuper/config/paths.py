@@ -1,0 +1,167 @@
+"""List the paths of a configuration, with the uses that the tables declare for them."""
+
+from __future__ import annotations
+
+from lowsuper.config.daemon.images import split_file_reference
+from lowsuper.config.daemon.keys import KEYS
+from lowsuper.config.instance.options import OPTIONS, SPEC
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.hook import Mount, Unmount, mount_source_use
+from lowsuper.core.spec.model import is_rotated, master_log_use
+from lowsuper.core.spec.paths import jail_root_use, keep_mount_use, source_use
+from lowsuper.core.spec.values import (
+    ConfigOrigin,
+    Credential,
+    Endpoint,
+    ListenSocket,
+    OutputTarget,
+    ProbeSpec,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.paths import Declaration, PathUse
+
+ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
+_AFTER_DROP = ("logto2", "pidfile2")
+_INSIDE_ROOT = ("chdir", "ready", "health")
+
+
+class ConfiguredPath(Record):
+    """A path that lowsuper opens, creates, removes, enters or mounts."""
+
+    origin: ConfigOrigin
+    path: str
+    use: PathUse
+    daemon: str = ""
+    root: str | None = None  # the root directory of a daemon or jail, if the path is inside it
+    is_after_drop: bool = False  # the master uses this path of its own after switching user
+
+
+def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
+    """Yield the paths of the master's options and hooks."""
+    for option in OPTIONS:
+        use = _as_use(option.path)
+        if use is not None and option.target == SPEC:
+            if use == "master-log":
+                use = "rotated-log" if is_rotated(spec) else master_log_use(spec)
+            for path in _find_paths(getattr(spec, option.field, None)):
+                yield ConfiguredPath(
+                    find_origin(spec, option.names, path),
+                    path,
+                    use,
+                    is_after_drop=option.field in _AFTER_DROP,
+                )
+    for hook in spec.hooks:
+        is_after_drop = hook.phase.startswith("as-user") or hook.phase == "touch"
+        for each in _list_hook_paths(hook):
+            yield each.replace(is_after_drop=is_after_drop)
+    for legion in spec.legions:
+        etcd = legion.etcd
+        files = () if etcd is None else (etcd.ca, etcd.certificate, etcd.key)
+        for key, file in zip(ETCD_FILES, files, strict=False):
+            if file is not None:
+                yield ConfiguredPath(find_origin(spec, (key,), file), file, "read")
+
+
+def list_jail_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
+    """Yield the paths from which a jail is built."""
+    jail = spec.jail
+    if jail is None:
+        return
+    paths: list[tuple[str, str | None, PathUse]] = [
+        (jail.way, None if jail.image else jail.root, jail_root_use(jail)),
+        ("namespace-image", split_file_reference(jail.image or "")[1], "read"),
+        ("namespace-net", jail.netns, "own"),
+        ("setns", jail.joins, "write"),
+        *(("namespace-keep-mount", each.source, keep_mount_use(each)) for each in jail.keeps),
+    ]
+    for key, path, use in paths:
+        if path:
+            yield ConfiguredPath(find_origin(spec, (key,), path), path, use)
+    targets = [("namespace-keep-mount", each.target) for each in jail.keeps]
+    for key, target in (*targets, *(("namespace-tmpfs", each) for each in jail.tmpfs)):
+        yield ConfiguredPath(find_origin(spec, (key,), target), target, "replace", root=jail.root)
+
+
+def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[ConfiguredPath]:
+    """Yield the paths of a daemon's keys. `is_root` says whether the daemon runs as root."""
+
+    def create(key: str, path: str, use: PathUse, root: str | None = None) -> ConfiguredPath:
+        return ConfiguredPath(daemon.origin.of_key(key, path), path, use, daemon.name, root)
+
+    for key in KEYS:
+        name, use = key.names[0], _as_use(key.path)
+        if use is None or name == "seccomp" or (name == "root" and daemon.image):
+            continue  # a seccomp file has been read with the configuration
+        if use == "log" and is_rotated(daemon):
+            use = "rotated-log"
+        elif name == "pidfile" and not daemon.daemonize:
+            use = "inspect"  # the daemon writes it, and a stale one may be left in place
+        value = getattr(daemon, key.field)
+        if name == "image":
+            value = split_file_reference(value or "")[1]
+        optional = "-" if key.value_type.startswith("[-]") else ""
+        root = daemon.root if name in _INSIDE_ROOT else None
+        for path in _find_paths(value):
+            yield create(name, path.removeprefix(optional), use, root)
+    for bind in daemon.mounts:
+        yield create("mounts", bind.source, source_use(is_writable=is_root and not bind.read_only))
+        yield create("mounts", bind.target, "replace", daemon.root)
+
+
+def chdir_use(spec: MasterSpec) -> PathUse:
+    """Return the use of the master's working directory, which is part of every relative path."""
+    paths = list(list_master_paths(spec))
+    for daemon in spec.daemons:
+        paths += list_daemon_paths(daemon, is_root=True)
+    is_relative = any(each.use != "enter" and not each.path.startswith("/") for each in paths)
+    return "replace" if is_relative else "enter"
+
+
+def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOrigin:
+    """Return the line on which one of the options `keys` names a path."""
+    origins = [each for each in spec.origins if each.key in keys]
+    file = spec.files[0] if spec.files else "command line"
+    fallback = origins[-1] if origins else ConfigOrigin(file, 0, keys[0], path)
+    return next((each for each in reversed(origins) if path in each.value), fallback)
+
+
+def _list_hook_paths(hook: Hook) -> Iterator[ConfiguredPath]:
+    action = hook.action
+    if isinstance(action, Mount):
+        if use := mount_source_use(action):
+            yield ConfiguredPath(hook.origin, action.source, use)
+        yield ConfiguredPath(hook.origin, action.target, "replace")
+    elif use := _as_use(getattr(action, "path_use", "")):
+        path = action.target if isinstance(action, Unmount) else getattr(action, "path", "")
+        yield ConfiguredPath(hook.origin, path, use)
+
+
+def _as_use(declaration: Declaration) -> PathUse | None:
+    match declaration:
+        case "" | "mount" | "hook" | "private" | "watch" | "trusted":
+            return None
+        case _:
+            return declaration
+
+
+def _find_paths(value: object) -> Iterator[str]:
+    """Yield the paths in the value of a setting."""
+    match value:
+        case str() if value:
+            yield value
+        case tuple():
+            for each in value:
+                yield from _find_paths(each)
+        case OutputTarget(kind="file", path=path) | Credential(path=path):
+            yield path
+        case ListenSocket(endpoint=endpoint):
+            yield from _find_paths(endpoint)
+        case Endpoint(kind="unix", host=path) | ProbeSpec(kind="unix", target=path):
+            if not path.startswith("@"):
+                yield path

@@ -1,0 +1,59 @@
+"""The ways in which lowsuper uses a configured path.
+
+The tables of keys, options and hook actions declare one for each path. `linux.pathpolicy` derives
+from it what a user must be able to do before root follows that user's link.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Literal, TypeAlias
+
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.values import BindMount
+
+    PathUse: TypeAlias = Literal[
+        "enter",  # change into the directory
+        "read",
+        "write",  # write to the file, or create it
+        "modify",  # read and write the file, or anything in the directory
+        "own",  # change the owner or mode, or use the owner's rights
+        "entry",  # create, replace or remove the name, without following a link there
+        "replace",  # rename or mount over the file that the path leads to
+        "inspect",  # look at the name without following a link there, and reveal no contents
+        "input",  # read a file for a daemon; see csrc/common/logfile.c
+        "log",  # append a daemon's output, likewise
+        "rotated-log",
+        "master-log",
+        "owned-log",  # the master's log with `logfile-chown` or `logfile-chmod`
+    ]
+    Declaration: TypeAlias = (
+        PathUse
+        | Literal[
+            "",  # the value contains no path
+            "mount",  # a source, whose use depends on the kind of mount, and a target
+            "hook",  # each action declares its own `path_use`
+            "private",  # no other user may control any part; see `linux.safepath`
+            "watch",  # tested or watched, but never opened
+            "trusted",  # a program, a cgroup, or a name in a directory that is checked already
+        ]
+    )
+
+
+def source_use(*, is_writable: bool) -> PathUse:
+    """Return the use of a mount's source. `is_writable` says whether root gets to write there."""
+    return "modify" if is_writable else "read"
+
+
+def keep_mount_use(bind: BindMount) -> PathUse:
+    """Return the use of a jail's mount. Mapping makes the jail's root the owner of root's files."""
+    return "own" if bind.mapped else source_use(is_writable=not bind.read_only)
+
+
+def jail_root_use(jail: JailSpec) -> PathUse:
+    """Return the use of a jail's root directory.
+
+    Without a user namespace, a user who can choose the directory can already run programs as root.
+    """
+    return "read" if jail.users is None or jail.image is not None else "own"

@@ -1,0 +1,227 @@
+"""Use configured paths so that a user who controls part of one gains nothing through it.
+
+`csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
+function takes one of the uses that `core.spec.paths` defines.
+"""
+
+from __future__ import annotations
+
+import os
+from errno import EINVAL, ENOENT
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.native import ffi, lib
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper._native import Refusal
+    from lowsuper.core.spec.paths import PathUse
+
+_READ, _WRITE = lib.LOWSUPER_PATH_READ, lib.LOWSUPER_PATH_WRITE
+_ENTRY, _STRICT = lib.LOWSUPER_PATH_ENTRY, lib.LOWSUPER_PATH_STRICT
+_USES: dict[PathUse, int] = {
+    "enter": lib.LOWSUPER_PATH_SEARCH,
+    "read": _READ,
+    "write": _WRITE,
+    "modify": _READ | _WRITE,
+    "own": lib.LOWSUPER_PATH_OWN,
+    "entry": _ENTRY | lib.LOWSUPER_PATH_NOFOLLOW,
+    "replace": _ENTRY,
+    "inspect": lib.LOWSUPER_PATH_NOFOLLOW,
+    "input": _READ | _STRICT,
+    "log": _WRITE | _STRICT,
+    "rotated-log": _ENTRY | _STRICT,
+    "master-log": _WRITE | lib.LOWSUPER_PATH_OUTPUT,
+    "owned-log": lib.LOWSUPER_PATH_OWN | lib.LOWSUPER_PATH_OUTPUT,
+}
+_LOG_ACCESS: dict[PathUse, int] = {
+    "input": lib.LOWSUPER_LOG_READ,
+    "log": lib.LOWSUPER_LOG_APPEND,
+    "rotated-log": lib.LOWSUPER_LOG_RDWR,
+}
+
+REFUSAL_SIZE = ffi.sizeof("struct lowsuper_refusal")
+_NO_ID = 0xFFFFFFFF
+_LINK_REMEDY = "who has no such access to its target; specify the target in the configuration"
+_SHARED = "in a directory that other users can modify"
+_REFUSALS = {
+    lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}, {_LINK_REMEDY}",
+    lib.LOWSUPER_REFUSED_MOVABLE_LINK: (
+        f"the symbolic link {{path}} can be replaced by {{user}}, {_LINK_REMEDY}"
+    ),
+    lib.LOWSUPER_REFUSED_HARD_LINK: (
+        f"{{path}} is a hard link {_SHARED} ({{user}}); replace it with a copy"
+    ),
+    lib.LOWSUPER_REFUSED_TYPE: (
+        "{path}, owned by {user}, must be a regular file; a FIFO or device is accepted only for "
+        "output, in a directory that only root can modify"
+    ),
+    lib.LOWSUPER_REFUSED_OWNER: (
+        f"{{path}} is owned by {{user}}, {_SHARED}; give it to root or to the daemon's user"
+    ),
+    lib.LOWSUPER_REFUSED_NO_READER: "the FIFO has no reader",
+}
+
+
+class PathRefusedError(PermissionError):
+    """The policy refuses a path. `strerror` names the component, its user and the remedy."""
+
+
+class ResolvedPath:
+    """A path that has passed the policy, held by descriptor. Use it in a `with` statement."""
+
+    __slots__ = ("_found", "_path", "_use", "dir_fd", "fd", "name", "trust")
+
+    def __init__(
+        self,
+        path: str,
+        use: PathUse,
+        *,
+        parents: bool = False,
+        confined: bool = False,
+        root_fd: int = -1,
+        trusted_uid: int = 0,
+    ) -> None:
+        """Resolve a path whose last component need not exist.
+
+        Args:
+            parents: Create missing parent directories.
+            confined: Do not follow the links in /proc/PID, which can lead out of the root.
+            root_fd: A directory to treat as the root.
+            trusted_uid: A user to trust besides root and our own.
+
+        Raises:
+            OSError: The path is refused, or its directory cannot be opened.
+        """
+        found = self._found = ffi.new("struct lowsuper_path *")
+        found.root_fd, found.trusted_uid = root_fd, trusted_uid
+        bits = _USES[use] | (lib.LOWSUPER_PATH_PARENTS if parents else 0)
+        bits |= lib.LOWSUPER_PATH_NO_MAGIC if confined else 0
+        _check(lib.lowsuper_path_resolve(_encode(path), bits, found), path, found.refusal)
+        self._path, self._use, self.trust = path, use, found.trust
+        self.dir_fd, self.name = found.dir_fd, os.fsdecode(ffi.string(found.name))
+        self.fd = found.fd  # opened with O_PATH; -1 if the file does not exist
+
+    def __enter__(self) -> ResolvedPath:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.fd >= 0:
+            os.close(self.fd)
+        os.close(self.dir_fd)
+
+    @property
+    def path(self) -> str:
+        """A name of the file that no other user can redirect, for calls that take no descriptor.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
+        if self.fd < 0:
+            raise FileNotFoundError(ENOENT, os.strerror(ENOENT), self._path)
+        if self.is_fixed or not os.path.exists("/proc/self/fd"):  # at boot, before any other user
+            return self._path
+        return f"/proc/self/fd/{self.fd}"
+
+    @property
+    def entry(self) -> str:
+        """Like `path`, for a call that does not follow a link in the last component."""
+        return f"/proc/self/fd/{self.dir_fd}/{self.name}"
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether no other user can make the original path name another file."""
+        return bool(self._found.is_fixed)
+
+    def check_log(self, uid: int) -> None:
+        """Raise OSError if the further checks of `logfile.c` apply and would refuse the file."""
+        if self._use in _LOG_ACCESS:
+            refusal, access = ffi.new("struct lowsuper_refusal *"), _LOG_ACCESS[self._use]
+            _check(lib.lowsuper_log_check(self._found, uid, access, refusal), self._path, refusal)
+
+    def open_log(self, uid: int) -> int:
+        """Open the file as the function `open_log` does."""
+        refusal, access = ffi.new("struct lowsuper_refusal *"), _LOG_ACCESS[self._use]
+        fd = lib.lowsuper_log_file(self.dir_fd, self._found.name, self.trust, uid, access, refusal)
+        return _check(fd, self._path, refusal)
+
+
+def pin(call: str, path: str, use: PathUse) -> ResolvedPath:
+    """Resolve the path of a file that must exist, or raise a KernelError that names `call`."""
+    try:
+        resolved = ResolvedPath(path, use)
+    except OSError as error:
+        raise wrap(call, path, error) from None
+    if resolved.fd < 0:
+        os.close(resolved.dir_fd)
+        raise KernelError(call, ENOENT, path)
+    return resolved
+
+
+def open_path(path: str, use: PathUse, flags: int, mode: int = 0) -> int:
+    """Open a file as `os.open` does. The caller closes the descriptor."""
+    refusal = ffi.new("struct lowsuper_refusal *")
+    fd = lib.lowsuper_path_open(_encode(path), _USES[use], flags, mode, refusal)
+    return _check(fd, path, refusal)
+
+
+def open_parent(path: str, use: PathUse) -> tuple[int, str]:
+    """Return a descriptor of a file's directory, which the caller closes, and the file's name."""
+    found = ResolvedPath(path, use)
+    if found.fd >= 0:
+        os.close(found.fd)
+    return found.dir_fd, found.name
+
+
+def open_log(path: str, use: PathUse, uid: int) -> int:
+    """Open a file for the daemon that runs as `uid`, with the further checks of `logfile.c`."""
+    refusal = ffi.new("struct lowsuper_refusal *")
+    fd = lib.lowsuper_log_open(_encode(path), uid, _LOG_ACCESS[use], refusal)
+    return _check(fd, path, refusal)
+
+
+def change_directory(path: str, use: PathUse) -> None:
+    """Change the working directory."""
+    with ResolvedPath(path, use) as directory:
+        os.chdir(directory.path)
+
+
+def wrap(call: str, path: str, error: OSError) -> KernelError:
+    """Return the error to report for a failed operation on `path`, keeping any explanation."""
+    advice = error.strerror if isinstance(error, PathRefusedError) else getattr(error, "advice", "")
+    return KernelError(call, error.errno or 0, path, advice or "")
+
+
+def describe_refusal(record: bytes) -> str:
+    """Explain a `struct lowsuper_refusal` that the helper has sent."""
+    refusal = ffi.new("struct lowsuper_refusal *")
+    ffi.buffer(refusal)[:] = record
+    return _describe(refusal)
+
+
+def _describe(refusal: Refusal) -> str:
+    user, name = f"uid {refusal.id}", os.fsdecode(ffi.string(refusal.user))
+    if refusal.is_group:
+        user = "any user" if refusal.id == _NO_ID else f"any member of gid {refusal.id}"
+    elif name:
+        user = f"{name} ({user})"
+    path = os.fsdecode(ffi.string(refusal.component))
+    return _REFUSALS[refusal.reason].format(path=path, user=user)
+
+
+def _check(result: int, path: str, refusal: Refusal) -> int:
+    if result >= 0:
+        return result
+    if refusal.reason:
+        raise PathRefusedError(-result, _describe(refusal), path)
+    raise OSError(-result, os.strerror(-result), path)
+
+
+def _encode(path: str) -> bytes:
+    try:
+        encoded = os.fsencode(path)
+    except UnicodeEncodeError:
+        encoded = b"\0"
+    if b"\0" in encoded:  # C would truncate the path
+        raise OSError(EINVAL, os.strerror(EINVAL), path)
+    return encoded

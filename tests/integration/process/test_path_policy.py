@@ -1,0 +1,263 @@
+"""The path policy, for layouts of links, owners and modes."""
+
+from __future__ import annotations
+
+import os
+import struct
+import subprocess
+import sys
+import threading
+from errno import ELOOP
+from pathlib import Path
+
+import pytest
+
+from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.pathpolicy import PathRefusedError, ResolvedPath
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+USER, OTHER, TEAM = 4321, 4322, 4400
+CHANGING = ("write", "modify", "own", "entry", "replace", "log", "rotated-log", "master-log")
+USES = (*CHANGING, "owned-log", "read", "input")
+PASSWD = f"alice:x:{USER}:{USER}:A,,,:/:\nbob:x:{OTHER}:{OTHER}::/:\n"
+GROUP = f"alice:x:{USER}:\nbob:x:{OTHER}:\nteam:x:{TEAM}:bob,alice\n"
+
+
+class Tree:
+    """A root directory with the users alice and bob, and alice's home."""
+
+    def __init__(self, path: Path):
+        self.path = path
+        path.chmod(0o755)
+        self.add("etc/")
+        self.add("etc/passwd").write_text(PASSWD)
+        self.add("etc/group").write_text(GROUP)
+        self.add("home/", USER)
+        self.add("vault/", mode=0o700)
+        self.add("vault/file", mode=0o666)
+
+    def add(self, name, uid=0, gid=0, mode=None) -> Path:
+        path = self.path / name
+        path.mkdir() if name.endswith("/") else path.touch()
+        os.chown(path, uid, gid)
+        path.chmod(mode or (0o755 if name.endswith("/") else 0o644))
+        return path
+
+    def link(self, name, target, uid=USER):
+        (self.path / name).symlink_to(target)
+        os.lchown(self.path / name, uid, 0)
+
+    def refusal(self, path, use) -> str:
+        root_fd = os.open(self.path, os.O_PATH)
+        try:
+            with ResolvedPath(path, use, root_fd=root_fd):
+                return ""
+        except PathRefusedError as error:
+            return error.strerror
+        finally:
+            os.close(root_fd)
+
+
+@pytest.fixture
+def tree(tmp_path):
+    return Tree(tmp_path)
+
+
+def set_acl(path, mode, tag, number, permissions):
+    """Give a file an ACL with one named user (tag 2) or group (tag 8)."""
+    entries = [(1, mode >> 6, 0), (4, mode >> 3 & 7, 0), (16, 7, 0), (32, mode & 7, 0)]
+    data = b"".join(
+        struct.pack("<HHI", *each) for each in sorted([*entries, (tag, permissions, number)])
+    )
+    os.setxattr(path, "system.posix_acl_access", struct.pack("<I", 2) + data)
+
+
+@pytest.mark.parametrize("use", [*USES, "enter", "inspect"])
+@pytest.mark.parametrize("target", ["/vault", "../vault", "own/../../vault"])
+def test_link_into_a_closed_directory_is_refused(tree, use, target):
+    tree.add("home/own/", USER)
+    tree.link("home/link", target)
+    for name in ("file", "missing", "missing/below"):
+        refusal = tree.refusal(f"/home/link/{name}", use)
+        assert f"{tree.path}/home/link " in refusal
+        assert f"alice (uid {USER})" in refusal
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("owner", [0, USER, OTHER])
+@pytest.mark.parametrize("target", ["releases/1", "/home/releases/1"])
+def test_release_link_is_followed_to_files_of_root(tree, use, owner, target):
+    tree.add("home/releases/", USER)
+    tree.add("home/releases/1/", owner)
+    tree.add("home/releases/1/file", mode=0o600)
+    tree.link("home/current", target)
+    assert not tree.refusal("/home/current/file", use)
+    assert not tree.refusal("/home/current/new", use)
+
+
+@pytest.mark.parametrize(
+    ("mode", "allowed"),
+    [(0o600, set()), (0o644, {"read", "input"}), (0o602, {"write", "log", "master-log"})],
+)
+def test_link_to_a_file_allows_what_its_mode_allows(tree, mode, allowed):
+    tree.add("etc/file", mode=mode)
+    tree.link("home/link", "/etc/file")
+    assert {use for use in USES if not tree.refusal("/home/link", use)} == allowed | {"entry"}
+
+
+def test_link_to_a_public_directory_allows_no_change_in_it(tree):
+    tree.link("home/link", "/etc")
+    assert not tree.refusal("/home/link", "enter")
+    assert not tree.refusal("/home/link", "read")
+    assert tree.refusal("/home/link", "modify")
+    assert all(tree.refusal("/home/link/new", use) for use in CHANGING)
+
+
+def test_sticky_directory_is_not_the_users(tree):
+    tree.add("tmp/", mode=0o1777)
+    tree.add("tmp/file")
+    tree.link("home/link", "/tmp")
+    assert all(tree.refusal("/home/link/file", use) for use in CHANGING)
+
+
+def test_parent_component_after_a_link_does_not_escape(tree):
+    tree.link("home/current", "/home")
+    assert tree.refusal("/home/current/../etc/passwd", "write")
+
+
+def test_second_link_does_not_hide_the_first(tree):
+    tree.link("etc/alias", "/home/../vault", 0)
+    tree.link("home/link", "/etc/alias")
+    assert tree.refusal("/home/link/file", "read")
+    assert not tree.refusal("/etc/alias/file", "read")
+
+
+def test_each_user_in_a_chain_must_have_access(tree):
+    tree.add("bob/", OTHER, mode=0o711)
+    tree.link("home/link", "/bob/link")
+    tree.link("bob/link", "/bob", OTHER)
+    assert "alice" in tree.refusal("/home/link/new", "write")
+
+
+@pytest.mark.parametrize(("gid", "is_allowed"), [(TEAM, True), (USER, True), (OTHER, False)])
+def test_groups_of_the_user_count(tree, gid, is_allowed):
+    tree.add("shared/", 0, gid, 0o2770)
+    tree.link("home/link", "/shared")
+    assert (not tree.refusal("/home/link/new", "write")) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("mode", "entry", "is_allowed"),
+    [(0o700, (2, USER, 7), True), (0o700, (8, TEAM, 7), True), (0o777, (2, USER, 5), False)],
+)
+def test_acl_counts(tree, mode, entry, is_allowed):
+    set_acl(tree.add("shared/"), mode, *entry)
+    tree.link("home/link", "/shared")
+    assert (not tree.refusal("/home/link/new", "write")) == is_allowed
+
+
+def test_link_of_root_that_a_user_can_move_leads_only_within_that_users_tree(tree):
+    tree.add("home/releases/")
+    tree.add("home/releases/1/", mode=0o700)
+    tree.link("home/current", "/home/releases/1", 0)
+    tree.link("home/moved", "/vault", 0)
+    assert not tree.refusal("/home/current/new", "write")
+    assert "alice" in tree.refusal("/home/moved/file", "write")
+
+
+def test_link_of_root_in_a_directory_of_an_administrative_group(tree):
+    tree.add("log/", 0, TEAM, 0o775)
+    tree.link("log/app", "/vault", 0)
+    assert not tree.refusal("/log/app/new", "master-log")
+    assert f"gid {TEAM}" in tree.refusal("/log/app/new", "log")
+
+
+@pytest.mark.parametrize("use", ["read", "write", "own", "master-log"])
+def test_hard_link_counts_as_a_link(tree, use):
+    file = tree.add("home/file", mode=0o600)
+    assert not tree.refusal("/home/file", use)
+    os.link(file, tree.path / "vault/other-name")
+    assert "alice" in tree.refusal("/home/file", use)
+    os.chown(file, USER, 0)
+    assert not tree.refusal("/home/file", use)
+
+
+def test_loop_of_links_fails(tree):
+    tree.link("etc/a", "a", 0)
+    with pytest.raises(OSError, match=os.strerror(ELOOP)):
+        tree.refusal("/etc/a", "read")
+
+
+def test_link_to_standard_output_is_a_valid_log_but_cannot_change_owner(tree):
+    tree.link("home/link", "/dev/stdout")
+    path = f"{tree.path}/home/link"
+    os.close(pathpolicy.open_path(path, "master-log", os.O_WRONLY | os.O_APPEND))
+    for use in ("owned-log", "write"):
+        with pytest.raises(PathRefusedError):
+            pathpolicy.open_path(path, use, os.O_WRONLY | os.O_APPEND)
+
+
+def test_fifo_of_a_user_does_not_block_a_log(tree):
+    os.mkfifo(tree.path / "home/log")
+    with pytest.raises(OSError, match="No such device"):
+        pathpolicy.open_path(f"{tree.path}/home/log", "master-log", os.O_WRONLY)
+
+
+def test_exchanging_a_link_never_redirects_an_open(tree):
+    secret, name = tree.add("etc/secret", mode=0o600), tree.path / "home/file"
+    secret.write_text("secret")
+    done = threading.Event()
+
+    def exchange():
+        while not done.is_set():
+            tree.link("home/new", secret)
+            os.rename(tree.path / "home/new", name)
+            os.rename(tree.add("home/new", USER), name)
+
+    thread = threading.Thread(target=exchange)
+    thread.start()
+    outcomes = {True: 0, False: 0}
+    try:
+        while min(outcomes.values()) < 100:
+            try:
+                os.close(pathpolicy.open_path(str(name), "write", os.O_WRONLY | os.O_TRUNC))
+                outcomes[True] += 1
+            except OSError:
+                outcomes[False] += 1
+    finally:
+        done.set()
+        thread.join()
+    assert secret.read_text() == "secret"
+
+
+@pytest.mark.parametrize(
+    ("passwd", "group", "gid", "has_acl", "is_private"),
+    [
+        (PASSWD, GROUP, USER, False, True),
+        (PASSWD, f"alice:x:{USER}:alice", USER, False, True),
+        (PASSWD, GROUP, USER, True, False),
+        (PASSWD, GROUP, TEAM, False, False),
+        (PASSWD, GROUP, 0, False, False),
+        (PASSWD, f"alice:x:{USER}:bob\n", USER, False, False),
+        (PASSWD, f"users:x:{USER}:\n", USER, False, False),
+        (f"{PASSWD}eve:x:9:{USER}::/:\n", GROUP, USER, False, False),
+    ],
+)
+def test_private_group_counts_as_its_user(tree, passwd, group, gid, has_acl, is_private):
+    (tree.path / "etc/passwd").write_text(passwd)
+    (tree.path / "etc/group").write_text(group)
+    file = tree.add("home/file", USER, gid, 0o664)
+    if has_acl:
+        set_acl(file, 0o664, 2, OTHER, 6)
+    script = f"""
+import os, subprocess
+from {safepath.__name__} import has_other_writers
+for name in ("passwd", "group"):
+    subprocess.run(["mount", "--bind", f"{tree.path}/etc/{{name}}", f"/etc/{{name}}"], check=True)
+fd = os.open("{file}", os.O_PATH)
+print(has_other_writers(fd, os.fstat(fd)))
+"""
+    output = subprocess.check_output(["unshare", "-m", sys.executable, "-c", script], text=True)
+    assert output.strip() == str(not is_private)
