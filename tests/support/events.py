@@ -85,9 +85,9 @@ class Event:
     def __repr__(self) -> str:
         return self._description
 
-    def search(self, line: str) -> re.Match[str] | None:
-        """Match a line. The other fields that the line shows are named groups, such as `pid`."""
-        return next(filter(None, (form.search(line) for form in self._forms)), None)
+    def search(self, text: str) -> re.Match[str] | None:
+        """Find the event in a line or a log. Its other fields are named groups, such as `pid`."""
+        return next(filter(None, (form.search(text) for form in self._forms)), None)
 
 
 @functools.cache
@@ -117,7 +117,9 @@ def _list_forms(event: str, /, **fields: object) -> list[re.Pattern[str]]:
         if all(_shows(record, name, samples[name]) for name in fields):
             forms[message] = rf"{PREFIX}{_generalize(message, wildcards)}\r*$"
     assert forms, f"no message of {event} shows all of {fields}"
-    return [re.compile(forms[message]) for message in sorted(forms, key=len, reverse=True)]
+    return [
+        re.compile(forms[message], re.MULTILINE) for message in sorted(forms, key=len, reverse=True)
+    ]
 
 
 def _list_samples(name: str, annotation: str, marker: int) -> tuple[list, dict[str, str]]:

@@ -626,17 +626,18 @@ def wait_match(directory: Path, pattern: str, timeout: float = DEADLINE) -> Path
     return found[0]
 
 
-def wait_text(path: Path, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
-    """Wait with inotify until a file's contents match `pattern`; return the match."""
+def wait_text(path: Path, pattern: Pattern, timeout: float = DEADLINE) -> re.Match[str]:
+    """Wait with inotify until a file contains an event or a pattern; return the match."""
     from lowsuper.linux import native
 
+    matcher = re.compile(pattern, re.MULTILINE) if isinstance(pattern, str) else pattern
     fd = native.inotify_create()
     try:
         native.inotify_add(fd, str(path.parent), 0x2 | 0x8 | 0x80 | 0x100)
         end = time.monotonic() + timeout
         while True:
             text = path.read_text(errors="replace") if path.exists() else ""
-            if match := re.search(pattern, text, re.MULTILINE):
+            if match := matcher.search(text):
                 return match
             ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
             assert ready, f"no {pattern!r} in {path}:\n{text}"

@@ -71,6 +71,6 @@ def test_failed_event_loop_causes_a_reexec(masters):
     master.wait_event("ShutdownStarted", count=3)
     assert master.wait() == 125
     assert master.has_event("ShutdownCompleted")
-    assert master.text.count(": started, pid ") == 3
+    assert len(master.find_events("DaemonStarted")) == 3
     tracer.read()
     find_leftovers(master, masters.directory)

@@ -142,7 +142,7 @@ def expect_stop_during_backoff(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
     assert master.stop() == 0
-    assert sum("one: started" in line for line in master.lines) == 1
+    assert len(master.find_events("DaemonStarted", name="one")) == 1
 
 
 def expect_parallel_stop(masters):

@@ -4,6 +4,7 @@ import os
 import resource
 import stat
 
+from tests.support.events import Event
 from tests.support.masters import needs_root, replace_file, send, shown, wait_text
 
 ORDINARY = """
@@ -45,7 +46,7 @@ def test_application_file_starts_its_daemon_with_the_same_limits_and_variables(m
         assert resource.prlimit(first["pid"], number) == (value, value)
         assert resource.prlimit(master.pid, number) == resource.getrlimit(number)
     log = top / "log"
-    wait_text(log, "ready: 1 daemon up")
+    wait_text(log, Event("StartupCompleted", count=1, failed=0))
     assert stat.S_IMODE(os.stat(log).st_mode) == 0o644
 
     (top / "next").symlink_to("two")

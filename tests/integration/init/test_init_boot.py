@@ -15,7 +15,7 @@ from lowsuper.init import channel, steps
 from lowsuper.init.boot import parse_hostname
 from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
-from tests.support.events import exited
+from tests.support.events import Event, exited
 from tests.support.machines import Machine
 from tests.support.masters import needs_root, wait_text
 
@@ -59,7 +59,7 @@ def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
     )
     machine.wait_line("boot: mount /nowhere: mount /nowhere: No such device")
     machine.receive(channel.ALIVE)  # until then, the master may create and remove the file
-    wait_text(tmp_path / "data" / "log", "ready: 1 daemon up")
+    wait_text(tmp_path / "data" / "log", Event("StartupCompleted", count=1, failed=0))
     assert (tmp_path / "data" / "log").read_text().count(line) == 1
 
 

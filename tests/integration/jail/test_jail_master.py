@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.descriptors import read_idle_fds
-from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED
+from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED, Event
 from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
-from tests.support.masters import children_of, needs_root, wait_gone
+from tests.support.masters import children_of, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -342,7 +342,7 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
     log, fifo = tmp_path / "log", tmp_path / "fifo"
     text = jail(root, f"logto = {log}", f"master-fifo = {fifo}", "vacuum = true")
     master = masters.begin(text + "attach-daemon = sleep 1000\n")
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     fifo.write_text("l")
     log.rename(tmp_path / "old")
     fifo.write_text("l")
@@ -355,10 +355,6 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
     wait_until(logs_to_new_file)  # the jail is notified of the new file asynchronously
     assert master.stop() == 0
     assert "shutdown complete" in log.read_text()
-
-
-def wait_text(path, text):
-    wait_until(lambda: path.exists() and text in path.read_text())
 
 
 def test_touch_reload_watches_a_file_on_the_host(masters, root, tmp_path):
@@ -565,7 +561,7 @@ def test_jail_in_the_background(masters, root, tmp_path, background):
     )
     launcher = masters.launch(str(path))
     assert launcher.wait() == 0
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     os.kill(int(pidfile.read_text()), signal.SIGTERM)
     wait_text(log, "shutdown complete; exit status 0")
     launcher.wait_family_gone()

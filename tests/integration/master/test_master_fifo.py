@@ -7,6 +7,7 @@ import stat
 
 import pytest
 
+from tests.support.events import Event
 from tests.support.masters import is_alive, wait_file, wait_match, wait_text
 from tests.support.polling import wait_until
 
@@ -94,7 +95,7 @@ def test_l_reopens_the_log_and_capital_l_rotates_it(masters, fifo):
     master = masters.begin(
         "master-fifo = {T}/fifo0\nlogto = {T}/log\nattach-daemon2 = cmd=sleep 1000,name=one\n"
     )
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     log.rename(masters.directory / "moved")
     write(fifo, b"ls")
     wait_text(log, "one: up")

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.events import RELOAD_REFUSED
+from tests.support.events import RELOAD_REFUSED, Event
 from tests.support.masters import is_alive, name_of, send, wait_file, wait_gone, wait_text
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -83,7 +83,7 @@ def test_log_file_receives_the_output_of_master_and_daemons(masters, key):
     master = masters.begin(
         f"{key} = {log}\nattach-daemon2 = cmd=sh -c 'echo from daemon; exec sleep 1000',name=one\n"
     )
-    wait_text(log, "ready: 1 daemon up")
+    wait_text(log, Event("StartupCompleted", count=1, failed=0))
     wait_text(log, "^from daemon$")
     assert master.stop() == 0
     text = log.read_text()
@@ -96,7 +96,7 @@ def test_log_file_is_appended_to(masters):
     log = masters.directory / "log"
     log.write_text("old line\n")
     master = masters.begin(f"logto = {log}\n" + ONE)
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     assert master.stop() == 0
     assert log.read_text().startswith("old line\n")
 
@@ -110,7 +110,7 @@ def test_log_open_failure_is_reported(masters):
 def test_reload_switches_to_another_log_file(masters):
     first, second = masters.directory / "first", masters.directory / "second"
     master = masters.begin(f"logto = {first}\n" + ONE)
-    wait_text(first, "ready: ")
+    wait_text(first, Event("StartupCompleted"))
     masters.write(f"logto = {second}\nlog-date = %%Y\n" + ONE)
     master.signal(signal.SIGHUP)
     wait_text(second, r"^\d{4} - lowsuper: reloaded in")
@@ -122,10 +122,10 @@ def test_reload_switches_to_another_log_file(masters):
 def test_reload_reopens_a_moved_log_file(masters):
     log, old = masters.directory / "log", masters.directory / "log.1"
     master = masters.begin(f"logto = {log}\n" + ONE)
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     log.rename(old)
     master.signal(signal.SIGHUP)
-    wait_text(log, "reloaded in")
+    wait_text(log, Event("ReloadCompleted"))
     assert master.stop() == 0
     assert "reloaded" not in old.read_text()
 
@@ -134,9 +134,9 @@ def test_relative_log_file_stays_the_same_at_a_reload(masters):
     (masters.directory / "inner").mkdir()
     log = masters.directory / "log"
     master = masters.begin("logto = log\nchdir = inner\n" + ONE)
-    wait_text(log, "ready: ")
+    wait_text(log, Event("StartupCompleted"))
     master.signal(signal.SIGHUP)
-    wait_text(log, "reloaded in")
+    wait_text(log, Event("ReloadCompleted"))
     assert master.stop() == 0
 
 
@@ -174,8 +174,8 @@ def test_background_master_returns_control_to_its_caller(masters, key):
     assert caller.wait() == 0
     if key == "daemonize2":
         assert "one: started" in log.read_text(), "the caller waits for the daemons"
-        wait_text(log, "ready: 1 daemon up")
-    wait_text(log, "ready: 1 daemon up")
+        wait_text(log, Event("StartupCompleted", count=1, failed=0))
+    wait_text(log, Event("StartupCompleted", count=1, failed=0))
     pid = int(wait_file(pidfile).read_text())
     assert pid != caller.pid
     assert is_alive(pid)
@@ -197,7 +197,7 @@ def test_background_master_reloads_and_dies_like_any_other(masters):
     assert caller.wait() == 0
     pid = int(pidfile.read_text())
     send(pid, signal.SIGHUP)
-    wait_text(log, "reloaded in")
+    wait_text(log, Event("ReloadCompleted"))
     assert len(caller.family()) >= 2
     send(pid, signal.SIGKILL)
     caller.wait_family_gone()
@@ -225,7 +225,7 @@ def test_daemons_of_a_background_master_hold_no_pipe_of_its_caller(masters):
     caller = masters.begin("daemonize = {T}/log\npidfile = {T}/pid\n" + ONE)
     assert caller.wait() == 0
     caller.wait_end_of_output()
-    pid = wait_text(masters.directory / "log", r"one: started, pid (\d+)")[1]
+    pid = wait_text(masters.directory / "log", Event("DaemonStarted", name="one"))["pid"]
     assert is_alive(int(pid))
     send(int(wait_file(masters.directory / "pid").read_text()), signal.SIGTERM)
     caller.wait_family_gone()

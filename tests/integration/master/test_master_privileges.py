@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.support.events import GUARD_REPLACED, killed
+from tests.support.events import GUARD_REPLACED, Event, killed
 from tests.support.masters import (
     has_cgroups,
     is_alive,
@@ -185,7 +185,7 @@ def test_files_of_root_and_of_the_user(open_masters):
         "uid = www-data\npidfile = {T}/first\npidfile2 = {T}/second\nlogto2 = {T}/log\n"
         "attach-daemon2 = cmd=sleep 1000,name=one\nvacuum = true"
     )
-    wait_text(open_masters.directory / "log", "ready: ")
+    wait_text(open_masters.directory / "log", Event("StartupCompleted"))
     first, second = open_masters.directory / "first", open_masters.directory / "second"
     assert first.read_text() == second.read_text() == f"{master.pid}\n"
     assert first.stat().st_uid == 0

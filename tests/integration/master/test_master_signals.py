@@ -128,7 +128,7 @@ def test_stop_during_reload_exits(masters):
     master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGTERM)
     assert master.stop() == 0
     assert not master.family()
-    assert len([line for line in master.lines if "one: started" in line]) == 1
+    assert len(master.find_events("DaemonStarted", name="one")) == 1
 
 
 def test_reload_while_stopping_is_refused_with_a_message(masters):

@@ -126,7 +126,9 @@ def test_daemon_that_exits_before_its_pidfile_is_written_is_logged_with_its_pid(
     keys = "daemonize = true\nbackoff = 1ms\nmax_restarts = 1000/1s\n"
     text = f"[daemon:web]\ncommand = false\npidfile = {{T}}/web.pid\n{keys}"
     master = masters.start(domain_type_options(domain_type) + text)
-    wait_until(lambda: master.text.count("web: started, pid ") >= 20, "starts", master=master)
+    wait_until(
+        lambda: len(master.find_events("DaemonStarted", name="web")) >= 20, "starts", master=master
+    )
     assert "pid 0" not in master.text
 
 

@@ -366,7 +366,7 @@ def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, domain
     master.kill()
     master.wait_family_gone()
     master.wait_end_of_output()
-    if "started, pid" not in master.text:
+    if not master.has_event("DaemonStarted"):
         # The guard starts with the first daemon. Until then, the next master removes the cgroups.
         again = masters.launch("test.ini")
         again.wait_ready()

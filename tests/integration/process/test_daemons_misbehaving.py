@@ -13,7 +13,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.log import drain
-from tests.support.events import NONZERO
+from tests.support.events import NONZERO, Event
 from tests.support.masters import (
     IS_ROOT,
     children_of,
@@ -356,7 +356,7 @@ def test_closed_standard_descriptors_are_survived(masters):
         master = masters.launch(
             str(path), prefix=("sh", "-c", f'exec "$@" {closed}', "sh"), wrap_output=False
         )
-        wait_text(log, "ready: ")
+        wait_text(log, Event("StartupCompleted"))
         assert master.stop() == 0, closed
 
 

@@ -196,7 +196,7 @@ log_maxsize = 100M
         name: (masters.directory / name).read_text().split() for name in ("crash", "inner", "smart")
     }
     assert len(lines["inner"]) == len(lines["smart"]) == 1
-    assert master.text.count("asked: started") == len(asked) + 1
+    assert len(master.find_events("DaemonStarted", name="asked")) == len(asked) + 1
     assert lines["crash"] == re.findall(r"crash: started, pid (\d+)", master.text)
     assert len(lines["crash"]) in (crashes, crashes + 1)  # it may have been about to start again
     ended = re.findall(r"crash: pid (\d+) (?:exited with 3|was killed)", master.text)

@@ -62,7 +62,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
     machine.wait_event("DaemonStopped", name="smart")
     assert machine.receive(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
-    assert machine.text.count("plain: started") == 1
+    assert len(machine.find_events("DaemonStarted", name="plain")) == 1
 
 
 def test_init_reports_exit_statuses_after_reexec(tmp_path):
