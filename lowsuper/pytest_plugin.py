@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import sys
 import warnings
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 import lowsuper
-from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

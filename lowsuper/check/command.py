@@ -33,6 +33,7 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 from lowsuper.linux import stdio
 from lowsuper.linux.capabilities import find_unavailable
 from lowsuper.linux.mount import list_mounts
@@ -175,7 +176,6 @@ def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
     """Return problems for legions whose libraries or ciphers are missing or outdated."""
     from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.etcd.driver import require_etcd_client
-    from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 
     disable_unused_legacy_provider(each.cipher for each in spec.legions)
     found = []

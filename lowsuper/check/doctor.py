@@ -11,6 +11,7 @@ import os
 import sys
 from textwrap import wrap
 
+from lowsuper.check import host, images, probes
 from lowsuper.check import namespaces as spaces
 from lowsuper.check.command import read_and_check
 from lowsuper.config.advice.diagnostics import format_problem
@@ -239,8 +240,6 @@ def _check(args: Sequence[str]) -> MasterSpec | None:
 
 
 def _run_probes(root: str) -> list[ReportRow]:
-    from lowsuper.check import host, images, probes
-
     calls = [*probes.probe_syscalls(), probes.probe_inotify(), *probes.probe_spawn()]
     namespaces = [*spaces.probe_namespaces()]
     mounts = [*spaces.probe_mounts(namespaces), spaces.probe_idmapped_mounts(root)]

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import os
+import resource
 import stat
 from contextlib import ExitStack
 from errno import EACCES
 
+from lowsuper.cgroup import limits
+from lowsuper.check.privileges import Privileges
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin
-from lowsuper.linux import pathpolicy, proc, safepath
+from lowsuper.linux import passwd, pathpolicy, proc, safepath
+from lowsuper.linux.statedir import default_directory
+from lowsuper.process import envfile
 from lowsuper.process.plan import DEFAULT_PATH, UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
@@ -18,7 +24,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from lowsuper.check.privileges import Privileges
     from lowsuper.check.problems import EnvFile
     from lowsuper.config.paths import ConfiguredPath
 
@@ -101,8 +106,6 @@ class HostFacts:
 
     def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
         """Parse an `envfile` for a daemon's user; return its variables and its problems."""
-        from lowsuper.process import envfile
-
         try:
             data = envfile.read_bytes(path, (identity or self.master).uid)
             if syntax != "sh":
@@ -130,8 +133,6 @@ class HostFacts:
 
     def supplementary_groups(self, number: str) -> str:
         """Return the supplementary group IDs of a numeric user as a comma-separated list."""
-        from lowsuper.linux import passwd
-
         user = passwd.find_user_by_uid(int(number)) if number.isdigit() else None
         if user is None:
             return ""
@@ -211,14 +212,10 @@ class HostFacts:
 
     def check_cgroup(self, path: str) -> str:
         """Return an error message if the path cannot be used as a cgroup, else ""."""
-        from lowsuper.cgroup import limits
-
         return limits.explain_invalid_path(path)
 
     def check_controller(self, controller: str) -> str:
         """Return an error message if the cgroup controller is unavailable, else ""."""
-        from lowsuper.cgroup import limits
-
         return limits.explain_absent(controller)
 
     def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
@@ -245,8 +242,6 @@ class HostFacts:
 
     def find_state_directory(self, path: str | None, identity: UserIdentity | None) -> str:
         """Return the configured state directory, or the default for the master's user."""
-        from lowsuper.linux.statedir import default_directory  # slow to import
-
         return path or default_directory((identity or self.master).uid)
 
     def check_state_directory(self, path: str, identity: UserIdentity | None) -> str:
@@ -376,11 +371,6 @@ def _find_unsearchable_parent(path: str, account: UserIdentity) -> str:
 
 def read_privileges() -> Privileges:
     """Return the capabilities and resource limits of the current process."""
-    import resource
-
-    from lowsuper.check.privileges import Privileges
-    from lowsuper.core.base.capabilities import CAPABILITIES
-
     effective_caps = int(proc.status()["CapEff"], 16)
     names = {name for name in dir(resource) if name.startswith("RLIMIT_")}
     hard = {each[7:].lower(): resource.getrlimit(getattr(resource, each))[1] for each in names}

@@ -19,6 +19,7 @@ import os
 import stat
 from errno import EACCES, EAGAIN, EDQUOT, EIO, ENOSPC
 from time import monotonic, sleep
+from zlib import crc32
 
 from lowsuper.control.discovery import (
     FLOCK,
@@ -33,6 +34,8 @@ from lowsuper.control.discovery import (
 )
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import proc, safepath
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -135,8 +138,6 @@ class InstanceLock:
 
     def save_state(self) -> SavedInstance:
         """Return the state that `resume` needs after a re-exec."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         return {
             "name": self.name,
             "file": self._file,
@@ -374,8 +375,6 @@ def _open_directory(path: str) -> int:
 
 
 def _move_high(fd: int) -> int:
-    from lowsuper.linux.native import move_high  # clients do not need the C extension
-
     return move_high(fd)
 
 
@@ -384,8 +383,6 @@ def _move_high(fd: int) -> int:
 
 def _hash(file: str) -> int:
     """Return the CRC-32 of a path, which is also the hash used for kill domains."""
-    from zlib import crc32  # clients do not need zlib
-
     return crc32(file.encode("utf-8", "surrogateescape"))
 
 

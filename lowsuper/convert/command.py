@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import sys
 
 from lowsuper.config.advice.diagnostics import escape_unprintable
+from lowsuper.config.read.files import RequestExecutor
+from lowsuper.config.read.requests import FileContents, ReadFile
+from lowsuper.convert import compose, procfile, supervisord, systemd, uwsgi
 from lowsuper.convert.model import ConvertError
+from lowsuper.convert.writer import write
 from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
 
@@ -130,8 +135,6 @@ def convert_with_losses(
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
-    from lowsuper.convert.writer import write
-
     return write(config, absolute_path, kind)
 
 
@@ -155,31 +158,18 @@ def detect_format(path: str, text: str) -> str:
 
 def _parse(kind: str, text: str, path: str, *, images: bool) -> ConvertedConfig:
     if kind == "supervisord":
-        from lowsuper.convert import supervisord
-
         return supervisord.parse(text, path, _read_matching_files)
     if kind == "procfile":
-        from lowsuper.convert import procfile
-
         return procfile.parse(text, path, _read_optional(f"{os.path.dirname(path)}/.env"))
     if kind == "compose":
-        from lowsuper.convert import compose
-
         return compose.parse(text, path, _read_optional, images=images)
     if kind == "systemd":
-        from lowsuper.convert import systemd
-
         return systemd.parse(text, path, _read_optional)
-    from lowsuper.convert import uwsgi
-
     return uwsgi.parse(text, path)
 
 
 def _read(path: str) -> str:
     """Read an input file, enforcing the size limit and normalizing line endings."""
-    from lowsuper.config.read.files import RequestExecutor
-    from lowsuper.config.read.requests import FileContents, ReadFile
-
     result = RequestExecutor({}).execute(ReadFile(path, is_trusted=True))
     if not isinstance(result, FileContents):
         raise ConvertError(getattr(result, "reason", "cannot read the file"))
@@ -198,8 +188,6 @@ def _read_optional(path: str) -> str:
 
 def _read_matching_files(pattern: str) -> list[tuple[str, str]]:
     """Return the path and content of each file that matches a glob pattern."""
-    import glob
-
     files: list[tuple[str, str]] = []
     remaining = _MAX_CHARACTERS
     for path in sorted(glob.glob(pattern)):

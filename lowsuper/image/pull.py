@@ -9,11 +9,11 @@ import re
 import shutil
 import signal
 import subprocess
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from errno import EEXIST, ENOENT, ENOTEMPTY
 
 from lowsuper.config.daemon.images import split_file_reference
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.image.cache import ImageError, lock, remove_scratch, rename_over, unlock
 from lowsuper.image.settings import read_settings
 from lowsuper.linux import pathpolicy

@@ -22,6 +22,8 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
+from lowsuper.linux.primitives import _socket
+from lowsuper.log.reopen import share_pipe
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -82,8 +84,6 @@ def enter(
     mount.unshare(flags if userns_fd < 0 else mount.NEWNS)
     mount.make_private("/")
     if userns_fd >= 0:
-        from lowsuper.log.reopen import share_pipe
-
         share_pipe(1)
         share_pipe(2)
     private_trees: list[tuple[str, int]] = []
@@ -121,10 +121,8 @@ def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
 
 
 def _set_hostname(name: str) -> None:
-    from _socket import sethostname
-
     try:
-        sethostname(name)
+        _socket.sethostname(name)
     except OSError as error:
         raise KernelError("sethostname", error.errno or 0, name) from None
 

@@ -10,7 +10,6 @@ file, which could be on an unresponsive file system.
 
 from __future__ import annotations
 
-import _socket
 import os
 import sys
 from fcntl import ioctl
@@ -23,6 +22,7 @@ from lowsuper.jail.chroot import NamespaceFd, unshare_flags
 from lowsuper.linux import discard, mount, pathpolicy, unix
 from lowsuper.linux.listener import ConnectionAcceptor, Listener
 from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

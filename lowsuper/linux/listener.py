@@ -6,7 +6,6 @@ bind only if it is a stale socket.
 
 from __future__ import annotations
 
-import _socket
 import os
 import stat
 from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
@@ -15,6 +14,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import discard, pathpolicy, safepath
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

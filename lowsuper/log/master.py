@@ -7,7 +7,6 @@ further lines are dropped and counted.
 
 from __future__ import annotations
 
-import _socket
 import os
 import stat
 import time
@@ -16,6 +15,7 @@ from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import escape_controls
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

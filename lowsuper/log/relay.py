@@ -8,17 +8,19 @@ is ready. It also keeps both descriptors, in order to replace a relay process th
 
 from __future__ import annotations
 
-import _socket
 import os
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from fcntl import F_SETPIPE_SZ, fcntl
 from stat import S_ISREG
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import lib, move_high
+from lowsuper.linux.primitives import _socket
+from lowsuper.log.terminal import open_terminal
 from lowsuper.process.plan import EXEC, LOG_FD, OPEN_AS_LOG, FdSource, SpawnPlan
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -268,8 +270,6 @@ class OutputRelays:
                 destination = move_high(_open_destination(plan, source, uid))
                 on_error.callback(os.close, destination)
             if os.isatty(destination):  # programs buffer their output unless it is a terminal
-                from lowsuper.log.terminal import open_terminal
-
                 read_fd, write_fd = open_terminal(destination, 0)
             else:
                 read_fd, write_fd = os.pipe2(os.O_CLOEXEC)

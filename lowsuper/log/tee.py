@@ -25,7 +25,6 @@ from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
-from lowsuper.log.terminal import open_terminal
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -116,6 +115,8 @@ class OutputPipes:
             if kinds[output] == DIRECT:
                 continue
             if kinds[output] == TERMINAL:
+                from lowsuper.log.terminal import open_terminal
+
                 read_fd, write_fd = open_terminal(output + 1, columns[output])
             else:
                 read_fd, write_fd = _open_pipe()

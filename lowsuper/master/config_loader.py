@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from errno import ENOENT
 
+from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
 from lowsuper.core.spec.model import (
     apply_defaults,
@@ -116,8 +117,6 @@ class ConfigLoader:
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
         """
-        from lowsuper.config.read.files import load_config  # a re-exec does not need the parser
-
         try:
             cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except PermissionError:

@@ -5,7 +5,6 @@ Links are created from outside the jail; see `network.links`.
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import EINVAL, ENOENT
 from fcntl import ioctl
@@ -13,6 +12,7 @@ from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, pathpolicy
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

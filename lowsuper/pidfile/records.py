@@ -23,6 +23,7 @@ from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
 from lowsuper.linux.files import unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import close_all, open_private, split, unusable_error
 from lowsuper.pidfile.verify import DaemonRecord
@@ -445,8 +446,6 @@ def _format_holder(holder: str) -> bytes:
 
 def _find_holder(fd: int) -> tuple[int, str]:
     """Return the pid and description of the process that holds the flock on a file."""
-    from lowsuper.linux.locks import find_lock_holder
-
     pid = find_lock_holder(fd)
     text = os.pread(fd, 4 * MAX_HOLDER, 0).decode("utf-8", "replace")
     number, _, holder = text.partition("\n")[0].partition(" ")

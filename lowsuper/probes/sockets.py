@@ -6,7 +6,6 @@ see `probes.address_conflicts`.
 
 from __future__ import annotations
 
-import _socket
 import os
 from errno import (
     EADDRNOTAVAIL,
@@ -24,6 +23,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import discard, pathpolicy
 from lowsuper.linux.loop import WRITE
+from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import split_target
 from lowsuper.probes.runner import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
 

@@ -18,11 +18,13 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGCONT, SIGKILL
 from lowsuper.core.events import ExecOk, Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.linux import pidfd as process
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP, READ, URGENT
 from lowsuper.linux.native import pid_of
 from lowsuper.linux.pidfd import has_exited, send_signal, signal_non_child
 from lowsuper.process import spawn
 from lowsuper.process.plan import describe_step
+from lowsuper.process.signals import list_descendants, record_recipients, signal_members
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,8 +104,6 @@ class DaemonRun:
 
     def save_state(self) -> SavedRun:
         """Return the state for `resume` after a re-exec."""
-        from lowsuper.linux.inherited_fds import InheritedFd
-
         child, leaf = self._child, self._leaf
         return {
             "child": (
@@ -368,8 +368,6 @@ class DaemonRun:
         if self._child.channel_fd >= 0 and recipients is None:
             spawn.send_signal_all(self._child.channel_fd, signal)
             return
-        from lowsuper.process.signals import signal_members
-
         signal_members(self.members, signal, recipients)
 
     def _group_recipients(self, signal: int) -> SignalRecipients | None:
@@ -378,8 +376,6 @@ class DaemonRun:
             pids = self.members()
             if len(pids) <= 1:
                 return None  # fast path: thousands of daemons may be stopping
-            from lowsuper.process.signals import record_recipients
-
             return record_recipients(signal, self._main_pid, pids)
         except OSError:
             return None  # signalling twice is better than not at all
@@ -389,8 +385,6 @@ class DaemonRun:
         has_keeper = self._child.channel_fd >= 0
         if not has_keeper and self._leaf is not None:
             return self._leaf.members()
-        from lowsuper.process.signals import list_descendants
-
         if has_keeper:
             return list_descendants(self._child.pid)
         pid = pid_of(self._child.pidfd)  # the init of a pid namespace, with ns_init = false

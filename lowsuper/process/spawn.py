@@ -11,6 +11,7 @@ The master must be single-threaded: a thread that forked during a spawn would in
 from __future__ import annotations
 
 import os
+import select
 from errno import EACCES, EAGAIN, EBUSY, ECONNRESET, EINVAL, ENOSPC, ENOSYS, EPERM, EPIPE
 from struct import Struct
 from struct import pack as struct_pack
@@ -507,8 +508,6 @@ def _command(channel_fd: int, op: int, value: int, until: Ns = 0) -> bool:
 
 def wait_readable(fd: int, timeout_ms: int) -> bool:
     """Wait until `fd` is readable or has hung up. A timeout of -1 waits indefinitely."""
-    import select  # already loaded by the event loop
-
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(timeout_ms))

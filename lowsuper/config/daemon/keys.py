@@ -12,6 +12,7 @@ from lowsuper.core.base import units
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import Credential, Endpoint, EnvChange, ListenSocket
 
 TYPE_CHECKING = False
@@ -196,8 +197,6 @@ def parse_stop_signal(text: str) -> int:
 
 def parse_lifecycle(text: str) -> tuple[str, ...]:
     """Validate a command such as `pre_start`, keeping its prefixes."""
-    from lowsuper.core.spec.lifecycle import parse_lifecycle_command
-
     parse_lifecycle_command(text)
     return (text,)
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import select
 import stat
+import sys
 import time
 
+import lowsuper
 from lowsuper.config.load import load
 from lowsuper.config.read.requests import (
     UNKNOWN,
@@ -141,8 +144,6 @@ def _clamp_limits(spec: MasterSpec) -> MasterSpec:
     uWSGI also starts when it cannot raise a limit. The result is the same before and after the
     master drops privileges.
     """
-    import resource  # lazy for fast startup
-
     limits: list[ResourceLimit] = []
     notices: list[ConfigProblem] = []
     may_raise = _will_have_capability(spec, "sys_resource")
@@ -396,14 +397,10 @@ def _find_group() -> str:
 
 
 def _find_version() -> str:
-    import lowsuper
-
     return lowsuper.__version__
 
 
 def _find_binary() -> str:
-    import sys
-
     return os.path.abspath(sys.argv[0])
 
 
