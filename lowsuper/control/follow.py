@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         ) -> LogFollower:
             """Return a reader for the daemon's future output."""
 else:
-    from _collections import deque  # saves a jail from preloading `collections`
+    from _collections import deque  # `collections` is slow to import
 
 
 MAX_BUFFERED_EVENTS = 2000

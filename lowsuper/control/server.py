@@ -73,7 +73,7 @@ if TYPE_CHECKING:
             `data` is the input that has been read but not yet handled.
             """
 else:
-    from _collections import deque  # saves a jail from preloading `collections`
+    from _collections import deque  # `collections` is slow to import
 
 
 PARK, LATER, FORWARD = 0, 1, 2

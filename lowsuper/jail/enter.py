@@ -496,7 +496,7 @@ def _run_command(
 
 
 def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
-    import prctl  # already loaded before imports were disabled
+    import prctl  # already loaded before `importer.seal`
 
     user = invocation.user
     try:

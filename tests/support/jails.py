@@ -79,7 +79,7 @@ def own_mounts() -> Iterator[None]:
 RECORD = """
 import sys
 from lowsuper import importer
-from lowsuper.linux.pinning import LIBRARY_MODULES
+from lowsuper.linux.module_files import LIBRARY_MODULES
 
 OPTIONAL = {*LIBRARY_MODULES.split(), "_hashlib", "_wmi", "msvcrt", "org"}
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 else:
-    from _collections import deque  # saves a jail from preloading `collections`
+    from _collections import deque  # `collections` is slow to import
 
 
 def keep_names(

@@ -13,7 +13,7 @@ from importlib.util import cache_from_source
 
 import pytest
 
-from lowsuper.linux.pinning import CLIENT_PACKAGES
+from lowsuper.linux.module_files import CLIENT_PACKAGES
 from tests.unit.project.test_layers import MODULES, ROOT, foreign, layer, reach, read_imports
 
 OTHER_PROGRAMS = ("__main__", "legion.agent", "legion.etcd", "legion.sandbox", "legion.udp")
