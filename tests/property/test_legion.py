@@ -182,7 +182,7 @@ def check_step(rules, before, event, node, actions, now):
 
 @given(RULES, NODES, STEPS)
 @settings(max_examples=times(300), deadline=None)
-def test_step_answers_every_event_in_every_state(rules, node, steps):
+def test_step_handles_every_event_in_every_state(rules, node, steps):
     now, wall = NOW, WALL
     for event, pause, jump in steps:
         now, wall = now + pause, wall + jump
@@ -210,7 +210,7 @@ def test_timer_wakeups_do_not_cause_a_busy_loop(rules, node):
 
 @given(RULES, st.lists(PACKETS, max_size=30))
 @settings(deadline=None)
-def test_step_without_acknowledgements_makes_no_lord_with_a_quorum(rules, packets):
+def test_no_lord_is_elected_without_acknowledgements_from_a_quorum(rules, packets):
     """Packets that echo no recent announcement are insufficient, whatever their content."""
     rules = rules.replace(quorum=max(2, rules.quorum), modern=True)
     node, now = NodeState(), NOW
@@ -334,7 +334,7 @@ def test_lord_ignores_an_idle_report_while_a_lease_is_in_flight():
     assert node.state == RESIGNING
 
 
-def test_lord_that_resigns_gives_up_when_a_kill_has_had_its_moment():
+def test_resigning_lord_steps_down_after_the_kill_grace_period():
     node = become_lord()
     node, _ = step(PLAIN, node, QuitRequested(), NOW + 1, WALL)
     before, _ = step(PLAIN, node, TimerExpired(), node.until, WALL)
@@ -345,7 +345,7 @@ def test_lord_that_resigns_gives_up_when_a_kill_has_had_its_moment():
     assert after.state == ENDED
 
 
-def test_unreachable_lord_resigns_in_time_for_its_daemons_to_end():
+def test_unreachable_lord_resigns_in_time_for_its_daemons_to_stop():
     node = become_lord()
     node, _ = step(PLAIN, node, BusyReported(busy=True, until=node.leased), NOW, WALL)
     begin = node.until - PLAIN.stop_timeout
@@ -367,7 +367,7 @@ def test_lord_votes_for_itself_despite_a_better_candidate():
         assert packet.lord
 
 
-def test_lord_whose_master_answers_after_a_while_stays_in_the_legion():
+def test_lord_whose_master_responds_late_stays_in_the_legion():
     node = become_lord().replace(state=RESIGNING, out="master")
     node, actions = step(PLAIN, node, BusyReported(busy=False, until=node.leased), NOW + 1, WALL)
     assert node.state in (FOLLOWER, LORD)
@@ -423,7 +423,7 @@ def test_untrusted_packet_leaves_the_member_unchanged(packet):
     assert node.members[1] == KNOWN_B
 
 
-def test_member_whose_packet_is_new_and_echoes_us_is_taken():
+def test_new_packet_that_acknowledges_this_node_is_accepted():
     node, _ = step(PLAIN, READY, PacketReceived(says(KNOWN_B, 21)), NOW + SECOND, WALL)
     assert node.members[1].seen == NOW + SECOND
     assert node.members[1].seq == 21
@@ -480,7 +480,7 @@ def replay(world, node, duration, every=SECOND // 5, order="random"):
 
 @pytest.mark.parametrize("order", ["random", "same"])
 @pytest.mark.parametrize("seed", range(5))
-def test_replayed_packets_do_not_make_a_lord_of_a_node_that_is_alone(seed, order):
+def test_replayed_packets_do_not_elect_an_isolated_node(seed, order):
     world = make_world(seed)
     world.run(60 * SECOND)
     for node in world.nodes:
@@ -491,14 +491,14 @@ def test_replayed_packets_do_not_make_a_lord_of_a_node_that_is_alone(seed, order
     alone.start()
     replay(world, alone, 90 * SECOND, order=order)
     world.run(90 * SECOND, lambda: alone.is_lord)
-    assert not alone.is_lord, world.tell()
+    assert not alone.is_lord, world.format_trace()
     assert len(world.starts) == starts
-    assert not any(member.is_confirmed for member in alone.node.members), world.tell()
+    assert not any(member.is_confirmed for member in alone.node.members), world.format_trace()
 
 
 @pytest.mark.parametrize("order", ["random", "same"])
 @pytest.mark.parametrize("seed", range(5))
-def test_replayed_packets_do_not_keep_a_lord_whose_others_are_dead(seed, order):
+def test_replayed_packets_do_not_sustain_a_lord_whose_peers_are_dead(seed, order):
     world = make_world(seed)
     world.run(60 * SECOND)
     lord = next(node for node in world.nodes if node.is_lord)
@@ -507,9 +507,9 @@ def test_replayed_packets_do_not_keep_a_lord_whose_others_are_dead(seed, order):
             node.crash()
     replay(world, lord, 60 * SECOND, order=order)
     world.run(world.plan.tolerance * SECOND)
-    assert not world.running, world.tell()
+    assert not world.running, world.format_trace()
     world.run(45 * SECOND)
-    assert not world.running, world.tell()
+    assert not world.running, world.format_trace()
 
 
 @pytest.mark.parametrize("graceful", [False, True])
@@ -524,7 +524,7 @@ def test_replayed_packets_do_not_keep_a_dead_lord_alive(seed, graceful):
         replay(world, node, 60 * SECOND)
     plan = world.plan
     bound = (plan.freq if graceful else plan.tolerance + plan.freq) * SECOND + plan.stop_timeout
-    assert world.run(bound, lambda: len(world.starts) > starts), world.tell()
+    assert world.run(bound, lambda: len(world.starts) > starts), world.format_trace()
     assert lord.number not in world.running
     assert not world.overlaps
 
@@ -543,13 +543,13 @@ def test_replayed_packets_of_earlier_runs_do_not_disturb_a_legion(seed):
     for node in world.nodes:
         replay(world, node, 90 * SECOND)
     world.run(90 * SECOND)
-    assert world.running == running, world.tell()
+    assert world.running == running, world.format_trace()
     for node in world.nodes:
         assert len(node.node.members) <= MAX_MEMBERS
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_lease_never_goes_back_while_a_lord_stays(seed):
+def test_lease_expiry_never_decreases_for_one_lord(seed):
     world = make_world(seed)
     world.run(120 * SECOND)
     untils = [what.until for _, _, what in world.trace if isinstance(what, ExtendLease)]
@@ -557,7 +557,7 @@ def test_lease_never_goes_back_while_a_lord_stays(seed):
     assert all(earlier < later for earlier, later in pairwise(untils))
 
 
-def test_packet_of_a_dead_uwsgi_that_is_sent_again_does_not_keep_it_alive():
+def test_replayed_packet_does_not_keep_a_dead_uwsgi_alive():
     rules = ElectionConfig("l", 1, "a", 1, "0" * 36, 0, SECOND, 5 * SECOND, 60, SECOND)
     packet = Packet("l", 9, 1000, "u", 2, "f" * 36)
     node, _ = step(rules, NodeState(), ElectionStarted(), 0, 1000)

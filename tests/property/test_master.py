@@ -237,7 +237,7 @@ class MasterMachine(RuleBasedStateMachine):
                 self.leftover = not self.leftover
             case Broadcast(event=Stop() | Reload() | Kill() as event):
                 for name in self.daemons:
-                    self.tell_end(name, event)
+                    self.report_exit(name, event)
             case Dispatch(name=name, event=Stop() | Reload() | Terminate() as event):
                 later = [
                     each.name
@@ -246,7 +246,7 @@ class MasterMachine(RuleBasedStateMachine):
                 ]
                 gone = all(isinstance(self.daemons[each], Down | Finished) for each in later)
                 assert gone, "ended before those that come after it"
-                self.tell_end(name, event)
+                self.report_exit(name, event)
             case Dispatch(name=name, event=Restart()):
                 assert isinstance(self.daemons[name], Up | Starting | Stopping | Backoff)
                 if isinstance(self.daemons[name], Stopping) and self.daemons[name].then == "down":
@@ -316,7 +316,7 @@ class MasterMachine(RuleBasedStateMachine):
     def find_barred(self):
         return {d.name for d in self.spec.daemons if d.legion is not None and not self.lord}
 
-    def tell_end(self, name, event):
+    def report_exit(self, name, event):
         state = self.daemons[name]
         self.again.discard(name)
         then = "reloaded" if isinstance(event, Reload) else "down"

@@ -223,7 +223,7 @@ def build_parsers(path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", C_PARSERS)
-def test_anything_is_read_or_refused_in_c(parsers_program, name):
+def test_any_input_is_parsed_or_refused_in_c(parsers_program, name):
     kind, fit, samples = C_PARSERS[name]
     texts = [fit(data) for data in make_cases(name, samples, 1 << 16, 5 * CASES)]
     found = subprocess.run(
@@ -294,13 +294,13 @@ def measure(name: str, data: bytes) -> float:
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_anything_is_read_or_refused(name):
+def test_any_input_is_parsed_or_refused(name):
     for data in make_cases(name, SAMPLES[name], PARSERS[name].most, CASES):
         measure(name, data)
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_time_grows_with_the_text(name):
+def test_parsing_time_is_linear_in_the_text(name):
     dice, samples = random.Random(f"{SEED} {name}"), SAMPLES[name]
     for data in make_cases(name, samples, 4096, GROWTHS)[-GROWTHS:]:
         begin = dice.randint(0, len(data))
@@ -331,6 +331,6 @@ NUMBERED = (
 
 
 @pytest.mark.parametrize("lines", NUMBERED)
-def test_time_grows_with_the_names(lines):
+def test_parsing_time_is_linear_in_the_number_of_names(lines):
     small, large = ("".join(map(lines.format, range(count))).encode() for count in (60, 480))
     expect_no_square("ini", b"[uwsgi]\n" + small, b"[uwsgi]\n" + large, lines)

@@ -160,7 +160,7 @@ def test_pidfile_without_a_pid_never_duplicates_a_live_daemon(reading, recorded)
 
 
 @given(IDS, IDS)
-def test_same_is_symmetric_and_implies_number_and_time(one, other):
+def test_is_same_is_symmetric_and_implies_equal_pid_and_start_time(one, other):
     assert is_same_process(one, one)
     assert is_same_process(one, other) == is_same_process(other, one)
     if is_same_process(one, other):

@@ -40,7 +40,7 @@ def test_encode_keeps_every_byte(value):
 
 
 @given(ENVIRONMENTS, CHANGES)
-def test_environment_has_the_last_word_of_the_file(inherited, changes):
+def test_last_environment_setting_wins(inherited, changes):
     result = build_environment(inherited, changes).variables
     last = {change.name: change.value for change in changes}
     for name, value in last.items():

@@ -260,7 +260,7 @@ class LegionSimulation:
             self.at(self.random.randrange(within + 1), node.start)
         return self
 
-    def tell(self, last: int = 60) -> str:
+    def format_trace(self, last: int = 60) -> str:
         """Format the last trace entries for a failure report."""
         lines = [f"seed {self.seed}, {self.plan}"]
         lines += [f"{t / SECOND:10.3f} {n}: {what}" for t, n, what in self.trace[-last:]]

@@ -77,7 +77,7 @@ def test_apply_reports_changed_daemons():
     old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
     new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
     world = apply(SimulatedMaster(old).boot().run(SECOND), new)
-    assert world.said(ApplyStarted) == [ApplyStarted(("added",), ("gone",), ("changed",))]
+    assert world.logged(ApplyStarted) == [ApplyStarted(("added",), ("gone",), ("changed",))]
     assert {name: len(times) for name, times in world.spawned.items()} == {
         "kept": 1,
         "gone": 1,
@@ -113,7 +113,7 @@ def test_failed_daemon_can_be_started_manually():
     )
     world.boot().run(10 * SECOND)
     assert isinstance(world.supervisor.states["a"], Finished)
-    assert len(world.said(DaemonFailed)) == 1
+    assert len(world.logged(DaemonFailed)) == 1
     world.ask(ControlCommand("start", ("a",)))
     world.run(SECOND)
     assert up(world).keys() == {"a"}

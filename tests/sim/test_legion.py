@@ -259,7 +259,7 @@ def play(seed, kind=Chaos):
 
 
 def check_safety(world):
-    assert not world.overlaps, world.tell()
+    assert not world.overlaps, world.format_trace()
     check_bounds(world)
 
 
@@ -270,7 +270,9 @@ def check_bounds(world):
             assert len(node.node.tombstones) <= MAX_ACKS
             assert len(node.node.sent) <= 1024
     # A node that does nothing but wake up would be a busy loop.
-    assert world.steps < 100 + len(world.nodes) ** 2 * 40 * (world.time / SECOND), world.tell()
+    assert world.steps < 100 + len(world.nodes) ** 2 * 40 * (world.time / SECOND), (
+        world.format_trace()
+    )
 
 
 def check_recovers(world):
@@ -283,11 +285,13 @@ def check_recovers(world):
     world.nobody = world.time - since, end - since
     world.run(end - world.time)
     lords = [node.number for node in world.nodes if node.is_lord]
-    assert len(lords) == 1, world.tell()
-    assert list(world.running) == lords, world.tell()
+    assert len(lords) == 1, world.format_trace()
+    assert list(world.running) == lords, world.format_trace()
     world.run(2 * world.plan.tolerance * SECOND)
-    assert list(world.running) == lords, world.tell()
-    assert world.running[lords[0]] < world.time - 2 * world.plan.tolerance * SECOND, world.tell()
+    assert list(world.running) == lords, world.format_trace()
+    assert world.running[lords[0]] < world.time - 2 * world.plan.tolerance * SECOND, (
+        world.format_trace()
+    )
     check_safety(world)
 
 
@@ -314,7 +318,7 @@ def test_no_two_daemons_run_while_the_configuration_changes(seed):
         play(seed * 1000 + number, Operator)
 
 
-def test_secret_that_is_changed_node_by_node_leaves_no_gap():
+def test_rolling_secret_change_causes_no_outage():
     """Each reload causes only the downtime of one handover, and no node is excluded."""
     world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
@@ -324,7 +328,7 @@ def test_secret_that_is_changed_node_by_node_leaves_no_gap():
             node.reload()
             expect_lord(world, 2 * SECOND)
             world.run(20 * SECOND)
-            assert all(len(each.node.members) == 2 for each in world.nodes), world.tell()
+            assert all(len(each.node.members) == 2 for each in world.nodes), world.format_trace()
     check_safety(world)
 
 
@@ -336,15 +340,15 @@ def test_higher_valor_with_nopreempt_waits_until_the_lord_leaves():
     world.run(20 * SECOND)
     world.nodes[0].start()
     world.run(60 * SECOND)
-    assert list(world.running) == [1], world.tell()
-    assert len(world.starts) == 1, world.tell()
+    assert list(world.running) == [1], world.format_trace()
+    assert len(world.starts) == 1, world.format_trace()
     world.nodes[1].quit()
     world.run(5 * SECOND)
-    assert list(world.running) == [0], world.tell()
+    assert list(world.running) == [0], world.format_trace()
 
 
 @pytest.mark.parametrize("seed", [7, 77, 777, 7777])
-def test_history_when_played_again_is_the_same(seed):
+def test_history_is_reproducible(seed):
     first, second = play(seed), play(seed)
     assert first.trace == second.trace
     assert first.wire == second.wire
@@ -356,7 +360,7 @@ def test_history_when_played_again_is_the_same(seed):
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("batch", range(3))
-def test_takeover_is_soon_and_not_too_soon(fault, batch):
+def test_takeover_time_is_within_its_bounds(fault, batch):
     for seed in range(batch * 15, batch * 15 + 15):
         source = random.Random(seed)
         size = source.choice([3, 3, 4, 5])
@@ -368,19 +372,19 @@ def test_takeover_is_soon_and_not_too_soon(fault, batch):
             hook_fails=0,
         )
         took, world = take_over(plan, seed, fault)
-        assert took.ended is not None, world.tell()
-        assert took.began is not None, world.tell()
-        assert not world.overlaps, world.tell()
+        assert took.ended is not None, world.format_trace()
+        assert took.began is not None, world.format_trace()
+        assert not world.overlaps, world.format_trace()
         if fault == "graceful":
-            assert took.began - took.ended < SECOND // 2, world.tell()
+            assert took.began - took.ended < SECOND // 2, world.format_trace()
         else:
-            assert took.began < (plan.tolerance + 1) * SECOND, world.tell()
+            assert took.began < (plan.tolerance + 1) * SECOND, world.format_trace()
 
 
 @pytest.mark.parametrize("seed", range(60))
 def test_muted_lord_does_not_regain_leadership_from_old_promises(seed):
     world = LegionSimulation(Plan(freq=1, tolerance=5, stubborn=0, ends=MS), seed).start_all()
-    assert world.run(20 * SECOND, lambda: world.running), world.tell()
+    assert world.run(20 * SECOND, lambda: world.running), world.format_trace()
     world.run(world.random.randrange(20 * SECOND))
     (lord,) = world.running
     begun = len(world.starts)
@@ -388,8 +392,8 @@ def test_muted_lord_does_not_regain_leadership_from_old_promises(seed):
         if other != lord:
             world.cut(lord, other)
     world.run(20 * SECOND)
-    assert lord not in [number for _, number in world.starts[begun:]], world.tell()
-    assert len(world.starts) == begun + 1, world.tell()
+    assert lord not in [number for _, number in world.starts[begun:]], world.format_trace()
+    assert len(world.starts) == begun + 1, world.format_trace()
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -410,21 +414,21 @@ def test_stable_majority_has_one_lord_and_the_rest_none(seed):
         more = side if len(side) >= plan.quorum else [n for n in range(size) if n not in side]
         world.split(side)
         world.run((2 * plan.tolerance + plan.freq) * SECOND)
-        assert len(world.running) == (len(more) >= plan.quorum), world.tell()
-        assert set(world.running) <= set(more), world.tell()
+        assert len(world.running) == (len(more) >= plan.quorum), world.format_trace()
+        assert set(world.running) <= set(more), world.format_trace()
         best = max(more, key=lambda number: (plan.valors[number], world.nodes[number].uuid))
-        assert list(world.running) in ([best], []), world.tell()
+        assert list(world.running) in ([best], []), world.format_trace()
         world.heal()
         world.run((plan.tolerance + plan.freq) * SECOND)
     check_safety(world)
 
 
 @pytest.mark.parametrize("plan", [Plan(), Plan(valors=(1, 1, 1)), Plan("ll", (0, 1))])
-def test_legion_that_starts_at_once_has_its_lord_soon(plan):
+def test_simultaneous_start_elects_a_lord_quickly(plan):
     world = LegionSimulation(plan, 1).start_all()
     complete = len(plan.kinds) == 2 * plan.quorum - 1
     bound = plan.freq if complete else plan.tolerance + plan.freq
-    assert world.run(bound * SECOND, lambda: world.running), world.tell()
+    assert world.run(bound * SECOND, lambda: world.running), world.format_trace()
 
 
 def test_arbiters_alone_have_no_lord():
@@ -433,7 +437,7 @@ def test_arbiters_alone_have_no_lord():
     assert not world.starts
 
 
-def test_higher_valor_that_comes_later_takes_over_once_the_daemon_is_gone():
+def test_late_node_with_higher_valor_takes_over_after_the_daemon_exits():
     world = LegionSimulation(Plan(valors=(1, 2, 9), stubborn=0, ends=SECOND), 1)
     for node in world.nodes[:2]:
         node.start()
@@ -441,28 +445,28 @@ def test_higher_valor_that_comes_later_takes_over_once_the_daemon_is_gone():
     assert list(world.running) == [1]
     world.nodes[2].start()
     world.run(20 * SECOND, lambda: 2 in world.running)
-    assert list(world.running) == [2], world.tell()
+    assert list(world.running) == [2], world.format_trace()
     assert not world.overlaps
 
 
 @pytest.mark.parametrize("seconds", [-4000, -61, 61, 4000])
-def test_lord_whose_clock_jumps_does_not_run_next_to_another(seconds):
+def test_clock_jump_does_not_cause_two_lords(seconds):
     """Packets dated too far back are refused, as by uWSGI; no daemon runs twice for that."""
     world = LegionSimulation(Plan(), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[0].clock.ahead += seconds * SECOND
     world.run(60 * SECOND)
     assert len(world.running) == 1
-    assert not world.overlaps, world.tell()
+    assert not world.overlaps, world.format_trace()
     late, other = ("low0", 1) if seconds < 0 else ("low1", 0)
     told = {what for _, _, what in world.trace if isinstance(what, str)}
     if abs(seconds) > 61:  # by that the two differ, whole seconds as they are
-        assert any(f"packets from {late}: they are " in text for text in told), world.tell()
-        assert any(f"behind that of low{other}; " in text for text in told), world.tell()
+        assert any(f"packets from {late}: they are " in text for text in told), world.format_trace()
+        assert any(f"behind that of low{other}; " in text for text in told), world.format_trace()
     world.nodes[0].clock.ahead -= seconds * SECOND
     world.run(60 * SECOND)
     assert len(world.running) == 1
-    assert not world.overlaps, world.tell()
+    assert not world.overlaps, world.format_trace()
 
 
 # Without a quorum, as in uWSGI, each network partition runs one instance.
@@ -491,7 +495,7 @@ def play_without_quorum(seed, *, parts):
 
 
 @pytest.mark.parametrize("batch", range(4))
-def test_two_daemons_without_a_quorum_only_in_parts_of_the_network(batch):
+def test_without_a_quorum_two_daemons_run_only_during_a_partition(batch):
     for seed in range(batch * 15, batch * 15 + 15):
         assert not play_without_quorum(seed, parts=False).overlaps
         world = play_without_quorum(seed, parts=True)
@@ -499,10 +503,12 @@ def test_two_daemons_without_a_quorum_only_in_parts_of_the_network(batch):
         memory = (plan.tolerance + 2 * plan.freq + 1) * SECOND + plan.stop_timeout
         for overlap in world.overlaps:
             since = overlap.at - memory
-            assert world.was_cut(overlap.first, overlap.second, since, overlap.at), world.tell()
+            assert world.was_cut(overlap.first, overlap.second, since, overlap.at), (
+                world.format_trace()
+            )
 
 
-def test_two_daemons_without_a_quorum_do_run_in_parts_of_the_network_and_one_after():
+def test_without_a_quorum_a_partition_causes_two_daemons_until_it_heals():
     world = LegionSimulation(Plan("ll", (2, 1), quorum=0), 1).start_all()
     world.run(30 * SECOND)
     assert list(world.running) == [0]
@@ -511,7 +517,7 @@ def test_two_daemons_without_a_quorum_do_run_in_parts_of_the_network_and_one_aft
     assert sorted(world.running) == [0, 1]
     world.heal()
     world.run(10 * SECOND)
-    assert list(world.running) == [0], world.tell()
+    assert list(world.running) == [0], world.format_trace()
 
 
 # Mixed legions.
@@ -546,38 +552,40 @@ def play_mixed(seed, faults):
     return world
 
 
-def judge_mixed(world):
+def check_mixed(world):
     """Check for duplicate daemon instances caused by lowsuper."""
     kinds = world.plan.kinds
     for overlap in world.overlaps:
         first, second = kinds[overlap.first], kinds[overlap.second]
-        assert (first, second) != ("l", "l"), world.tell()
-        assert (first, second) != ("l", "u"), world.tell()
+        assert (first, second) != ("l", "l"), world.format_trace()
+        assert (first, second) != ("l", "u"), world.format_trace()
         if (first, second) == ("u", "l"):
             # uWSGI detects a partition late; see its legions_check_nodes_step2.
             parted = overlap.parted >= world.plan.tolerance * SECOND
-            assert overlap.wrong or parted, world.tell()
+            assert overlap.wrong or parted, world.format_trace()
 
 
 @pytest.mark.parametrize("faults", [("crash",), ("quit",), ("split",), ("crash", "quit", "split")])
 @pytest.mark.parametrize("batch", range(2))
 def test_lowsuper_in_a_mixed_legion_adds_no_second_daemon(faults, batch):
     for seed in range(batch * 25, batch * 25 + 25):
-        judge_mixed(play_mixed(seed, faults))
+        check_mixed(play_mixed(seed, faults))
 
 
 @pytest.mark.parametrize("batch", range(4))
 def test_mixed_legion_in_which_nothing_fails_has_one_daemon(batch):
     for seed in range(batch * 25, batch * 25 + 25):
         world = play_mixed(seed, ())
-        assert not world.overlaps, world.tell()
-        assert len(world.starts) == 1 or min(world.plan.valors) == 0 or world.running, world.tell()
-        assert len(world.running) == 1, world.tell()
+        assert not world.overlaps, world.format_trace()
+        assert len(world.starts) == 1 or min(world.plan.valors) == 0 or world.running, (
+            world.format_trace()
+        )
+        assert len(world.running) == 1, world.format_trace()
 
 
 @pytest.mark.parametrize("kinds", ["lu", "luu", "lul", "llu"])
 @pytest.mark.parametrize("batch", range(2))
-def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, batch):
+def test_isolated_lowsuper_lord_stops_before_uwsgi_takes_over(kinds, batch):
     size = len(kinds)
     for seed in range(batch * 10, batch * 10 + 10):
         source = random.Random(seed)
@@ -594,9 +602,9 @@ def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, 
             stubborn=source.choice([0, 1]),
         )
         took, world = take_over(plan, seed, "cut")
-        assert took.ended is not None, world.tell()
-        assert took.began is not None or size == 2, world.tell()
-        assert not world.overlaps, world.tell()
+        assert took.ended is not None, world.format_trace()
+        assert took.began is not None or size == 2, world.format_trace()
+        assert not world.overlaps, world.format_trace()
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
@@ -625,13 +633,15 @@ def test_uwsgi_among_lowsupers_is_not_silenced_by_their_packets(seed):
         node.stop_agent()
         world.at((4 * SECOND + number * 800 * MS), node.continue_agent)
     world.run(10 * SECOND)
-    assert list(world.running) == [1], world.tell()
+    assert list(world.running) == [1], world.format_trace()
     before = world.time
     world.run(120 * SECOND)
     uuid = world.nodes[1].uuid
     said = [packet for packet in world.wire if packet.uuid == uuid]
-    assert len([p for p in said if p.unix > world.nodes[1].clock.wall(before)]) > 20, world.tell()
-    assert len(world.starts) == 1, world.tell()
+    assert len([p for p in said if p.unix > world.nodes[1].clock.wall(before)]) > 20, (
+        world.format_trace()
+    )
+    assert len(world.starts) == 1, world.format_trace()
 
 
 # The uWSGI model, compared with the observed behaviour of 2.0.21 and 2.0.31.
@@ -676,13 +686,13 @@ def test_uwsgi_lord_without_a_quorum_stays_for_up_to_a_minute():
 def expect_lord(world, within, *, besides=()):
     """Let time pass until a daemon runs on another node; return how long that took."""
     since = world.time
-    assert world.run(within, lambda: set(world.running) - set(besides)), world.tell()
+    assert world.run(within, lambda: set(world.running) - set(besides)), world.format_trace()
     return world.time - since
 
 
 @pytest.mark.parametrize("fault", ["quit", "crash"])
 @pytest.mark.parametrize("seed", range(5))
-def test_file_that_knows_three_of_five_nodes_blocks_no_election(fault, seed):
+def test_configuration_that_lists_three_of_five_nodes_blocks_no_election(fault, seed):
     """That node has a different quorum and does not send to the nodes missing from its file."""
     plan = Plan("lllll", (5, 4, 3, 2, 1), quorum=3, quorums=(3, 2, 3, 3, 3))
     world = LegionSimulation(plan, seed)
@@ -696,13 +706,13 @@ def test_file_that_knows_three_of_five_nodes_blocks_no_election(fault, seed):
     # The node ranks first but has one vote, so it yields after two announcements.
     expect_lord(world, (plan.tolerance + 3 * plan.freq) * SECOND, besides=[lord])
     world.run(60 * SECOND)
-    assert len(world.running) == 1, world.tell()
+    assert len(world.running) == 1, world.format_trace()
     check_safety(world)
 
 
 @pytest.mark.parametrize("fault", ["quit", "crash"])
 @pytest.mark.parametrize("seed", range(5))
-def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
+def test_followers_that_cannot_reach_each_other_have_a_lord(fault, seed):
     plan = Plan()
     world = LegionSimulation(plan, seed)
     for way in ((1, 2), (2, 1)):
@@ -717,7 +727,7 @@ def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
     node.start()
     expect_lord(world, (plan.tolerance + 2 * plan.freq) * SECOND)
     world.run(60 * SECOND)
-    assert len(world.running) == 1, world.tell()
+    assert len(world.running) == 1, world.format_trace()
     check_safety(world)
 
 
@@ -727,11 +737,11 @@ def test_node_with_replaced_link_receives_again_before_leadership_expires(number
     world.run(60 * SECOND)
     world.nodes[number].replace_link()
     world.run(60 * SECOND)
-    assert len(world.starts) == 1, world.tell()
+    assert len(world.starts) == 1, world.format_trace()
     assert not world.nodes[number].deaf
 
 
-def test_restart_of_the_lord_with_one_machine_away_takes_as_long_as_the_restart():
+def test_lord_restart_with_one_node_down_adds_no_delay():
     world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[2].crash()
@@ -746,7 +756,7 @@ def test_restart_of_the_lord_with_one_machine_away_takes_as_long_as_the_restart(
 
 @pytest.mark.parametrize("seconds", [3, 5, 6])
 @pytest.mark.parametrize("seed", range(5))
-def test_short_outage_costs_nothing_with_the_usual_stop_timeout(seconds, seed):
+def test_short_outage_is_survived_with_the_default_stop_timeout(seconds, seed):
     world = LegionSimulation(Plan(stop_timeout=5 * SECOND, stubborn=0, ends=MS), seed).start_all()
     world.run(30 * SECOND + world.random.randrange(3 * SECOND))
     (lord,) = world.running
@@ -754,4 +764,4 @@ def test_short_outage_costs_nothing_with_the_usual_stop_timeout(seconds, seed):
     world.run(seconds * SECOND)
     world.heal()
     world.run(60 * SECOND)
-    assert len(world.starts) == 1, world.tell()
+    assert len(world.starts) == 1, world.format_trace()

@@ -220,7 +220,7 @@ class Low:
         self.missed, self.occurred, self.term = [], [], 0
         self.read = 0
         self.feed(ElectionStarted())
-        self.say_busy()
+        self.report_busy()
 
     def crash(self):
         """Kill the agent; its requests remain in flight, and its keys remain in etcd."""
@@ -254,9 +254,9 @@ class Low:
                     assert token > world.token, "tokens grow"
                     world.token = self.term = token
                 assert until > now
-                world.at(world.little(), self.hear_agent, self.birth, action)
+                world.at(world.little(), self.on_agent_action, self.birth, action)
             case Resign():
-                world.at(world.little(), self.hear_agent, self.birth, action)
+                world.at(world.little(), self.on_agent_action, self.birth, action)
             case TriggerHooks(event=event):
                 self.occurred.append(event)
             case LogLine(text=text):
@@ -272,7 +272,7 @@ class Low:
 
     # The master.
 
-    def hear_agent(self, birth, action):
+    def on_agent_action(self, birth, action):
         if birth != self.birth:
             return
         if self.master_stopped:
@@ -295,17 +295,20 @@ class Low:
                 self.until = action.until
                 world.at_time(max(world.time, self.when(self.until)), self.fence)
             self.end_daemon()
-        self.say_busy()
+        self.report_busy()
 
-    def tell(self, event):
+    def dispatch(self, event):
         self.feed(event)
 
-    def say_busy(self):
+    def report_busy(self):
         self.world.at(
-            self.world.little(), self.hear_master, self.birth, BusyReported(self.busy(), self.read)
+            self.world.little(),
+            self.on_master_event,
+            self.birth,
+            BusyReported(self.busy(), self.read),
         )
 
-    def hear_master(self, birth, event):
+    def on_master_event(self, birth, event):
         if birth == self.birth:
             self.feed(event)
 
@@ -334,7 +337,7 @@ class Low:
             self.running = self.ending = False
             self.world.over(self.index)
         if not self.master_stopped:
-            self.say_busy()
+            self.report_busy()
 
     def fence(self):
         """Act as the guard: kill the remaining processes, regardless of agent and master."""
@@ -360,8 +363,8 @@ class Low:
         self.master_stopped = False
         unread, self.unread = self.unread, []
         for birth, action in unread:
-            self.hear_agent(birth, action)
-        self.say_busy()
+            self.on_agent_action(birth, action)
+        self.report_busy()
 
 
 class Plan:
@@ -530,7 +533,7 @@ class Chaos:
     def quit(self, low):
         low.is_lord = False
         low.end_daemon()
-        low.say_busy()
+        low.report_busy()
         low.feed(QuitRequested())
         self.later(self.revive, low)
 
@@ -619,12 +622,12 @@ def overlaps(seeds):
     return found
 
 
-def test_simulation_sees_a_lease_that_lasts_too_long(monkeypatch):
+def test_simulation_detects_a_lease_that_lasts_too_long(monkeypatch):
     monkeypatch.setattr(election, "safety_margin", lambda rules: -rules.ttl // 2)
     assert overlaps(range(100)) > 3
 
 
-def test_simulation_sees_a_key_that_is_deleted_too_early(monkeypatch):
+def test_simulation_detects_a_key_that_is_deleted_too_early(monkeypatch):
     monkeypatch.setattr(
         election._EtcdElectionStep,
         "on_master_event",

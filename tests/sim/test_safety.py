@@ -135,7 +135,7 @@ def test_repeated_trigger_is_delayed_but_not_lost(kind):
     assert count() == BURST + 3
     world.run(60 * SECOND)
     assert count() == BURST + 4
-    assert len(world.said(ActionThrottled)) == 4
+    assert len(world.logged(ActionThrottled)) == 4
     assert not world.timers
 
 

@@ -57,14 +57,14 @@ def stop(world, duration=100 * SECOND):
 
 def test_successful_boot_announces_readiness_once(seed):
     world = start(daemon("a"), daemon("b"), seed=seed)
-    assert world.said(StartupCompleted) == [StartupCompleted(2, 0, 0)]
+    assert world.logged(StartupCompleted) == [StartupCompleted(2, 0, 0)]
     assert [entry[0] for entry in world.done] == ["pidfiles", "pidfiles", "announce"]
     assert {type(world.state(name)) for name in "ab"} == {Up}
 
 
 def test_boot_without_daemons_is_ready_and_stops(seed):
     world = start(seed=seed)
-    assert world.said(StartupCompleted) == [StartupCompleted(0, 0, 0)]
+    assert world.logged(StartupCompleted) == [StartupCompleted(0, 0, 0)]
     assert stop(world).code == 0
 
 
@@ -77,7 +77,7 @@ def test_boot_starts_in_file_order(seed):
 
 def test_shutdown_signals_daemons_in_reverse_order(seed):
     world = stop(start(daemon("a"), daemon("b"), daemon("c"), seed=seed))
-    assert [note.name for note in world.said(DaemonStopping)] == ["c", "b", "a"]
+    assert [note.name for note in world.logged(DaemonStopping)] == ["c", "b", "a"]
     assert world.code == 0
 
 
@@ -90,7 +90,7 @@ def test_daemons_that_ignore_sigterm_are_killed_at_their_own_deadlines(seed):
     )
     begin = world.time
     assert stop(world).code == 0
-    assert {note.name: note.waited for note in world.said(DaemonKilled)} == {
+    assert {note.name: note.waited for note in world.logged(DaemonKilled)} == {
         name: time * SECOND for name, time in names.items()
     }
     assert world.finished_at - begin == 5 * SECOND
@@ -103,14 +103,14 @@ def test_remaining_child_that_ignores_sigterm_is_killed(seed):
     begin = world.time
     assert stop(world).code == 0
     assert world.finished_at - begin == 3 * SECOND
-    assert [note.waited for note in world.said(DaemonKilled)] == [3 * SECOND]
+    assert [note.waited for note in world.logged(DaemonKilled)] == [3 * SECOND]
 
 
 def test_stop_kills_a_daemon_that_forks_on_each_signal(seed):
     storm = Behaviour(storms=True, leaves=3, leaves_stop_after=None)
     world = start(daemon("a", stop_timeout=SECOND), seed=seed, scripts={"a": [storm]})
     assert stop(world).code == 0
-    assert world.said(DaemonKilled)
+    assert world.logged(DaemonKilled)
 
 
 def test_stop_waits_for_a_daemon_that_dies_late(seed):
@@ -122,7 +122,7 @@ def test_stop_waits_for_a_daemon_that_dies_late(seed):
     begin = world.time
     assert stop(world).code == 0
     assert world.finished_at - begin == 16 * SECOND
-    assert [note.abandoned for note in world.said(DaemonStuck)] == [False]
+    assert [note.abandoned for note in world.logged(DaemonStuck)] == [False]
 
 
 def test_stop_abandons_an_unkillable_daemon_with_125(seed):
@@ -132,7 +132,7 @@ def test_stop_abandons_an_unkillable_daemon_with_125(seed):
     begin = world.time
     assert stop(world).code == 125
     assert world.finished_at - begin == 21 * SECOND
-    assert [note.abandoned for note in world.said(DaemonStuck)] == [False, True]
+    assert [note.abandoned for note in world.logged(DaemonStuck)] == [False, True]
 
 
 def test_second_sigterm_kills_immediately(seed):
@@ -143,7 +143,7 @@ def test_second_sigterm_kills_immediately(seed):
     begin = world.time
     assert stop(world).code == 0
     assert world.finished_at == begin
-    assert world.said(ShutdownForced)
+    assert world.logged(ShutdownForced)
 
 
 def test_second_sigterm_kills_a_helper_that_hangs_after_failing(seed):
@@ -229,8 +229,8 @@ def test_simultaneous_start_timer_does_not_shorten_the_stop_timeout(seed):
     world.at(10 * SECOND, world.terminate)
     world.run(100 * SECOND)
     assert world.code == 0
-    killed_before_exec = not world.said(DaemonStarted)
-    assert bool(world.said(DaemonKilled)) is False
+    killed_before_exec = not world.logged(DaemonStarted)
+    assert bool(world.logged(DaemonKilled)) is False
     assert killed_before_exec or world.finished_at == world.notes[0][0] + 12 * SECOND
 
 
@@ -267,7 +267,7 @@ def test_crash_after_four_seconds_restarts_immediately(seed):
     )
     times = [(time - world.spawned["a"][0]) // SECOND for time in world.spawned["a"]]
     assert times == [0, 4, 8]
-    assert [note.retry_delay for note in world.said(DaemonDied)] == [0, 0]
+    assert [note.retry_delay for note in world.logged(DaemonDied)] == [0, 0]
 
 
 def test_leftover_children_are_stopped_before_a_crash_restart(seed):
@@ -287,15 +287,15 @@ def test_daemon_recovers_from_failed_clones(seed):
     script = [Behaviour(clone_errno=EAGAIN)] * 3 + [Behaviour()]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=20 * SECOND)
     assert isinstance(world.state("a"), Up)
-    assert [note.step for note in world.said(StartFailed)] == ["clone"] * 3
+    assert [note.step for note in world.logged(StartFailed)] == ["clone"] * 3
     assert len(world.spawned["a"]) == 4
-    assert world.said(StartupCompleted) == [StartupCompleted(1, 1, 0)]
+    assert world.logged(StartupCompleted) == [StartupCompleted(1, 1, 0)]
 
 
 def test_failed_setup_step_is_logged_once_per_attempt(seed):
     script = [Behaviour(fails=("chdir", ENOENT))]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=9 * SECOND)
-    notes = world.said(StartFailed)
+    notes = world.logged(StartFailed)
     assert {(note.step, note.errno, note.subject) for note in notes} == {("chdir", ENOENT, "/x")}
     assert len(notes) == len(world.spawned["a"]) == 4
     assert stop(world).code == 0
@@ -311,8 +311,8 @@ def test_stalled_spawn_does_not_delay_other_daemons(seed):
     )
     assert isinstance(world.state("a"), Starting)
     assert isinstance(world.state("b"), Up)
-    assert world.said(SpawnStalled) == [SpawnStalled("a", 10 * SECOND)]
-    assert world.said(StartupCompleted) == [StartupCompleted(2, 1, 10 * SECOND)]
+    assert world.logged(SpawnStalled) == [SpawnStalled("a", 10 * SECOND)]
+    assert world.logged(StartupCompleted) == [StartupCompleted(2, 1, 10 * SECOND)]
     world.reload(world.spec)
     world.run(SECOND)
     assert len(world.spawned["b"]) == 2
@@ -336,7 +336,7 @@ def test_touch_does_not_duplicate_an_unkillable_daemon(seed):
     world.touch("a")
     world.run(200 * SECOND)
     assert len(world.spawned["a"]) == 1
-    assert len(world.said(DaemonStuck)) == 1
+    assert len(world.logged(DaemonStuck)) == 1
     begin = world.time
     assert stop(world).code == 125
     assert world.finished_at - begin == 10 * SECOND
@@ -366,7 +366,7 @@ def test_slow_daemon_does_not_delay_the_reload_of_others(seed):
     assert isinstance(world.state("a"), Stopping)
     world.run(20 * SECOND)
     assert isinstance(world.state("a"), Up)
-    assert world.said(ReloadCompleted) == [ReloadCompleted(9 * SECOND)]
+    assert world.logged(ReloadCompleted) == [ReloadCompleted(9 * SECOND)]
     assert stop(world).code == 0
 
 
@@ -376,7 +376,7 @@ def test_reload_of_an_invalid_file_changes_nothing(seed):
     world.reload(None)
     world.run(SECOND)
     assert world.state("a") == before
-    assert not world.said(DaemonStopping)
+    assert not world.logged(DaemonStopping)
     world.reload(world.spec)
     world.run(SECOND)
     assert len(world.spawned["a"]) == 2
@@ -396,9 +396,12 @@ def test_reload_with_added_removed_and_changed_daemons_follows_the_file(seed):
         "added": 1,
     }
     # The daemon stops with its old settings and starts with the new ones.
-    assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2]
+    assert [note.signal for note in world.logged(DaemonStopping) if note.name == "changed"] == [2]
     stop(world)
-    assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2, 3]
+    assert [note.signal for note in world.logged(DaemonStopping) if note.name == "changed"] == [
+        2,
+        3,
+    ]
     assert world.code == 0
 
 
@@ -407,7 +410,7 @@ def test_reload_signal_is_used_for_reload_only(seed):
     world.reload(world.spec)
     world.run(SECOND)
     stop(world)
-    assert [note.signal for note in world.said(DaemonStopping)] == [12, 3]
+    assert [note.signal for note in world.logged(DaemonStopping)] == [12, 3]
 
 
 def test_reload_does_not_duplicate_an_unkillable_daemon(seed):
@@ -428,7 +431,7 @@ def test_forced_reload_kills_and_restarts(seed):
     world.fifo("R")
     world.run()
     assert len(world.spawned["a"]) == 2
-    assert [note.waited for note in world.said(DaemonKilled)] == [0]
+    assert [note.waited for note in world.logged(DaemonKilled)] == [0]
 
 
 def test_reload_while_reloading_happens_afterwards(seed):
@@ -439,7 +442,7 @@ def test_reload_while_reloading_happens_afterwards(seed):
     world.reload(world.spec)
     world.run(20 * SECOND)
     assert len(world.spawned["a"]) == 3
-    assert len(world.said(ReloadStarted)) == 2
+    assert len(world.logged(ReloadStarted)) == 2
 
 
 def test_touch_during_a_reload_starts_the_new_configuration(seed):
@@ -453,7 +456,7 @@ def test_touch_during_a_reload_starts_the_new_configuration(seed):
     world.run(10 * SECOND)
     assert world.supervisor.master.phase == RUNNING
     stop(world)
-    assert [note.signal for note in world.said(DaemonStopping)] == [2, 3]
+    assert [note.signal for note in world.logged(DaemonStopping)] == [2, 3]
 
 
 def test_reload_hooks_run_between_all_exits_and_all_starts(seed):
@@ -472,7 +475,7 @@ def test_reload_hooks_run_between_all_exits_and_all_starts(seed):
     assert stop(world).code == 0
 
 
-def test_reload_brings_back_a_daemon_that_was_removed_while_it_still_stops(seed):
+def test_reload_restores_a_removed_daemon_that_is_still_stopping(seed):
     both, one = config(daemon("a"), daemon("b")), config(daemon("b"))
     world = (
         SimulatedMaster(both, seed, {"a": [Behaviour(stops_after=3 * SECOND)]}).boot().run(SECOND)
@@ -529,7 +532,7 @@ def test_master_exits_with_the_code_of_the_control_daemon(seed, status, code):
         duration=10 * SECOND,
     )
     assert world.code == code
-    assert world.said(ShutdownStarted) == [ShutdownStarted("c exited", 1)]
+    assert world.logged(ShutdownStarted) == [ShutdownStarted("c exited", 1)]
 
 
 def test_child_left_by_control_daemon_is_stopped_first(seed):
@@ -554,7 +557,7 @@ def test_control_exit_with_simultaneous_sigterm_preserves_stop_timeouts(seed):
     world.at(5 * SECOND, world.terminate)
     world.run(60 * SECOND)
     assert world.code == 0
-    assert not world.said(DaemonKilled)
+    assert not world.logged(DaemonKilled)
 
 
 def test_simultaneous_control_exits_preserve_stop_timeouts(seed):
@@ -571,7 +574,7 @@ def test_simultaneous_control_exits_preserve_stop_timeouts(seed):
         duration=60 * SECOND,
     )
     assert world.code == 1
-    assert not world.said(DaemonKilled)
+    assert not world.logged(DaemonKilled)
 
 
 def test_requested_shutdown_with_a_control_daemon_exits_with_0(seed):
@@ -600,7 +603,7 @@ def test_failed_hook_prevents_all_starts(seed):
     assert world.code == 1
     assert world.spawned == {}
     assert ("hook", "as-user-atexit") not in world.done
-    assert [(note.status, note.fatal) for note in world.said(HookFailed)] == [(2 << 8, True)]
+    assert [(note.status, note.fatal) for note in world.logged(HookFailed)] == [(2 << 8, True)]
 
 
 def test_hook_that_cannot_start_is_fatal(seed):
@@ -664,7 +667,7 @@ def test_sighup_during_shutdown_is_ignored_and_logged(seed):
     world.reload(world.spec)
     world.run(SECOND)
     assert world.supervisor.master.phase == STOPPING
-    assert [note.reason for note in world.said(RequestIgnored)] == ["the master is shutting down"]
+    assert [note.reason for note in world.logged(RequestIgnored)] == ["the master is shutting down"]
 
 
 def test_fifo_force_quit_kills_without_stop_timeout(seed):
@@ -702,7 +705,7 @@ def test_thousand_daemons_of_all_kinds_stop_within_the_longest_stop_timeout():
     assert stop(world).code == 0
     assert world.finished_at - begin <= 3 * SECOND
     assert all(isinstance(state, Down) for state in world.supervisor.states.values())
-    assert len(world.said(DaemonStopped)) >= 500
+    assert len(world.logged(DaemonStopped)) >= 500
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -736,7 +739,7 @@ def test_unhealthy_daemon_is_restarted_until_healthy(seed):
     world = start(spec, daemon("b", after=("a",)), seed=seed, scripts=script, duration=39 * SECOND)
     assert (world.state("a").failed_checks, world.state("a").detail) == (2, "sick")
     world.run(300 * SECOND)
-    (note,) = world.said(HealthCheckFailed)
+    (note,) = world.logged(HealthCheckFailed)
     assert (note.count, note.detail) == (3, "sick")
     assert (world.state("a").run, world.state("a").failed_checks, world.state("b").run) == (2, 0, 1)
     assert stop(world).code == 0

@@ -62,10 +62,10 @@ def is_up(world, name="d"):
 def test_boot_is_ready_once_the_pidfile_is_valid(host, program):
     world = master(host, program=program)
     assert is_up(world)
-    (note,) = world.said(DaemonStarted)
+    (note,) = world.logged(DaemonStarted)
     # The file change notification may be slightly delayed.
     assert 0 <= note.pidfile_after - 2 * SECOND <= SECOND // 20
-    assert world.said(StartupCompleted)[0].elapsed == note.pidfile_after
+    assert world.logged(StartupCompleted)[0].elapsed == note.pidfile_after
 
 
 def test_plain_dependent_waits_for_the_pidfile_at_boot(host):
@@ -82,7 +82,7 @@ def test_next_master_adopts_the_daemon(host, program):
     first.kill_master()
     host.run(5 * SECOND)
     second = master(host, program=program)
-    (note,) = second.said(DaemonAdopted)
+    (note,) = second.logged(DaemonAdopted)
     assert note.pid == pid == second.state("d").pid
     assert host.launches == {PATH: 1}
 
@@ -101,8 +101,8 @@ def test_next_master_resumes_waiting_for_the_pidfile(host):
     first = master(host, program=FORKS, duration=SECOND + SECOND // 2)
     first.kill_master()
     second = master(host, program=FORKS)
-    assert second.said(WaitingForPidfile)
-    assert [note.pid for note in second.said(DaemonAdopted)] == [pid_of(host)]
+    assert second.logged(WaitingForPidfile)
+    assert [note.pid for note in second.logged(DaemonAdopted)] == [pid_of(host)]
     assert host.launches == {PATH: 1}
 
 
@@ -120,9 +120,9 @@ def test_shutdown_leaves_smart_daemon_and_stops_plain_daemons(host):
     world.terminate()
     host.run(SECOND)
     assert world.code == 0
-    assert world.said(ShutdownStarted) == [ShutdownStarted("SIGTERM", 1, 1)]
-    assert world.said(DaemonLeftRunning) == [DaemonLeftRunning("d", pid, "stop", None)]
-    assert [note.name for note in world.said(DaemonStopping)] == ["p"]
+    assert world.logged(ShutdownStarted) == [ShutdownStarted("SIGTERM", 1, 1)]
+    assert world.logged(DaemonLeftRunning) == [DaemonLeftRunning("d", pid, "stop", None)]
+    assert [note.name for note in world.logged(DaemonStopping)] == ["p"]
     assert pid_of(host) == pid
 
 
@@ -140,7 +140,7 @@ def test_reload_readopts_the_daemon(host):
     pid = pid_of(host)
     world.reload(world.spec)
     host.run(SECOND)
-    assert world.said(ReloadCompleted) == [ReloadCompleted(0)]
+    assert world.logged(ReloadCompleted) == [ReloadCompleted(0)]
     assert (world.state("d").pid, pid_of(host)) == (pid, pid)
     assert host.launches == {PATH: 1}
 
@@ -160,10 +160,10 @@ def test_forced_reload_readopts_the_daemon(host, notified):
     pid = pid_of(host)
     world.fifo("R")
     host.run(SECOND)
-    assert world.said(DaemonLeftRunning) == [
+    assert world.logged(DaemonLeftRunning) == [
         DaemonLeftRunning("d", pid, "reload", 1 if notified else None)
     ]
-    assert [note.name for note in world.said(DaemonKilled)] == ["p"]
+    assert [note.name for note in world.logged(DaemonKilled)] == ["p"]
     assert (world.state("d").pid, pid_of(host)) == (pid, pid)
     assert host.launches == {PATH: 1}
 
@@ -181,15 +181,15 @@ def test_pidfile_change_stops_the_old_instance_first(host, program, brutal):
     else:
         world.reload(config(new))
     host.run(10 * SECOND)
-    (note,) = world.said(DaemonStopping)
+    (note,) = world.logged(DaemonStopping)
     assert (note.pid, note.reason) == (old.pid, "reload")
-    assert bool(world.said(DaemonKilled)) == (program.stops_after is None)
+    assert bool(world.logged(DaemonKilled)) == (program.stops_after is None)
     assert not host.living(PATH)
     assert world.state("d").pid == pid_of(host, "/new.pid")
     assert host.launches == {PATH: 1, "/new.pid": 1}
     assert host.processes[world.state("d").pid].born >= old.born + 10 * SECOND
     assert list(host.locks) == ["/new.pid"]
-    assert len(world.said(ReloadCompleted)) == 1
+    assert len(world.logged(ReloadCompleted)) == 1
 
 
 def test_reload_with_another_pidfile_stops_a_daemon_that_waits_for_it(host):
@@ -200,7 +200,7 @@ def test_reload_with_another_pidfile_stops_a_daemon_that_waits_for_it(host):
     host.run(10 * SECOND)
     assert not host.living(PATH)
     assert world.state("d").pid == pid_of(host, "/new.pid")
-    assert not world.said(DaemonLeftRunning)
+    assert not world.logged(DaemonLeftRunning)
 
 
 @pytest.mark.parametrize("slow", [0, SECOND])
@@ -216,7 +216,7 @@ def test_reload_changes_a_daemon_from_smart_to_plain_and_back(host, slow):
     host.run(3 * SECOND)
     assert world.live["d"].empty
     assert is_up(world)
-    assert not world.said(DaemonLeftRunning)
+    assert not world.logged(DaemonLeftRunning)
     assert host.launches == {PATH: 2}
 
 
@@ -250,10 +250,10 @@ def test_directory_change_stops_a_daemon_with_a_relative_pidfile(host, path):
     world.reload(config(spec, chdir="/elsewhere"))
     host.run(SECOND)
     relative = path == "d.pid"
-    assert [note.pid for note in world.said(DaemonStopping)] == [old] * relative
+    assert [note.pid for note in world.logged(DaemonStopping)] == [old] * relative
     world.reload(config(spec, chdir="/elsewhere"))
     host.run(SECOND)
-    assert len(world.said(DaemonLeftRunning)) == 2 - relative
+    assert len(world.logged(DaemonLeftRunning)) == 2 - relative
     assert host.launches == {path: 1 + relative}
     assert world.state("d").pid == pid_of(host, path)
 
@@ -281,7 +281,7 @@ def test_exit_is_followed_by_an_immediate_start(host, found):
     assert host.launches == {PATH: 2}
     host.run(SECOND)
     assert is_up(world)
-    (note,) = world.said(DaemonDied)
+    (note,) = world.logged(DaemonDied)
     assert (note.pid, note.retry_delay) == (old, 0)
     assert world.notes[-1][0] - before <= SECOND // 20
 
@@ -292,7 +292,7 @@ def test_crash_stops_leftover_processes_before_the_next_start(host):
     host.kill_main(PATH)
     host.run(10 * SECOND)
     assert is_up(world)
-    assert [note.waited for note in world.said(DaemonKilled)] == [2 * SECOND]
+    assert [note.waited for note in world.logged(DaemonKilled)] == [2 * SECOND]
     assert host.launches == {PATH: 2}
 
 
@@ -303,7 +303,7 @@ def test_upgrade_in_place_is_followed(host, late):
     host.upgrade(PATH, late)
     host.run(3 * SECOND)
     assert is_up(world)
-    assert [(note.old_pid, note.new_pid) for note in world.said(MainPidChanged)] == [
+    assert [(note.old_pid, note.new_pid) for note in world.logged(MainPidChanged)] == [
         (old, pid_of(host))
     ]
     assert host.launches == {PATH: 1}
@@ -324,7 +324,7 @@ def test_failed_upgrade_returns_to_the_old_process(host, told):
     host.write(PATH, old.pid)
     host.run(10 * SECOND)
     assert world.state("d").pid == old.pid
-    moved = [(note.old_pid, note.new_pid) for note in world.said(MainPidChanged)]
+    moved = [(note.old_pid, note.new_pid) for note in world.logged(MainPidChanged)]
     assert moved == [(old.pid, new.pid), (new.pid, old.pid)]
     assert host.launches == {PATH: 1}
     assert old.alive
@@ -342,7 +342,7 @@ def test_briefly_invalid_pidfile_is_not_logged(host, ends):
         host.write(PATH, pid)
     host.run(5 * SECOND)
     assert is_up(world)
-    assert not world.said(PidfileMismatch)
+    assert not world.logged(PidfileMismatch)
     assert host.launches == {PATH: 1 + ends}
 
 
@@ -353,7 +353,7 @@ def test_corrupted_pidfile_of_a_running_daemon_starts_nothing(host, number):
         host.write(PATH, number)
         host.run(SECOND)
     assert is_up(world)
-    assert len(world.said(PidfileMismatch)) == 1
+    assert len(world.logged(PidfileMismatch)) == 1
     assert host.launches == {PATH: 1}
 
 
@@ -365,7 +365,7 @@ def test_own_pidfile_is_rewritten(host, number):
         host.write(PATH, number)
         host.run(SECOND)
         assert host.files[PATH] == pid
-    assert len(world.said(PidfileMismatch)) == 1
+    assert len(world.logged(PidfileMismatch)) == 1
 
 
 def test_own_pidfile_is_removed_when_the_daemon_exits(host):
@@ -383,7 +383,7 @@ def test_own_pidfile_is_removed_when_the_daemon_exits(host):
 def test_missing_pidfile_causes_retries_without_overlap(host, launcher):
     program = Program(writes="never", forks_after=launcher, launcher_status=0)
     world = master(host, program=program, duration=30 * SECOND)
-    notes = world.said(PidfileWaitFailed)
+    notes = world.logged(PidfileWaitFailed)
     assert len(notes) > 2
     assert {note.has_processes for note in notes} == {True}
     assert host.launches[PATH] - len(notes) in (0, 1)
@@ -392,7 +392,7 @@ def test_missing_pidfile_causes_retries_without_overlap(host, launcher):
 def test_failed_launcher_is_retried_after_the_restart_delay(host):
     program = Program(lives=0, status=256, forks_after=SECOND)
     world = master(host, program=program, duration=7 * SECOND - 1)
-    notes = world.said(PidfileWaitFailed)
+    notes = world.logged(PidfileWaitFailed)
     assert [note.retry_delay for note in notes] == [SECOND, 2 * SECOND, 3 * SECOND, 4 * SECOND][
         : len(notes)
     ]
@@ -402,7 +402,7 @@ def test_failed_launcher_is_retried_after_the_restart_delay(host):
 def test_second_master_waits_and_takes_over(host):
     first, second = master(host), master(host)
     pid = pid_of(host)
-    assert second.said(PidfileInUse)
+    assert second.logged(PidfileInUse)
     assert isinstance(second.state("d"), CheckingPidfile)
     first.kill_master()
     host.run(SECOND)
@@ -455,7 +455,7 @@ def test_backgrounded_plain_daemon_is_watched_and_unblocks_others(host):
     )
     world.boot()
     host.run(SECOND)
-    assert len(world.said(DaemonInBackground)) == 1
+    assert len(world.logged(DaemonInBackground)) == 1
     assert isinstance(world.state("p"), Up)
     assert isinstance(world.state("q"), Up)
     world.terminate()

@@ -235,7 +235,7 @@ class SimulatedMaster:
     def spec_now(self) -> MasterSpec:
         return self.supervisor.spec
 
-    def said(self, kind: type) -> list:
+    def logged(self, kind: type) -> list:
         return [note for _, note in self.notes if isinstance(note, kind)]
 
     # Event processing and invariants.

@@ -47,7 +47,7 @@ def test_unprivileged_setting_causes_no_warning():
     assert find("\n".join(("[daemon:web]", "command = sleep 1", *lines, *more, ""))) == []
 
 
-def test_places_of_the_master_are_tried():
+def test_paths_of_the_master_are_checked():
     assert find("[uwsgi]\nlogto = /var/log/x\npidfile = /srv/x\nattach-daemon = sleep 1\n") == [
         ("", "logto", "no", False)
     ]

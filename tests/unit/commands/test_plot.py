@@ -9,17 +9,17 @@ from lowsuper.commands import plot
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-def told(name, began, ready, *first, failure=None):
+def daemon_record(name, began, ready, *first, failure=None):
     return {"name": name, "began": began, "ready": ready, "first": [*first], "failure": failure}
 
 
 FOUND = [
-    told("web", 103.0, 104.0, "db", "cache"),
-    told("db", 100.0, 103.0),
-    told("cache", 100.0, 100.5),
-    told("bad", 100.0, None, failure="<no> & never"),
-    told("late", 400.0, 401.0),
-    told("off", None, None),
+    daemon_record("web", 103.0, 104.0, "db", "cache"),
+    daemon_record("db", 100.0, 103.0),
+    daemon_record("cache", 100.0, 100.5),
+    daemon_record("bad", 100.0, None, failure="<no> & never"),
+    daemon_record("late", 400.0, 401.0),
+    daemon_record("off", None, None),
 ]
 
 
@@ -55,12 +55,12 @@ def test_chart_is_self_contained_and_within_bounds():
 
 
 def test_chart_without_data_is_valid():
-    for found in ([], [told("off", None, None)], [told("web", 5.0, 5.0)]):
+    for found in ([], [daemon_record("off", None, None)], [daemon_record("web", 5.0, 5.0)]):
         ElementTree.fromstring(plot.draw("x", *plot.arrange(found)))
 
 
 def test_late_start_is_measured_from_its_dependency():
-    records = [told("db", 100.0, 103.0), told("added", 127.0, 128.0, "db")]
+    records = [daemon_record("db", 100.0, 103.0), daemon_record("added", 127.0, 128.0, "db")]
     root = ElementTree.fromstring(plot.draw("shop", *plot.arrange(records)))
     (note,) = [each.text for each in root.iter(f"{SVG}title") if each.text.startswith("added")]
     assert "24 s" in note

@@ -126,7 +126,7 @@ def test_cached_parts_are_rebuilt_after_a_change(make):
     assert render(page, *views) == render(make(), *views)
 
 
-def test_a_restart_counts_when_it_has_happened():
+def test_restart_is_counted_after_it_has_happened():
     history = DaemonHistory()
     history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
     told = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
@@ -146,7 +146,7 @@ def test_metrics():
     assert escape_label('a"\\\n') == 'a\\"\\\\\\n'
 
 
-def test_legion_is_in_uwsgis_form():
+def test_legion_uses_the_uwsgi_format():
     lines = ["legion = l 10.0.0.1:1 3 aes-256-gcm:0123456789abcdef", "legion-node = l 10.0.0.2:1"]
     (legion,) = load_lines(*lines, "legion-quorum = l 2").legions
     nodes = (

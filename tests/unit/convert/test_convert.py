@@ -107,7 +107,7 @@ def test_included_files_count():
     assert daemons.keys() == {"a", "b"}
 
 
-def test_missing_included_files_are_named():
+def test_missing_included_files_are_reported():
     include = "[include]\nfiles = conf.d/*.conf\n"
     _, text = convert(
         supervisord.parse, f"[program:a]\ncommand=sleep 1\n{include}", "all.conf", lambda _: []
@@ -119,7 +119,7 @@ def test_missing_included_files_are_named():
         supervisord.parse(include, f"{HERE}/all.conf", lambda _: [])
 
 
-def test_priority_is_an_order_and_a_group_a_group():
+def test_priority_becomes_an_order_and_groups_are_kept():
     daemons, _ = convert_ini(
         "[group:site]\nprograms=web,db\npriority=5\n"
         "[program:web]\ncommand=sleep 1\npriority=20\n"
@@ -156,7 +156,7 @@ def test_program_fails_when_it_never_runs_for_startsecs(keys, limit, longest):
     assert daemons["a"].max_throttle == (longest and longest * 10**9)
 
 
-def test_output_for_the_two_streams_of_supervisord_stays_apart():
+def test_stdout_and_stderr_of_supervisord_stay_separate():
     for place in ("/dev/std{}", "/proc/1/fd/{}"):
         names = ("out", "err") if "dev" in place else (1, 2)
         out, err = (place.format(name) for name in names)
@@ -169,7 +169,7 @@ def test_output_for_the_two_streams_of_supervisord_stays_apart():
         assert "\nlogto" not in text, "that is where the output would go"
 
 
-def test_number_that_a_variable_holds_is_needed_at_once(monkeypatch):
+def test_variable_in_a_numeric_setting_must_be_set_for_conversion(monkeypatch):
     text = "[program:a]\ncommand=a\nnumprocs=%(ENV_HOW_MANY)s\nprocess_name=a%(process_num)d\n"
     with pytest.raises(ConvertError, match="HOW_MANY=NUMBER lowsuper convert"):
         convert_ini(text)
@@ -339,7 +339,7 @@ def make_bomb():
         ("a: \udceb", "line 1: invalid UTF-8 in YAML file"),
     ],
 )
-def test_bad_yaml_is_refused_at_once(text, reason):
+def test_bad_yaml_is_refused_immediately(text, reason):
     pytest.importorskip("yaml")
     with pytest.raises(ConvertError, match=reason):
         compose.parse(text, f"{HERE}/compose.yml")
@@ -504,7 +504,7 @@ command = sleep 5
 """
 
 
-def test_file_of_uwsgi_says_the_same_in_sections():
+def test_uwsgi_file_is_converted_to_equivalent_sections():
     old = load_text(UWSGI)
     new, text = read_back(uwsgi.parse(UWSGI, "/srv/app/conf/main.ini"))
 
@@ -605,7 +605,7 @@ def test_format_is_known_by_name_or_content(name, text, kind):
     assert command.detect_format(name, text) == kind
 
 
-def test_file_of_windows_is_read_like_any_other(tmp_path, capfdbinary):
+def test_file_with_windows_line_endings_is_read(tmp_path, capfdbinary):
     text = "[program:a]\r\ncommand=sleep 1\r\nuser=nobody\r\n"
     (tmp_path / "a.conf").write_bytes(b"\xef\xbb\xbf" + text.encode())
     assert command.main([str(tmp_path / "a.conf")]) == 0
@@ -624,7 +624,7 @@ def test_many_processes_of_a_long_program_are_refused():
         convert_ini(text)
 
 
-def test_file_of_which_nothing_can_be_started_says_so(tmp_path, capfd):
+def test_file_without_a_startable_program_is_reported(tmp_path, capfd):
     pytest.importorskip("yaml")
     (tmp_path / "a.yml").write_text("services: {a: {image: redis}}")
     assert command.main([str(tmp_path / "a.yml")]) == 1
@@ -657,7 +657,7 @@ def test_zero_timeout_means_unlimited():
     assert job.stop_timeout == 365 * 86400 * 10**9
 
 
-def test_template_of_systemd_names_the_place_of_its_instance():
+def test_systemd_template_marks_the_place_of_the_instance_name():
     daemons, _ = convert(
         systemd.parse,
         "[Service]\nExecStart=/srv/%p %i\nRestart=always\nRestartSec=0\n",
@@ -671,5 +671,5 @@ def test_template_of_systemd_names_the_place_of_its_instance():
     ("words", "status"),
     [([], 2), (["a", "b"], 2), (["--from", "x", "a"], 2), (["/nope"], 1), (["--help"], 0)],
 )
-def test_wrong_call_exits_with_its_status(words, status):
+def test_invalid_invocation_exits_with_its_status(words, status):
     assert command.main(words) == status

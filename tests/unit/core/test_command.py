@@ -161,7 +161,7 @@ def test_program_name(text, name):
     ("text", "program"),
     [("a/b c", "a/b"), ("A=1 x y", "x"), ("a | b", ""), ("$A/b c >d", ""), ("exec a $b", "")],
 )
-def test_program_that_surely_runs_first(text, program):
+def test_first_program_is_known_without_a_shell(text, program):
     assert find_program(parse_command(text)) == program
 
 
@@ -182,5 +182,5 @@ def test_program_that_surely_runs_first(text, program):
         ("echo hi", ()),
     ],
 )
-def test_words_that_surely_run(text, words):
+def test_arguments_are_known_without_a_shell(text, words):
     assert static_argv(parse_command(text)) == words

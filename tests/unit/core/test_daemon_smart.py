@@ -739,13 +739,13 @@ def test_exit_of_an_overdue_launcher_decides_the_start(status, kind):
     assert play(Exited(RUN, status, True), after=SECOND).absent(left=True).kind == kind
 
 
-def ask_elsewhere(spec=SPEC):
+def request_elsewhere(spec=SPEC):
     """The launcher exits with 0 and leaves no process; it may have called another service."""
     return Play(spec).launch().exited().absent()
 
 
 def test_successful_launcher_exit_waits_for_the_pidfile():
-    play = ask_elsewhere()
+    play = request_elsewhere()
     assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ, has_processes=False)]
     play(PidfileChanged(), after=SECOND).absent()
     assert not play.done, "said once"
@@ -755,7 +755,7 @@ def test_successful_launcher_exit_waits_for_the_pidfile():
 
 
 def test_successful_launcher_without_a_daemon_is_retried():
-    play = ask_elsewhere()(TimerExpired(RUN), after=FREQ).absent()
+    play = request_elsewhere()(TimerExpired(RUN), after=FREQ).absent()
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, FREQ, False, SECOND)]
     assert play.state == Backoff(RUN, 1, NOW + FREQ + SECOND)
 
@@ -765,14 +765,14 @@ def test_successful_launcher_without_a_daemon_is_retried():
     [(Terminate(), Down), (Reload(), Down), (Restart(), CheckingPidfile), (Stop(), Down)],
 )
 def test_exit_of_a_delegated_daemon_does_not_wait(event, kind):
-    play = ask_elsewhere()(event)
+    play = request_elsewhere()(event)
     assert play.kind == kind
     assert not play.count(SendSignal)
     assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
 
 
 def test_control_daemon_exiting_with_0_before_its_pidfile_stops_the_master():
-    assert ask_elsewhere(SPEC.replace(control=True)).kind == Down
+    assert request_elsewhere(SPEC.replace(control=True)).kind == Down
 
 
 @pytest.mark.parametrize(("status", "early"), [(256, False), (256, True)])

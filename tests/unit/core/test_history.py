@@ -48,14 +48,14 @@ def test_exit_describes_the_most_recent_exit():
     assert unknown.exit == LastExit(9, 7, 50, 1)
 
 
-def test_failure_is_forgotten_when_it_runs():
+def test_failure_is_cleared_when_the_daemon_runs():
     failed = StartFailed("d", "chdir", 2, "/x", 10)
     assert fold(failed).failure == failed
     assert fold(failed).restarts == 1
     assert fold(failed, STARTED).failure is None
 
 
-def test_notes_are_the_last_ones():
+def test_history_keeps_the_most_recent_events():
     history = fold(*[STARTED] * (MAX_RECENT_EVENTS + 5), DIED)
     assert len(history.events) == MAX_RECENT_EVENTS
     assert history.events[-1] == (MAX_RECENT_EVENTS + 5, DIED)

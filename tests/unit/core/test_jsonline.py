@@ -20,7 +20,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_value_there_and_back_is_the_same(value):
+def test_value_round_trips(value):
     text = jsonline.encode(value) if not holds_infinity(value) else json.dumps(None)
     assert jsonline.decode(text) == json.loads(text)
     assert "\n" not in text
@@ -34,7 +34,7 @@ def holds_infinity(value):
     return any(map(holds_infinity, inner))
 
 
-def test_bytes_that_are_no_utf8_come_as_surrogates():
+def test_bytes_that_are_not_utf8_come_as_surrogates():
     text = jsonline.encode({"name": b"caf\xe9".decode("utf-8", "surrogateescape")})
     assert text == '{"name":"caf\\udce9"}'
     assert jsonline.decode(text)["name"].encode("utf-8", "surrogateescape") == b"caf\xe9"
@@ -44,7 +44,7 @@ WRONG = ["", " ", "{", '{"a"', "[1] 2", "nonsense", "NaN", "-Infinity", '"\\x"',
 
 
 @pytest.mark.parametrize("text", WRONG)
-def test_decode_when_text_is_no_json_raises_value_error(text):
+def test_decode_when_text_is_not_json_raises_value_error(text):
     with pytest.raises(ValueError, match=r"\S"):
         jsonline.decode(text)
 

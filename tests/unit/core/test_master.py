@@ -1316,7 +1316,7 @@ def test_fifo_byte_behaves_as_in_uwsgi(command, actions):
 
 
 @pytest.mark.parametrize("user", [None, "www"])
-def test_fifo_pidfile_writes_those_that_can_be_written_now(user):
+def test_fifo_pidfile_command_writes_the_writable_pidfiles(user):
     play = Play(config(user=user)).boot()
     assert play.step(FifoCommand("P")) == [WritePidfiles(dropped=user is not None)]
 

@@ -412,12 +412,12 @@ LINES = [
 
 
 @pytest.mark.parametrize(("note", "line"), LINES, ids=lambda value: type(value).__name__)
-def test_note_reads_as_one_line(note, line):
+def test_event_is_formatted_as_one_line(note, line):
     assert format_log_event(note) == line
     assert "\n" not in line
 
 
-def test_lines_has_every_note():
+def test_every_event_has_an_example():
     assert {type(note) for note, _ in LINES} == set(get_args(log_events.LogEvent))
 
 
@@ -439,7 +439,7 @@ def test_lines_has_every_note():
         (400 * 86400 * SECOND, "400 d 0 h"),
     ],
 )
-def test_duration_reads_as_people_write_it(time, text):
+def test_duration_is_human_readable(time, text):
     assert format_duration(time) == text
 
 
@@ -456,7 +456,7 @@ def test_duration_reads_as_people_write_it(time, text):
         (99, "signal 99"),
     ],
 )
-def test_signal_reads_with_its_name(number, text):
+def test_signal_is_formatted_with_its_name(number, text):
     assert format_signal(number) == text
 
 
@@ -470,7 +470,7 @@ def test_signal_reads_with_its_name(number, text):
         (64, "was killed by SIGRTMIN+30 (64)"),
     ],
 )
-def test_status_reads_as_words(status, text):
+def test_wait_status_is_described(status, text):
     assert format_status(status) == text
 
 
@@ -496,9 +496,9 @@ STATES = [
 
 
 @pytest.mark.parametrize(("state", "text"), STATES)
-def test_state_reads_in_a_few_words(state, text):
+def test_state_is_summarized(state, text):
     assert describe_state(state, 5 * SECOND) == text
 
 
-def test_states_has_every_state():
+def test_every_state_has_an_example():
     assert {type(state) for state, _ in STATES} == set(get_args(daemon.State))

@@ -110,7 +110,7 @@ def test_replace_changes_only_the_named_fields(made):
         made.Point(1).replace(2)
 
 
-def test_record_matches_by_place_and_by_name(made):
+def test_record_matches_by_position_and_by_keyword(made):
     match made.Point(1):
         case made.Point(1, y=2, z=z):
             assert z == 3
@@ -126,7 +126,7 @@ def test_record_keeps_other_class_attributes(made):
     assert made.Point.__annotations__ == {"x": "int", "y": "int", "z": "int"}
 
 
-def test_records_know_each_other(made):
+def test_records_can_refer_to_each_other(made):
     point = made.Point(1)
     assert isinstance(point, made.Point)
     assert isinstance(point, made.Record)
@@ -150,7 +150,7 @@ def test_records_release_their_field_values(made):
     assert seen() is None
 
 
-def test_making_records_keeps_no_references(made):
+def test_creating_records_keeps_no_references(made):
     value = object()
     before = sys.getrefcount(value)
     for _ in range(100):

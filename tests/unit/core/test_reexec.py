@@ -56,7 +56,7 @@ def test_busy_master_finishes_its_operation_first(state):
     assert "reloading" in busy_reason(state, {}, {})
 
 
-def test_secret_of_a_legion_goes_over():
+def test_legion_secret_is_handed_over():
     (secret,) = from_plain(json.loads(json.dumps(to_plain((Secret("caf\udce9"),)))), {})
     assert secret == Secret("caf\udce9")
 
@@ -65,7 +65,7 @@ def test_secret_of_a_legion_goes_over():
     ("took", "watchdog", "is_risky"),
     [(1, 30, False), (15, 30, True), (40, 30, True), (40, 0, False)],
 )
-def test_watchdog_of_a_machine_does_not_expire_meanwhile(took, watchdog, is_risky):
+def test_hardware_watchdog_does_not_expire_during_reexec(took, watchdog, is_risky):
     assert bool(watchdog_risk(took * SECOND, watchdog * SECOND)) == is_risky
 
 

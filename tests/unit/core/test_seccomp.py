@@ -86,7 +86,7 @@ def test_default_follows_the_capabilities(architecture):
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-def test_unknown_numbers_are_not_there(architecture):
+def test_unknown_system_call_numbers_are_denied(architecture):
     code = build_filter(DEFAULT, None, ARCHITECTURES[architecture][0])
     known = syscalls.syscall_numbers(architecture).values()
     shared = max(number for number in known if number < 0xF0000)
@@ -111,7 +111,7 @@ def test_file_changes_the_default():
     assert {name for name in answers if answers[name] != default[name]} == {"ptrace", "kexec_load"}
 
 
-def test_machine_without_a_table_has_no_filter():
+def test_architecture_without_a_table_has_no_filter():
     with pytest.raises(ValueError, match="unsupported on riscv64"):
         build_filter(DEFAULT, None, "riscv64")
 
@@ -184,7 +184,7 @@ def test_wrong_name_is_reported_with_file_and_line(line):
     ]
 
 
-def test_all_errors_are_reported_at_once():
+def test_all_errors_are_reported_together():
     found = problems_of(
         "[uwsgi]\nuidd = 1\nattach-daemon2 = cmd=y,seccomp=/calls,nice=x\n", {"/calls": "x\n"}
     )

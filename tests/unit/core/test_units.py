@@ -76,7 +76,7 @@ def test_parse_duration_of_anything_else_is_refused(text):
         parse_duration(text)
 
 
-def test_parse_duration_of_ages_is_refused():
+def test_huge_duration_is_refused():
     with pytest.raises(ValueError, match="100 years"):
         parse_duration("99999d")
 
@@ -104,7 +104,7 @@ def test_parse_signal_that_does_not_exist_is_refused(text):
         parse_signal(text)
 
 
-def test_parse_signal_names_the_nearest():
+def test_parse_signal_suggests_the_closest_match():
     with pytest.raises(ValueError, match=r"did you mean TERM\?"):
         parse_signal("SIGTERMM")
 
@@ -140,6 +140,6 @@ def test_parse_int_keeps_its_bounds():
         parse_int("4_2")
 
 
-def test_nearest_name_is_empty_when_nothing_is_like_it():
+def test_nearest_name_is_empty_without_a_close_match():
     assert nearest_name("pidflie", ["pidfile", "uid"]) == "pidfile"
     assert nearest_name("zzz", ["pidfile", "uid"]) == ""

@@ -58,7 +58,7 @@ def fail(text):
     ]
 
 
-def test_command_line_of_the_kernel_names_configuration_and_wishes():
+def test_kernel_command_line_selects_configuration_and_options():
     line = "root=/dev/vda ro lowsuper.config=/a.ini quiet lowsuper.debug lowsuper.config=/b.ini\n"
     assert parse_command_line(line) == KernelOptions("/b.ini", is_single=False, is_debug=True)
     assert parse_command_line("lowsuper.single=0 xlowsuper.debug") == KernelOptions()
@@ -97,7 +97,7 @@ def keys(wanted, *mounts):
     return [step.key for step in plan_machine(wanted, SystemState((*COMMON, *mounts), DEVICES))]
 
 
-def test_a_machine_that_has_booted_is_not_made_again():
+def test_booted_machine_is_not_set_up_again():
     wanted = MachineSpec("box", sysctl=(WriteFile("/proc/sys/a", "1\n"),))
     over = parse_progress("over \n")
     assert plan_base_system(SystemState(COMMON, progress=over)) == ()
@@ -117,7 +117,7 @@ def test_boot_resumes_after_a_master_crash_and_retries_failed_steps_after_a_shel
     assert go_on(wanted.replace(sysctl=(other,)), [*said, "over ", "again "])[0] == other
 
 
-def test_mounts_are_not_stacked_when_a_boot_goes_on():
+def test_mounts_are_not_stacked_when_a_boot_resumes():
     wanted = MachineSpec(mounts=(Mount("ext4", "/dev/vda2", "/data"),))
     (mount,) = wanted.mounts
     done = [f"done {key}" for key in keys(wanted)]
@@ -184,7 +184,7 @@ def test_mount_of_a_mounted_file_system_changes_its_options():
     ]
 
 
-def test_section_machine_is_read_with_placeholders_and_blocks():
+def test_machine_section_is_read_with_placeholders_and_blocks():
     spec = read(
         "[uwsgi]\nplace = /data\n[machine]\nhostname = box\nfor = a b\n"
         "mount = /dev/%(_):%(place)/%(_):ext4:ro\nendfor =\nsysctl = net.ipv4.ip_forward = 1\n"
@@ -198,7 +198,7 @@ def test_section_machine_is_read_with_placeholders_and_blocks():
     assert spec.daemons == ()
 
 
-def test_all_machine_errors_are_reported_at_once():
+def test_all_machine_errors_are_reported_together():
     found = fail("[machine]\nhostnam = x\nhostname = a b\nmount = /dev/vda\nsysctl = x\nmount\n")
     assert [line for line, _, _ in found] == [2, 3, 4, 5, 6]
     assert "did you mean hostname?" in found[0][2]
@@ -223,7 +223,7 @@ def test_mount_is_read(text, wanted):
 @pytest.mark.parametrize(
     "text", ["", "a", "a:b:c", "/dev/vda:/mnt", "UUID=12:/mnt:ext4", ":/a:tmpfs"]
 )
-def test_mount_that_makes_no_sense_is_refused(text):
+def test_invalid_mount_is_refused(text):
     with pytest.raises(ValueError, match=r"expected SOURCE|mounting by|missing source"):
         machine.parse_mount(text)
 
@@ -261,12 +261,12 @@ def test_interface_is_read():
         ("", "must not be empty"),
     ],
 )
-def test_interface_that_makes_no_sense_is_refused(text, reason):
+def test_invalid_interface_is_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         machine.parse_interface(text)
 
 
-def test_interface_with_dhcp_brings_a_daemon_that_others_can_wait_for():
+def test_dhcp_interface_adds_a_daemon_that_others_can_wait_for():
     text = "[machine]\nlink = eth0,dhcp\n[daemon:web]\ncommand = web\nrequires = dhcp-eth0\n"
     client, web = read(text).daemons
     assert (client.name, client.origin.line) == ("dhcp-eth0", 2)
@@ -277,7 +277,7 @@ def test_interface_with_dhcp_brings_a_daemon_that_others_can_wait_for():
     assert [daemon.command.text for daemon in own] == ["web", "dhclient"]
 
 
-def test_machine_without_its_master_leaves_its_daemons_out():
+def test_machine_daemons_are_omitted_outside_boot():
     spec = model.without_machine_section(
         read(
             "[machine]\nlink = eth0,dhcp\n"

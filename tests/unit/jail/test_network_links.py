@@ -14,7 +14,7 @@ from lowsuper.network.links import open_netns, ownership_alias, with_defaults
 
 
 @pytest.mark.parametrize("instance", ["web-0123abcd", "x" * 70, "-.@:+", "a", "cmdline-17"])
-def test_names_are_valid_the_same_at_every_start_and_no_others(instance):
+def test_link_names_are_valid_stable_and_unique(instance):
     seen = set()
     for name in ("eth0", "eth1", "x" * 15):
         link = with_defaults(NetworkLink("veth", name), instance)
@@ -33,7 +33,7 @@ def test_explicit_values_are_kept():
     assert with_defaults(NetworkLink("macvlan", "eth0", parent="x"), "x").host_name is None
 
 
-def test_alias_tells_whose_a_link_is():
+def test_alias_identifies_the_owner_of_a_link():
     own = ownership_alias("web-1")
     rest = own.rpartition(":")[2]
     pid, start, namespace = rest.split(".")
@@ -54,7 +54,7 @@ def test_alias_tells_whose_a_link_is():
     assert "running master" in link_helper.ownership_conflict(alias, own)
 
 
-def test_process_that_has_ended_has_no_network():
+def test_exited_process_has_no_network():
     pid = os.fork()
     if pid == 0:
         os._exit(0)
@@ -68,7 +68,7 @@ def test_process_that_has_ended_has_no_network():
         os.close(pidfd)
 
 
-def test_own_network_is_no_jails():
+def test_own_network_is_not_taken_for_that_of_a_jail():
     pidfd = native.pidfd_open(os.getpid())
     try:
         with pytest.raises(AssertionError):

@@ -97,7 +97,7 @@ OF_OPENSSL = {
 
 
 @pytest.mark.parametrize(("node", "datagram", "wanted"), OF_UWSGI)
-def test_datagram_of_uwsgi_is_opened_and_closed_alike(node, datagram, wanted):
+def test_uwsgi_datagram_decrypts_and_encrypts_identically(node, datagram, wanted):
     data = bytes.fromhex(datagram)
     seal = create_cipher(node)
     plain = seal.decrypt(data)
@@ -125,7 +125,7 @@ def test_every_cipher_round_trips(name):
 
 @pytest.mark.parametrize("name", ["aes-256-cbc", "bf-cbc", "aes-128-ecb", "rc4", *MODERN])
 @given(data=st.binary(max_size=200), start=st.sampled_from(["", "6d", MAGIC.hex(), "d44c530101"]))
-def test_anything_is_opened_or_refused_with_a_phrase(name, data, start):
+def test_any_input_is_decrypted_or_refused_with_a_reason(name, data, start):
     try:
         SEALS[name].decrypt(bytes.fromhex(start) + data)
     except ValueError as error:
@@ -162,7 +162,7 @@ def test_every_bit_of_a_modern_datagram_counts(name):
 
 
 @pytest.mark.parametrize("name", MODERN)
-def test_modern_datagrams_of_one_packet_have_nothing_in_common_but_the_start(name):
+def test_authenticated_datagrams_of_one_packet_share_only_the_header(name):
     first, second = SEALS[name].encrypt(TEXT), SEALS[name].encrypt(TEXT)
     assert first[:5] == second[:5]
     assert first[5:17] != second[5:17]
@@ -173,13 +173,13 @@ def test_modern_datagrams_of_one_packet_have_nothing_in_common_but_the_start(nam
 @pytest.mark.parametrize(
     ("secret", "legion_name"), [("another", "web"), ("a secret", "mail"), ("", "web")]
 )
-def test_modern_datagram_of_another_secret_or_legion_is_refused(name, secret, legion_name):
+def test_authenticated_datagram_of_another_secret_or_legion_is_refused(name, secret, legion_name):
     other = create_cipher(legion(name, secret, name=legion_name))
     with pytest.raises(ValueError, match=r"^authentication failed \(wrong secret\)$"):
         other.decrypt(SEALS[name].encrypt(TEXT))
 
 
-def test_suites_have_keys_of_their_own_though_the_secret_is_one():
+def test_suites_derive_different_keys_from_one_secret():
     first, second = MODERN
     data = SEALS[first].encrypt(TEXT)
     # Simulate a tampered cipher suite, which would be rejected even without authentication.
@@ -230,7 +230,7 @@ def test_invalid_datagram_is_rejected_with_a_reason(cipher, data, reason):
 
 
 @pytest.mark.parametrize("name", COMPATIBLE)
-def test_secret_is_in_no_text_of_a_seal(name):
+def test_secret_is_not_in_the_repr_of_a_cipher(name):
     seal = create_cipher(legion(name, "xyzzy-plugh"))
     assert "xyzzy" not in repr(seal) + repr(legion(name, "xyzzy-plugh"))
 

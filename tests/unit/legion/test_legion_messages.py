@@ -83,17 +83,17 @@ def test_every_kind_of_message_is_tested():
 
 
 @pytest.mark.parametrize("message", SAID, ids=repr)
-def test_message_of_the_agent_there_and_back_is_the_same(message):
+def test_message_of_the_agent_round_trips(message):
     assert decode(encode(message), FROM_AGENT) == message
 
 
 @pytest.mark.parametrize("message", ANSWERED, ids=repr)
-def test_message_of_the_master_there_and_back_is_the_same(message):
+def test_message_of_the_master_round_trips(message):
     assert decode(encode(message), FROM_MASTER) == message
 
 
 @given(MESSAGES)
-def test_message_with_any_content_there_and_back_is_the_same(message):
+def test_message_with_any_content_round_trips(message):
     assert decode(encode(message), ALL) == message
 
 
@@ -114,7 +114,7 @@ def test_agent_message_from_a_master_is_refused_in_the_other_direction(message):
     ["", "{", "nonsense", "[" * 100_000, '{"kind": "Gone"} x', "\x00", "{'kind': 'Gone'}"],
     ids=lambda text: repr(text[:10]),
 )
-def test_decode_when_text_is_no_json_reports_it(text):
+def test_decode_when_text_is_not_json_reports_it(text):
     with pytest.raises(ValueError, match="invalid JSON"):
         decode(text.encode(), ALL)
 
@@ -128,7 +128,7 @@ def test_decode_when_data_is_not_ascii_reports_it(data):
 @pytest.mark.parametrize(
     "value", [None, 1, "Gone", [], {}, {"kind": 1}, {"kind": ["Gone"]}, {"kind": "Node"}]
 )
-def test_decode_when_value_is_no_message_reports_it(value):
+def test_decode_when_value_is_not_a_message_reports_it(value):
     with pytest.raises(ValueError, match="unknown message type"):
         decode(json.dumps(value).encode(), ALL)
 
@@ -138,7 +138,7 @@ def fields_of(message):
 
 
 @pytest.mark.parametrize("message", [*SAID, *ANSWERED], ids=repr)
-def test_decode_when_a_field_is_missing_or_too_much_reports_it(message):
+def test_decode_reports_a_missing_or_extra_field(message):
     said = fields_of(message)
     for name in said.keys() - {"kind"}:
         less = {key: value for key, value in said.items() if key != name}
@@ -149,7 +149,7 @@ def test_decode_when_a_field_is_missing_or_too_much_reports_it(message):
 
 
 @pytest.mark.parametrize("message", [*SAID, *ANSWERED], ids=repr)
-def test_decode_when_a_field_has_another_type_says_which(message):
+def test_decode_names_a_field_of_the_wrong_type(message):
     said = fields_of(message)
     for name, right in said.items():
         for wrong in (None, True, 1, 1.0, "1", [], [1], {}, [[]], [None]):
@@ -186,7 +186,7 @@ def test_view_omits_all_nodes_if_none_fits():
     assert decode(encode(view), FROM_AGENT) == view.replace(nodes=(), left_out=1)
 
 
-def test_view_when_nodes_fit_leaves_none_out():
+def test_view_omits_no_nodes_if_they_fit():
     nodes = tuple(NODE.replace(name=f"h{number}") for number in range(65))
     assert decode(encode(VIEW.replace(nodes=nodes)), FROM_AGENT).nodes == nodes
 
@@ -195,7 +195,7 @@ def test_view_when_nodes_fit_leaves_none_out():
     "message",
     [LogMessage("web", "x" * MESSAGE_MAX), VIEW.replace(nodes=(), note="x" * MESSAGE_MAX)],
 )
-def test_message_that_cannot_be_made_shorter_reports_it(message):
+def test_oversized_message_is_reported(message):
     with pytest.raises(ValueError, match="too long"):
         encode(message)
 
@@ -214,7 +214,7 @@ def test_decode_when_data_is_random_raises_nothing_but_value_error(data):
 
 
 @given(MESSAGES, st.integers(0, 10_000), st.integers(0, 255))
-def test_decode_when_a_byte_is_changed_refuses_or_makes_sense(message, place, byte):
+def test_changed_byte_is_refused_or_decodes_to_a_valid_message(message, place, byte):
     data = bytearray(encode(message))
     data[place % len(data)] = byte
     other = read(bytes(data))

@@ -90,7 +90,7 @@ def test_checksum_of_one_node_matches_uwsgi():
 
 
 @given(PACKETS)
-def test_packet_there_and_back_is_the_same(packet):
+def test_packet_round_trips(packet):
     assert decode(encode(packet)) == packet
 
 
@@ -111,7 +111,7 @@ def test_full_packet_keeps_the_first_echoes():
     assert back.heard == back.met == echo[:MAX_ACKS]
 
 
-def test_decode_when_more_is_heard_than_is_kept_keeps_the_first():
+def test_decode_keeps_only_the_first_acknowledgments():
     echo = ",".join(f"{number:036}:{number}" for number in range(1000))
     assert len(decode(join({**FIELDS, "ls_heard": echo})).heard) == MAX_ACKS
 
@@ -148,7 +148,7 @@ def test_decode_when_a_key_is_unknown_ignores_it():
     assert decode(join({**FIELDS, "later": "x", "ls_later": ""})) == decode(join(FIELDS))
 
 
-def test_decode_when_a_key_is_empty_as_a_value_takes_it():
+def test_decode_accepts_an_empty_value():
     assert decode(join({**FIELDS, "scroll": ""})).scroll == ""
 
 
@@ -163,7 +163,7 @@ def test_decode_uses_defaults_for_missing_optional_fields(key):
 
 
 @pytest.mark.parametrize("key", ["legion", "valor", "unix", "name", "pid", "uuid"])
-def test_decode_when_a_key_is_missing_says_which(key):
+def test_decode_names_a_missing_key(key):
     fields = {each: value for each, value in FIELDS.items() if each != key}
     with pytest.raises(ValueError, match=f"missing field {key}"):
         decode(join(fields))
@@ -235,7 +235,7 @@ def test_decode_names_an_invalid_echo(key, text):
         b"\x06\x00legion\x00\x00\x00\x00\x00\x00",
     ],
 )
-def test_decode_when_data_is_no_list_reports_it(data):
+def test_decode_when_data_is_not_a_list_reports_it(data):
     with pytest.raises(ValueError, match=r"malformed key-value list|no value"):
         decode(data)
 
@@ -266,7 +266,7 @@ def test_decode_when_data_is_random_raises_nothing_but_value_error(data):
 
 
 @given(st.lists(st.integers(0, 8 * len(AS_LORD) - 1), min_size=1, max_size=3))
-def test_decode_when_bits_are_flipped_refuses_or_makes_sense(bits):
+def test_flipped_bits_are_refused_or_decode_to_a_valid_packet(bits):
     data = bytearray(AS_LORD)
     for bit in bits:
         data[bit // 8] ^= 1 << bit % 8

@@ -41,7 +41,7 @@ def test_unsavable_promises_invalidate_the_previous_record(fd):
     assert PromiseFile(fd).load("l") is None
 
 
-def test_half_a_line_and_one_of_another_boot_are_nothing(fd):
+def test_partial_line_and_line_of_another_boot_are_ignored(fd):
     PromiseFile(fd).save("l", SavedPromises(100, 30, CHOSEN))
     whole = os.pread(fd, 4096, 0)
     os.pwrite(fd, b"x", len(whole) - 20)

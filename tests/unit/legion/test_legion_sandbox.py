@@ -36,7 +36,7 @@ def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
             return constant
 
 
-def ask(machine, name, *arguments, threads=False):
+def run_filter(machine, name, *arguments, threads=False):
     code = build_filter(machine, threads=threads)
     number = NUMBERS[machine][name]
     return run(code, ARCH[machine], number, *arguments)
@@ -65,20 +65,20 @@ def test_only_listed_system_calls_are_allowed(machine, threads):
 @pytest.mark.parametrize("machine", [X86, ARM])
 def test_calls_that_depend_on_an_argument(machine):
     for name in ("mmap", "mprotect"):
-        assert ask(machine, name, 0, 4096, 3) == ALLOW
+        assert run_filter(machine, name, 0, 4096, 3) == ALLOW
         for protection in (4, 5, 7):
-            assert ask(machine, name, 0, 4096, protection) == FAIL | EPERM
-    assert ask(machine, "openat", 0, 0, 0o2000000) == FAIL | EPERM
-    assert ask(machine, "openat", 0, 0, 0o2000000, threads=True) == ALLOW
+            assert run_filter(machine, name, 0, 4096, protection) == FAIL | EPERM
+    assert run_filter(machine, "openat", 0, 0, 0o2000000) == FAIL | EPERM
+    assert run_filter(machine, "openat", 0, 0, 0o2000000, threads=True) == ALLOW
     for flags in (1, 2, 0o101):
-        assert ask(machine, "openat", 0, 0, flags, threads=True) == FAIL | EPERM
-    assert ask(machine, "clone", 0x3D0F00, threads=True) == ALLOW
-    assert ask(machine, "clone", 17, threads=True) == FAIL | EPERM
-    assert ask(machine, "clone3", threads=True) == FAIL | ENOSYS
-    assert ask(machine, "clone", 0x3D0F00) == FAIL | EPERM
+        assert run_filter(machine, "openat", 0, 0, flags, threads=True) == FAIL | EPERM
+    assert run_filter(machine, "clone", 0x3D0F00, threads=True) == ALLOW
+    assert run_filter(machine, "clone", 17, threads=True) == FAIL | EPERM
+    assert run_filter(machine, "clone3", threads=True) == FAIL | ENOSYS
+    assert run_filter(machine, "clone", 0x3D0F00) == FAIL | EPERM
 
 
-def test_other_machine_has_no_list():
+def test_other_architecture_has_no_list():
     assert build_filter("riscv64", threads=False) is None
 
 

@@ -63,7 +63,7 @@ LEGIONS = st.builds(
     TEXTS,
     NUMBERS,
 )
-def test_orders_arrive_as_they_were_given(pairs, name, number):
+def test_configuration_round_trips(pairs, name, number):
     legions = tuple(legion for legion, _ in pairs)
     timeout = {legion.name: wait for legion, wait in pairs}
     data = encode_config(legions, timeout, name=name, pid=number, uid=1, gid=2)

@@ -11,7 +11,7 @@ def view(note="an election is going on", *, lord="", state="follower"):
     return LegionStatus("l", state, lord, 0, 2, 0, (), note=note)
 
 
-def test_reason_is_reported_after_a_while_and_again_each_minute():
+def test_reason_is_reported_after_a_delay_and_then_each_minute():
     absence = NoLordWarning(18 * SECOND, "no quorum", 0)
     told = [now for now in range(200) if absence.check(view(), now * SECOND)]
     assert told == [18, 78, 138, 198]

@@ -203,11 +203,11 @@ def test_pidfile_older_than_the_process_indicates_pid_reuse():
         ((), False),
     ],
 )
-def test_runs_of_an_interpreter_looks_at_the_script(argv, holds):
+def test_runs_compares_the_script_of_an_interpreter(argv, holds):
     assert runs_program(script(*argv), APP) is holds
 
 
-def test_runs_when_no_script_is_known_holds_for_nothing():
+def test_runs_is_false_without_a_known_script():
     program = APP.replace(script=NO_SCRIPT, script_path="")
     for word in ("", NO_SCRIPT, "x"):
         assert not runs_program(script("python3", word), program)
@@ -374,7 +374,7 @@ def test_decide(claim, named, recorded, decision):
     assert decide(PATH, claim, named, recorded) == decision
 
 
-def test_named_process_is_shown_with_its_number_here_and_without_tricks():
+def test_process_is_shown_with_its_local_pid_and_an_escaped_name():
     assert describe_process(2, NAMED) == "2 (sleep, uid 1000, outer pid 123)"
     kernel = NAMED.replace(exe="", comm="kthreadd")
     assert describe_process(123, kernel) == "123 (kthreadd, uid 1000)"

@@ -61,7 +61,7 @@ def test_explicitly_configured_lowsuper_variable_is_passed_on():
         ("", (b"./web",)),
     ],
 )
-def test_program_without_slash_is_looked_for_in_the_daemons_path(path, programs):
+def test_program_without_slash_is_searched_in_the_daemons_path(path, programs):
     assert plan_of(inherited={"PATH": path}).programs == programs
 
 
@@ -70,7 +70,7 @@ def test_default_search_path_applies_without_path():
 
 
 @pytest.mark.parametrize("program", ["/usr/bin/web", "./web", "bin/web"])
-def test_program_with_slash_is_taken_as_it_is(program):
+def test_program_with_slash_is_used_unchanged(program):
     plan = plan_of(Command(program, (program,)), {"PATH": "/a:/b"})
     assert plan.programs == plan.argv == (program.encode(),)
 
@@ -107,7 +107,7 @@ def test_plan_passes_on_its_input():
     assert plan.dies_with_master
 
 
-def test_settings_are_those_that_a_daemon_has():
+def test_plan_has_only_the_configured_settings():
     names = ("nice", "umask", "oom_score", "no_new_privs")
     spec = DaemonSpec("web", COMMAND, ORIGIN, umask=0, nice=-5, no_new_privs=True)
     settings = (("nice", -5), ("umask", 0), ("no_new_privs", 1))
@@ -139,12 +139,12 @@ NEWNS, NEWUTS, NEWNET = 0x20000, 0x4000000, 0x40000000
         ({"hostname": "x"}, NEWUTS, False),
     ],
 )
-def test_plan_has_the_namespaces_that_keep_the_host_as_it_is(fields, namespaces, own_proc):
+def test_plan_adds_the_namespaces_that_protect_the_host(fields, namespaces, own_proc):
     plan = isolate(plan_of(), DaemonSpec("web", COMMAND, ORIGIN, **fields))
     assert (plan.namespaces, plan.own_proc) == (namespaces, own_proc)
 
 
-def test_plan_takes_places_from_the_keys_of_a_daemon():
+def test_plan_takes_paths_from_the_keys_of_a_daemon():
     keeps = (BindMount("/a é", "/b"), BindMount("/c", "/d", read_only=True))
     spec = DaemonSpec("web", COMMAND, ORIGIN, root="/r", hostname="h", mounts=keeps)
     plan = isolate(plan_of(), spec)
@@ -204,5 +204,5 @@ def test_step_is_described_by_its_operand(step, arg, text):
     assert describe_step(plan, step, arg) == text
 
 
-def test_execve_when_the_program_has_a_path_is_described_by_that():
+def test_execve_is_described_by_the_path_of_the_program():
     assert describe_step(plan_of(Command("/x/y", ("/x/y",))), "execve", 0) == "/x/y"

@@ -57,7 +57,7 @@ def test_script_of_a_command_line(line, script):
     )
 
 
-def test_applet_is_the_name_that_it_was_called_by():
+def test_applet_is_the_invocation_name():
     assert find_script(("/usr/sbin/httpd", "-f"), "/bin/busybox") == "httpd"
     assert find_script(("-sh", "/srv/run.sh"), "/bin/busybox") == "/srv/run.sh"
     assert find_script(("/bin/sh",), "/bin/busybox") == ""

@@ -177,7 +177,7 @@ def test_imports_have_no_cycles():
 
 
 @pytest.mark.parametrize("name", sorted(filter(is_pure, MODULES)))
-def test_pure_module_reaches_for_nothing_outside(name):
+def test_pure_module_imports_no_impure_module(name):
     imports = read_imports(name)
     allowed = STDLIB_OF_PURE | STDLIB_OF_PURE_BY_MODULE.get(name, set())
     assert {text.partition(".")[0] for text in foreign(imports["now"]) - {"os.strerror"}} <= allowed

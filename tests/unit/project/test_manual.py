@@ -82,12 +82,12 @@ def test_generated_files_are_up_to_date():
 @pytest.mark.parametrize(
     "page", [ROOT / "README.rst", *sorted(ROOT.glob("docs/*.rst"))], ids=lambda page: page.name
 )
-def test_page_is_sound_markup(page):
+def test_page_is_valid_markup(page):
     settings = {"halt_level": 2, "report_level": 2, "syntax_highlight": "none"}  # 2: warnings
     publish_doctree(page.read_text(encoding="utf-8"), str(page), settings_overrides=settings)
 
 
-def test_every_test_that_the_page_on_security_names_is_there():
+def test_every_test_named_in_the_security_page_exists():
     text = (ROOT / "docs" / "security.rst").read_text(encoding="utf-8")
     named = re.findall(r"``([\w/]+/test_\w+\.py)(?:::(\w+))?``", text)
     assert len(named) > 20

@@ -137,7 +137,7 @@ def begin(monkeypatch):
     return start
 
 
-def test_run_comes_at_its_time_and_again(begin):
+def test_timer_fires_on_schedule_and_repeats(begin):
     table, clock, owner = begin(daemon(at=("0 13 * * *", "0 15 * * *")))
     assert table.next_run("a") == clock.alarm == at("2026-12-23 13:00")
     clock.sleep_until_alarm()
@@ -174,7 +174,7 @@ def test_interval_counts_from_the_start_and_not_by_the_wall_clock(begin):
     assert owner.due == ["a", "a", "a", "a"]
 
 
-def test_machine_that_slept_makes_up_for_a_run_once(begin):
+def test_run_missed_during_suspend_happens_once(begin):
     _, clock, owner = begin(daemon(at=("0 * * * *",)))
     clock.pass_time(5 * HOUR)
     assert owner.due == ["a"]
@@ -182,7 +182,7 @@ def test_machine_that_slept_makes_up_for_a_run_once(begin):
     assert clock.alarm == at("2026-12-23 18:00")
 
 
-def test_clock_that_is_set_by_little(begin):
+def test_small_clock_adjustment(begin):
     _, clock, owner = begin(daemon(at=("0 13 * * *",)))
     clock.be_set(2 * HOUR)
     assert owner.due == ["a"]
@@ -203,7 +203,7 @@ def test_clock_that_is_set_back_a_little_delays_only_fixed_hour_timers(begin):
     assert owner.due == ["a", "b", "a", "a"]
 
 
-def test_many_with_the_same_time_are_looked_for_once(begin, monkeypatch):
+def test_equal_schedules_are_computed_once(begin, monkeypatch):
     asked = []
     monkeypatch.setattr(
         scheduler, "find_next", lambda *given: asked.append(given) or find_next(*given)
@@ -214,7 +214,7 @@ def test_many_with_the_same_time_are_looked_for_once(begin, monkeypatch):
     assert len(asked) == 2
 
 
-def test_clock_that_was_wrong_brings_nothing_that_lies_between(begin):
+def test_large_clock_jump_skips_the_runs_in_between(begin):
     table, clock, owner = begin(daemon(at=("0 13 * * *",)))
     clock.be_set(365 * DAY)
     assert owner.due == []
@@ -224,7 +224,7 @@ def test_clock_that_was_wrong_brings_nothing_that_lies_between(begin):
     assert len(owner.lines) == 2
 
 
-def test_minute_that_has_begun_counts_as_in_uwsgi(begin):
+def test_current_minute_counts_as_in_uwsgi(begin):
     _, clock, owner = begin(
         daemon(at=("0 12 * * *",), starts_late=True), daemon("b", at=("0 12 * * *",))
     )
@@ -232,7 +232,7 @@ def test_minute_that_has_begun_counts_as_in_uwsgi(begin):
     assert owner.due == ["a"]
 
 
-def test_delay_by_chance_is_within_its_limit(begin):
+def test_jitter_is_within_its_limit(begin):
     found = {begin(daemon(at=("0 13 * * *",), jitter=HOUR))[1].alarm for _ in range(20)}
     assert len(found) > 1
     assert all(0 <= each - at("2026-12-23 13:00") < HOUR for each in found)
