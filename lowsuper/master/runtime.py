@@ -186,9 +186,9 @@ class ProcessRuntime(ProcessContext):
             sleeps: Block if no event is pending.
             recover: Tries a re-exec after the first failure of the loop.
         """
+        if sleeps:
+            self.loop.call_guarded(pin_modules)
         try:
-            if sleeps:
-                pin_modules()
             self.loop.run_once(process_events, block=sleeps)
         except Exception as error:
             self.failures += 1
