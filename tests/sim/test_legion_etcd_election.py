@@ -286,7 +286,7 @@ class Low:
                 world.at_time(self.when(self.until), self.fence)
                 if self.now() < action.until - self.rules.stop_timeout and not self.ending:
                     if world.random.random() < world.plan.hook_fails and not self.is_lord:
-                        world.at(world.little(), self.tell, HookFailed())
+                        world.at(world.little(), self.dispatch, HookFailed())
                     self.is_lord = True
                     self.run_daemon()
         else:
