@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config import values
+from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list
 from lowsuper.config.handlers import HANDLERS, SpecDraft
@@ -195,10 +195,8 @@ class SpecBuilder:
     def _add_option(self, option: Option) -> None:
         """Process a master option, recording any error or warning."""
         row = options.find_row(option.name)
-        if row is not None and row.target == options.LEGION:
-            from lowsuper.config.instance.legion import hide_secret
-
-            option = hide_secret(row, option)
+        if row is not None and row.target in (options.DAEMON, options.HOOK, options.LEGION):
+            option = option.replace(origin=secrets.hide(option.origin))  # it appears in the log
         if row is None:
             self._add_unhandled(option)
         elif has_unknown(option.value):

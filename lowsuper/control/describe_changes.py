@@ -5,7 +5,7 @@ Values of environment variables are omitted, because they may be secrets and out
 
 from __future__ import annotations
 
-from lowsuper.config import values
+from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.base.capabilities import CAPABILITIES
@@ -73,9 +73,14 @@ def _describe_value(value: FieldChange) -> Iterator[dict[str, object]]:
     value_type = (_DAEMON_TYPES if value.daemon else _MASTER_TYPES).get(value.field, "")
     yield {
         **fields,
-        "old": format_value(value.field, value_type, value.old),
-        "new": format_value(value.field, value_type, value.new),
+        "old": _show(value.field, value_type, value.old),
+        "new": _show(value.field, value_type, value.new),
     }
+
+
+def _show(field: str, value_type: str, value: object) -> str | None:
+    text = format_value(field, value_type, value)
+    return text and secrets.hide_passwords(text)
 
 
 def _by_name(env: object) -> dict[str, list[EnvChange]]:
@@ -98,7 +103,7 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
         case bool():
             return "true" if value else "false"
         case str():
-            return value
+            return secrets.hide_by_syntax(value_type, value)
         case int() if value_type in (values.TIME, values.TIME_RANGE):
             return format_duration(value)
         case int() if value_type == values.SIGNAL:

@@ -1,7 +1,8 @@
-"""Format configuration errors and warnings as text or JSON."""
+"""Format configuration errors and warnings as text or JSON, without secrets."""
 
 from __future__ import annotations
 
+from lowsuper.config import secrets
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError
 
 TYPE_CHECKING = False
@@ -28,19 +29,12 @@ def format_location(origin: ConfigOrigin) -> str:
     return f"{origin.file}:{origin.line}" if origin.line else origin.file
 
 
-def redacted_value(origin: ConfigOrigin) -> str:
-    """Return an option's value for display, with any legion secret redacted."""
-    # The key may come from a file, the command line or the environment.
-    name = origin.key.lstrip("-").lower().replace("_", "-")
-    name = name.removeprefix("uwsgi-").removeprefix("lowsuper-")
-    if not name.startswith("legion"):
-        return origin.value
-    from lowsuper.config.instance.legion import redact
-    from lowsuper.config.instance.options import find_row
-
-    row = find_row(name)
-    # An unknown name may be a misspelled option that contains a secret.
-    return redact("legion" if row is None else row.names[0], origin.value)
+def _hide_secrets(problem: ConfigProblem) -> ConfigProblem:
+    return problem.replace(
+        origin=secrets.hide(problem.origin),
+        reason=secrets.hide_passwords(problem.reason),
+        advice=secrets.hide_passwords(problem.advice),
+    )
 
 
 def format_error_lines(error: Exception) -> list[str]:
@@ -51,6 +45,7 @@ def format_error_lines(error: Exception) -> list[str]:
 
 def format_problem(problem: ConfigProblem) -> str:
     """Format a problem as `file:line: error: daemon: key=value: reason; advice`."""
+    problem = _hide_secrets(problem)
     origin = problem.origin
     parts = [
         escape_unprintable(format_location(origin)),
@@ -60,7 +55,7 @@ def format_problem(problem: ConfigProblem) -> str:
         parts.append(escape_and_truncate(problem.daemon))
     if origin.key or origin.value:
         equals = "=" if origin.key and origin.value else ""
-        parts.append(escape_and_truncate(origin.key + equals + redacted_value(origin)))
+        parts.append(escape_and_truncate(origin.key + equals + origin.value))
     reason = f"{problem.reason}; {problem.advice}" if problem.advice else problem.reason
     return ": ".join([*parts, escape_unprintable(reason)])
 
@@ -72,6 +67,7 @@ def escape_unprintable(text: str) -> str:
 
 def describe_problem(problem: ConfigProblem) -> dict[str, object]:
     """Return a problem as a JSON object."""
+    problem = _hide_secrets(problem)
     origin = problem.origin
     return {
         "severity": "error" if problem.is_error else "warning",
@@ -79,7 +75,7 @@ def describe_problem(problem: ConfigProblem) -> dict[str, object]:
         "line": origin.line,
         "daemon": escape_unprintable(problem.daemon),
         "key": escape_unprintable(origin.key),
-        "value": escape_unprintable(redacted_value(origin)),
+        "value": escape_unprintable(origin.value),
         "reason": escape_unprintable(problem.reason),
         "advice": escape_unprintable(problem.advice),
     }

@@ -6,6 +6,7 @@ warning, because the user has to replace it.
 
 from __future__ import annotations
 
+from lowsuper.config import secrets
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
@@ -107,7 +108,7 @@ class IgnoredOptions:
             self._warn(self._unmatched[0], _UNKNOWN, "")
         elif self._unmatched:
             first = self._unmatched[0].origin.replace(key="", value="")
-            shown = ", ".join(option.name for option in self._unmatched[:_MAX_NAMES])
+            shown = ", ".join(option.origin.key for option in self._unmatched[:_MAX_NAMES])
             more = len(self._unmatched) - _MAX_NAMES
             reason = f"{_UNKNOWN_ALL}: {shown}" + (f" and {more} more" if more > 0 else "")
             self._problems.append(ConfigProblem(first, reason, is_error=False))
@@ -126,7 +127,7 @@ class IgnoredOptions:
         first = first.rstrip(":")
         if first != option.name and options.is_option(first):
             after = f"={option.value}" if option.value else ""
-            advice = f"did you mean {first} = {rest.strip()}{after}?"
+            advice = f"did you mean {first} = {secrets.hide_value(first, rest.strip() + after)}?"
             self._warn(option, "unknown option (missing = after the option name)", advice)
             return
         if option.name in self._unused:

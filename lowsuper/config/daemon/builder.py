@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config import values
+from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
 from lowsuper.core.spec.command import find_program_name, parse_command
@@ -143,12 +143,13 @@ class DaemonBuilder:
         from lowsuper.config.read.keyval import parse_items
 
         draft = _DaemonDraft(option.origin, replica=option.replica)
-        in_command = False
+        previous = None  # the last item with a valid key
         blank: list[str] = []
         for item in parse_items(option.value):
             if item.blank and keys.find_key(item.key) is not None:
                 blank.append(item.key)
-            in_command = self._add_item(draft, item, in_command=in_command)
+            self._add_item(draft, item, previous)
+            previous = previous if keys.find_key(item.key) is None else item
         if blank:
             origin = draft.origin.replace(key=", ".join(blank), value="")
             reason = "uWSGI would ignore this key because of the leading space"
@@ -331,14 +332,23 @@ class DaemonBuilder:
 
     # Keys.
 
-    def _add_item(self, draft: _DaemonDraft, item: KeyValueItem, *, in_command: bool) -> bool:
-        """Apply an `attach-daemon2` item; return whether the next may belong to the command."""
+    def _add_item(
+        self, draft: _DaemonDraft, item: KeyValueItem, previous: KeyValueItem | None
+    ) -> None:
+        """Apply an `attach-daemon2` item, which may be meant as a part of `previous`."""
         origin = ConfigOrigin(draft.origin.file, draft.origin.line, item.key, item.value or "")
         key = keys.find_key(item.key)
+        before = None if previous is None else keys.find_key(previous.key)
+        in_command = before is not None and before.value_type == values.COMMAND
         if key is None:
             advice = _COMMA_ADVICE if in_command else ""
+            if previous is not None and secrets.is_secret(previous.key, previous.value or ""):
+                origin = origin.replace(key=secrets.HIDDEN)
+                advice = advice or _COMMA_ADVICE.replace("command", f"value of {previous.key}")
+            elif item.key not in draft.origin.value:  # masked, as part of an earlier item
+                origin = origin.replace(key=secrets.HIDDEN)
             self._report_unknown_key(draft, origin, item.key, advice)
-            return in_command
+            return
         if item.value is None and not key.is_flag:
             draft.origins[key.field] = origin
             self._error(draft, origin, "missing value", _COMMA_ADVICE if in_command else "")
@@ -350,7 +360,6 @@ class DaemonBuilder:
             value = item.value or ""
             keeps_quotes = key.field in ("touch", "mounts")
             self._set(draft, key, value if keeps_quotes else unquote(value), origin)
-        return key.value_type == values.COMMAND
 
     def _set(
         self, draft: _DaemonDraft, key: KeyDefinition, value: str, origin: ConfigOrigin
@@ -390,10 +399,9 @@ def check_env_list(option: Option) -> list[ConfigProblem]:
     for item in option.value.split(",")[1:]:
         name, equals, _ = item.strip().partition("=")
         if equals and name.isidentifier() and name.isupper() == variable.isupper():
-            origin = option.origin.replace(value=f"{variable}=...")  # the value may be a secret
-            reason = f"only {variable} is set, and {name}=... becomes part of its value"
+            reason = "only one variable is set; the text after the comma is part of its value"
             advice = "use one env line for each variable"
-            return [ConfigProblem(origin, reason, option.daemon, advice, is_error=False)]
+            return [ConfigProblem(option.origin, reason, option.daemon, advice, is_error=False)]
     return []
 
 

@@ -104,6 +104,8 @@ def _parse_http(target: str) -> str:
     address, _, path = target.removeprefix("//").partition("/")
     if not target.startswith("//") or not address:
         raise ValueError("expected http://HOST:PORT/PATH")
+    if "@" in address:
+        raise ValueError("a user name or password in the URL is not supported; use an exec: probe")
     if not (path.isascii() and path.isprintable()) or " " in path or "#" in path:
         raise ValueError(
             "invalid URL path; percent-encode spaces (%20), # and non-ASCII characters"

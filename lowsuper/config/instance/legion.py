@@ -1,6 +1,7 @@
 """Parse and validate legion options: nodes, addresses, secrets, hooks and timeouts.
 
-Secrets are stored only in `Secret` objects. Option values shown in messages pass through `redact`.
+Secrets are stored only in `Secret` objects. A message must not quote a field of a malformed value,
+which could be the secret.
 """
 
 from __future__ import annotations
@@ -18,13 +19,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.option import Option
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin, Endpoint
 
-HIDDEN = "***"
 MAX_VALOR = 65535  # uWSGI stores the valor in 16 bits
 MIN_SECRET_LENGTH = 16
 RELOAD_MERCY = 8 * SECOND  # the default of `reload-mercy`
@@ -44,30 +43,6 @@ _ETCD_FILES = {
 }
 _SYNTAX = "expected NAME ADDRESS VALOR CIPHER:SECRET [IV]"
 _NEXT_SYNTAX = "expected NAME CIPHER:SECRET [IV]"
-
-
-def redact(name: str, value: str) -> str:
-    """Return the value of a legion option with its secret masked."""
-    if name in ("legion", "legion-mcast"):
-        head, colon, _ = value.partition(" ")[2].partition(" ")[2].partition(" ")[2].partition(":")
-        if not colon:
-            # Any part of a malformed value could be the secret.
-            first = value.partition(" ")[0].partition(":")[0]
-            return value if first == value else f"{first} {HIDDEN}"
-        return f"{value[: value.index(' ' + head + ':')]} {head}:{HIDDEN}"
-    if name == "legion-secret-next":
-        head, colon, _ = value.partition(":")
-        return f"{head}:{HIDDEN}" if colon else f"{value.partition(' ')[0]} {HIDDEN}"
-    if name == "legion-etcd-user":
-        head, colon, _ = value.partition(":")
-        return f"{head}:{HIDDEN}" if colon else head
-    return value
-
-
-def hide_secret(row: OptionDefinition, option: Option) -> Option:
-    """Return a legion option with the secret removed from its origin."""
-    redacted = redact(row.names[0], option.origin.value)
-    return option.replace(origin=option.origin.replace(value=redacted))
 
 
 def margin(tolerance: Ns) -> Ns:
@@ -302,7 +277,11 @@ class LegionBuilder:
             legion, rest = split_legion(option.value, "a value")
             if legion not in self._legions:
                 if legion not in self._invalid:
-                    self._error(option.origin, f"unknown legion {legion}", self._suggest(legion))
+                    self._error(
+                        option.origin,
+                        f"unknown legion {legion.partition(':')[0]}",
+                        self._suggest(legion),
+                    )
                 continue
             try:
                 self._handlers[name](legion, rest, option)
@@ -492,11 +471,11 @@ def _parse_secret(text: str) -> tuple[str, str, str]:
 def parse_address(text: str) -> Endpoint:
     """Parse a UDP address: HOST:PORT, :PORT, [IPV6]:PORT or [IPV6%INTERFACE]:PORT."""
     if text.startswith(("/", "@")) or ":" not in text:
-        raise ValueError(f"invalid address {text}; expected HOST:PORT or [IPV6]:PORT")
+        raise ValueError("invalid address; expected HOST:PORT or [IPV6]:PORT")
     head, percent, rest = text.partition("%")
     link, bracket, port = rest.partition("]")
     if percent and not (link and bracket):
-        raise ValueError(f"invalid address {text}; expected [IPV6%INTERFACE]:PORT")
+        raise ValueError("invalid address; expected [IPV6%INTERFACE]:PORT")
     endpoint = parse_endpoint(f"{head}]{port}" if percent else text)
     host = f"{endpoint.host}%{link}" if link else endpoint.host
     return endpoint.replace(text=text, host=host, kind="udp" if endpoint.kind == "tcp" else "udp6")

@@ -39,9 +39,10 @@ _SCHEMES = ("http", "https", "fd", "data", "sym", "section", "call", "emperor", 
 class ExpandError(ValueError):
     """A reference in an option value cannot be expanded."""
 
-    def __init__(self, reason: str, advice: str = "") -> None:
+    def __init__(self, reason: str, advice: str = "", quoted: str = "") -> None:
         super().__init__(reason)
         self.reason, self.advice = reason, advice
+        self.quoted = quoted  # the part of `reason` that is taken from the value
 
 
 class LimitError(Exception):
@@ -111,7 +112,7 @@ def replace_references(value: str, symbol: str, look_up: LookUp, budget: SizeBud
                 while active and begin >= len(value) - next(reversed(active.values())):
                     active.popitem()
                 if name in active:
-                    raise ExpandError(f"{symbol}({name}) refers to itself")
+                    raise ExpandError(f"{symbol}({name}) refers to itself", quoted=f"({name})")
                 active[name] = len(value) - end
                 value = value[:begin] + replacement + value[end:]
                 start = max(0, begin - 1)
@@ -163,7 +164,8 @@ def replace_files(value: str, budget: SizeBudget) -> RequestGenerator[str]:
         name = value[begin + 2 : end - 1]
         response = yield from read_source(name)
         if isinstance(response, RequestFailure):
-            raise ExpandError(f"@({name}): {response.reason}", response.advice)
+            quoted = "" if name.startswith(("/", "./")) else f"({name})"  # a path is no secret
+            raise ExpandError(f"@({name}): {response.reason}", response.advice, quoted)
         text = response.text
         budget.charge(len(text), 20)  # a read takes much longer than a substitution
         parts += [value[start:begin], text[:-1] if text[-1:] in ("\n", "\r") else text]

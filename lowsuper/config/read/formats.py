@@ -124,9 +124,10 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
         raise FormatError(line, "invalid UTF-8 in YAML file", "save it as UTF-8") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        raise _YamlSyntaxError(
-            mark.line + 1 if mark else 0, f"invalid YAML: {error.problem}"
-        ) from None
+        # The text that PyYAML found and quotes may be a secret.
+        head, found, text = str(error.problem).partition("found ")
+        reason = head + found + text.replace('"', "'").partition(" '")[0]
+        raise _YamlSyntaxError(mark.line + 1 if mark else 0, f"invalid YAML: {reason}") from None
     except (yaml.YAMLError, ValueError) as error:
         raise FormatError(0, f"invalid YAML: {error}") from None
     except RecursionError:
@@ -357,7 +358,7 @@ class _XmlReader:
             self._key, self._number = name, number
         elif self._depth and self._key != "app":
             raise FormatError(
-                number, f"{self._key} must contain only text, but contains the element {name}"
+                number, f"{self._key} must contain only text", "write &lt; for a literal <"
             )
         elif not self._depth and depth < 3 and name in _SECTIONS:
             section_id = attributes.get("id", self._selected)

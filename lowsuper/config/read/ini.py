@@ -60,6 +60,7 @@ class ConfigLine(Record):
     key: str
     value: str
     bare: bool  # written without "="
+    shown_key: str = ""  # replaces the key in messages; see `config.secrets`
 
 
 class SyntaxIssue(Record):
@@ -70,6 +71,7 @@ class SyntaxIssue(Record):
     reason: str
     advice: str = ""
     is_error: bool = False
+    quoted: str = ""  # the part of `reason` that is taken from the line
 
 
 class ParsedFile(Record):
@@ -166,22 +168,23 @@ def expand_magic(line: str, magic: dict[str, str]) -> tuple[str, list[str]]:
 
 _RARE = frozenset("tTijIJb")
 """Magic variables that are rarely intended inside a word, such as times and hashes."""
+_PERCENT_ADVICE = "use %% for a literal %"
 _HEX = frozenset("0123456789abcdefABCDEF")
 
 
-def _find_unintended_magic(raw: str) -> str:
-    """Return a warning if a line seems to use a magic variable by accident, else ""."""
+def _find_unintended_magic(raw: str) -> tuple[str, str]:
+    """Return the text and a warning if a line seems to use a magic variable by accident."""
     offset = raw.find("%")
     while offset >= 0:
         char, after = raw[offset + 1 : offset + 2], raw[offset + 2 : offset + 3]
         name = raw[offset : offset + 3]
         if char.isdigit() and after in _HEX and after:
-            return f"{name} is read as the magic variable %{char} followed by {after}"
+            return name, "is read as a magic variable followed by another character"
         adjacent = (raw[offset - 1 : offset] if offset else "") + after
         if char in _RARE and any(map(_is_word_char, adjacent)):
-            return f"%{char} is expanded as a magic variable even inside a word"
+            return f"%{char}", "is expanded as a magic variable even inside a word"
         offset = raw.find("%", offset + 2)
-    return ""
+    return "", ""
 
 
 def _is_word_char(char: str) -> bool:
@@ -206,14 +209,14 @@ def _check_magic(number: int, raw: str, unknown: list[str]) -> SyntaxIssue | Non
     if unknown:
         names = " ".join(unknown)
         reason = f"unknown magic variable {names} is removed, as in uWSGI"
-        return SyntaxIssue(number, raw.strip(), reason, "use %% for a literal %")
+        return SyntaxIssue(number, raw.strip(), reason, _PERCENT_ADVICE, quoted=names)
     if "date " in raw and "%" in _date_format(raw).replace("%%", "").replace("%(", ""):
         reason = "% starts a magic variable even inside a command"
         return SyntaxIssue(number, raw.strip(), reason, "use %% for each % in the date format")
-    accident = _find_unintended_magic(raw) if "%" in raw else ""
-    return (
-        SyntaxIssue(number, raw.strip(), accident, "use %% for a literal %") if accident else None
-    )
+    text, reason = _find_unintended_magic(raw)
+    if not text:
+        return None
+    return SyntaxIssue(number, raw.strip(), f"{text} {reason}", _PERCENT_ADVICE, quoted=text)
 
 
 def expand_all_magic(text: str, magic: dict[str, str]) -> tuple[str, list[SyntaxIssue]]:

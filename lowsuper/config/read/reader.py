@@ -10,6 +10,7 @@ directives (`include`, `for`, `set`, `strict`, ...) executed immediately; `$(...
 
 from __future__ import annotations
 
+from lowsuper.config import secrets
 from lowsuper.config.instance import options
 from lowsuper.config.read import blocks, expand
 from lowsuper.config.read.ini import (
@@ -146,6 +147,29 @@ class ConfigReader:
 
     def _warn(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
         self._problems.append(ConfigProblem(origin, reason, advice=advice, is_error=False))
+
+    def _report_expansion(self, option: Option, error: expand.ExpandError) -> None:
+        reason = error.reason
+        if error.quoted and secrets.is_secret(option.origin.key, option.value):
+            reason = reason.replace(error.quoted, f"({secrets.HIDDEN})")
+        self._error(option.origin, reason, error.advice)
+
+    def _report_issues(self, path: str, parsed: ParsedFile) -> None:
+        """Report syntax issues; show the text of a line only if it is known to hold no secret."""
+        by_number: dict[int, list[ConfigLine]] = {}
+        for line in parsed.lines if parsed.issues else ():
+            by_number.setdefault(line.number, []).append(line)
+        is_public: dict[int, bool] = {}
+        for issue in parsed.issues:
+            lines = by_number.get(issue.number, [])
+            if issue.number not in is_public:
+                is_public[issue.number] = bool(lines) and all(map(secrets.is_public, lines))
+            text, reason = issue.text, issue.reason
+            if not is_public[issue.number] and not secrets.is_known(text):
+                text = (lines[0].shown_key or lines[0].key) if len(lines) == 1 else ""
+                reason = reason.replace(issue.quoted, secrets.HIDDEN) if issue.quoted else reason
+            origin = ConfigOrigin(path, issue.number, secrets.hide_passwords(text), "")
+            (self._error if issue.is_error else self._warn)(origin, reason, issue.advice)
 
     def _get_fact(self, name: str) -> RequestGenerator[str]:
         if name not in self._facts:
@@ -404,9 +428,8 @@ class ConfigReader:
         self, option: Option, file_section: tuple[str, str], parsed: ParsedFile, *, fixed: bool
     ) -> RequestGenerator[None]:
         path, section = self._last_file, file_section[1]
-        for issue in parsed.issues:
-            origin = ConfigOrigin(path, issue.number, issue.text, "")
-            (self._error if issue.is_error else self._warn)(origin, issue.reason, issue.advice)
+        parsed = parsed.replace(lines=secrets.hide_keys(parsed.lines))
+        self._report_issues(path, parsed)
         for line in parsed.lines:
             self._mentioned.update(expand.list_placeholders(line.value))
         wanted = (section,) if section else _SECTIONS
@@ -495,7 +518,7 @@ class ConfigReader:
     def _warn_outside_section(self, path: str, parsed: ParsedFile) -> None:
         for line in parsed.lines:
             if not line.section:
-                origin = ConfigOrigin(path, line.number, line.key, line.value)
+                origin = _option_of(path, line, "", fixed=True).origin
                 self._warn(origin, "option outside a section is ignored", "put it in [uwsgi]")
                 return
 
@@ -527,7 +550,7 @@ class ConfigReader:
                         index, (yield from expand.replace_files(option.value, self._budget))
                     )
                 except expand.ExpandError as error:
-                    self._error(option.origin, error.reason, error.advice)
+                    self._report_expansion(option, error)
         indexes = self._index_names()
         port_by_name: dict[str, str] = {}
 
@@ -599,7 +622,8 @@ class ConfigReader:
         # uWSGI's request log format uses %(...) for its own variables.
         if option.daemon or (row is not None and row.names[0] not in _LOG_OPTIONS):
             if unknown:
-                reason = f"undefined placeholder %({unknown[0]}) is left unexpanded"
+                name = secrets.quote(option.origin, unknown[0])
+                reason = f"undefined placeholder %({name}) is left unexpanded"
                 self._warn(option.origin, reason, self._suggest(unknown[0], indexes))
             if "$(" in value and not option.fixed:
                 self._warn_unset(option, value)
@@ -636,7 +660,7 @@ class ConfigReader:
         try:
             return expand.replace_references(option.value, symbol, look_up, self._budget)
         except expand.ExpandError as error:
-            self._error(option.origin, error.reason, error.advice)
+            self._report_expansion(option, error)
             return option.value
 
     def _replace(self, index: int, value: str) -> None:
@@ -665,5 +689,5 @@ class ConfigReader:
 
 
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
-    origin = ConfigOrigin(path, line.number, line.key, line.value)
+    origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
     return Option(line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed)

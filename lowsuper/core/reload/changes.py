@@ -162,7 +162,7 @@ def _comparable_value(spec: MasterSpec, field: str) -> object:
     """Return a field's value for comparison, ignoring the line numbers of hooks."""
     if field != "hooks":
         return getattr(spec, field)
-    return tuple(hook.replace(origin=hook.origin.replace(line=0)) for hook in spec.hooks)
+    return tuple(hook.replace(origin=hook.origin.replace(line=0, value="")) for hook in spec.hooks)
 
 
 def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 BAD = {
     "unknown key of a daemon": (
         "attach-daemon2 = cmd=sleep 9,name=bad,pidflie=/x\n",
-        r"test\.ini:3: error: bad: pidflie=/x: unknown daemon key; did you mean pidfile\?",
+        r"test\.ini:3: error: bad: pidflie=\*\*\*: unknown daemon key; did you mean pidfile\?",
     ),
     "unknown legion": (
         "attach-daemon2 = cmd=sleep 9,name=bad,legion=x\n",

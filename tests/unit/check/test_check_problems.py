@@ -352,10 +352,10 @@ def test_problems_are_sorted_by_file_and_line():
          "a.ini:3: warning: x: is bad"),
         (ConfigProblem(ConfigOrigin("command line", 0, "", "a.ini"), "is bad"),
          "command line: error: a.ini: is bad"),
-        (ConfigProblem(ConfigOrigin("a\n", 1, "k", "\033[1m\udcff"), "is\nbad"),
-         "a\\n:1: error: k=\\x1b[1m\\udcff: is\\nbad"),
-        (ConfigProblem(ConfigOrigin("a", 1, "k", "x" * 500), "r"),
-         "a:1: error: k=" + "x" * 158 + "...: r"),
+        (ConfigProblem(ConfigOrigin("a\n", 1, "uid", "\033[1m\udcff"), "is\nbad"),
+         "a\\n:1: error: uid=\\x1b[1m\\udcff: is\\nbad"),
+        (ConfigProblem(ConfigOrigin("a", 1, "uid", "x" * 500), "r"),
+         "a:1: error: uid=" + "x" * 156 + "...: r"),
     ],
 )  # fmt: skip
 def test_wording(problem, line):
@@ -364,7 +364,7 @@ def test_wording(problem, line):
 
 def test_json():
     spec = load_text("[uwsgi]\nattach-daemon = a 'b c'\n")
-    report = json.loads(format_json([ConfigProblem(ConfigOrigin("f", 1, "k", "v"), "r")], spec))
+    report = json.loads(format_json([ConfigProblem(ConfigOrigin("f", 1, "uid", "v"), "r")], spec))
     assert report == {
         "schema": 1,
         "problems": [
@@ -373,7 +373,7 @@ def test_json():
                 "file": "f",
                 "line": 1,
                 "daemon": "",
-                "key": "k",
+                "key": "uid",
                 "value": "v",
                 "reason": "r",
                 "advice": "",

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.config.advice.diagnostics import describe_problem, format_error_lines, format_problem
-from lowsuper.config.instance.legion import default_stop_timeout, max_stop_timeout, redact
+from lowsuper.config.instance.legion import default_stop_timeout, max_stop_timeout
 from lowsuper.config.read.arguments import parse_arguments
+from lowsuper.config.secrets import hide_value
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.legion import EtcdSpec
@@ -80,7 +81,7 @@ MISTAKES = {
     ),
     "no port": (
         [f"legion = l 10.0.0.1 5 {CIPHER}"],
-        "invalid address 10.0.0.1; expected HOST:PORT or [IPV6]:PORT; ",
+        "invalid address; expected HOST:PORT or [IPV6]:PORT; ",
     ),
     "no group": (
         [f"legion-mcast = l 10.0.0.1:1 5 {CIPHER}"],
@@ -224,7 +225,7 @@ def test_secret_of_a_misspelt_option_is_not_reported():
     with pytest.raises(ConfigError) as caught:
         parse_arguments([f"--legionn=l 10.0.0.1:9191 5 {CIPHER}"])
     (line,) = format_error_lines(caught.value)
-    assert "--legionn=l 10.0.0.1:9191 5 aes-256-gcm:***: unknown option" in line
+    assert "--legionn=***: unknown option" in line
 
 
 @pytest.mark.parametrize(
@@ -233,6 +234,7 @@ def test_secret_of_a_misspelt_option_is_not_reported():
         ("legion", "l 10.0.0.1:1 5 bf-cbc:my secret", "l 10.0.0.1:1 5 bf-cbc:***"),
         ("legion", "l 10.0.0.1:1 bf-cbc:secret", "l ***"),
         ("legion", "l secret", "l ***"),
+        ("legion", "l bf-cbc:secret 5 10.0.0.1:1", "l ***"),
         ("legion", "bf-cbc:secret", "bf-cbc ***"),
         ("legion", "l", "l"),
         ("legion-mcast", "l  10.0.0.1:1 5 secret", "l ***"),
@@ -243,7 +245,7 @@ def test_secret_of_a_misspelt_option_is_not_reported():
     ],
 )
 def test_possible_secret_is_redacted(name, value, shown):
-    assert redact(name, value) == shown
+    assert hide_value(name, value) == shown
 
 
 def test_daemon_without_a_time_to_stop_gets_one_that_fits():

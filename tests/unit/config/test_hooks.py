@@ -75,7 +75,8 @@ def test_handler_reads_its_arguments(text, deed):
     (hook,) = load_lines(f"hook-as-root = {text}").hooks
     assert hook.action == deed
     assert (hook.phase, hook.private, hook.path) == ("as-root", False, "")
-    assert (hook.origin.key, hook.origin.value) == ("hook-as-root", text)
+    assert hook.origin.key == "hook-as-root"
+    assert hook.origin.value.endswith("***") if "putenv" in text else hook.origin.value == text
 
 
 def test_good_has_every_handler():
