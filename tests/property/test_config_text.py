@@ -115,7 +115,7 @@ def test_keyval_round_trip(items):
 
 
 @given(st.text(st.sampled_from("ab/.,' \t\\1s;pid"), max_size=24))
-def test_smart_line_is_taken_apart_or_refused(text):
+def test_smart_line_is_parsed_or_refused(text):
     try:
         line = parse_smart(text)
     except SmartDaemonSyntaxError:
@@ -151,7 +151,7 @@ def test_magic_keeps_everything_but_percent_pairs(text):
 
 
 @given(st.text(st.sampled_from("$()ab "), max_size=20))
-def test_references_that_mean_nothing_stay(text):
+def test_undefined_references_are_kept(text):
     assert replace_references(text, "$", lambda _name: None, SizeBudget()) == text
     for begin, end in find_references(text, "$"):
         assert text[begin : begin + 2] == "$("
@@ -170,7 +170,7 @@ def test_placeholder_math(one, two):
 
 @settings(deadline=None, max_examples=times(200))
 @given(DIALECT)
-def test_any_text_is_read_or_refused_with_places(text):
+def test_any_text_is_parsed_or_refused_with_locations(text):
     try:
         spec = read_all("[uwsgi]\n" + text)
     except ConfigError as error:

@@ -60,7 +60,7 @@ def test_unknown_option_without_a_close_match_suggests_a_placeholder():
     ]
 
 
-def test_all_faults_of_a_command_line_are_reported_together():
+def test_all_command_line_errors_are_reported_together():
     assert len(refuse("--qqqqqq", "-?", "--attach-daemon")) == 3
 
 

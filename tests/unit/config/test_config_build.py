@@ -88,7 +88,7 @@ def test_every_parser_returns_a_value_or_rejects_the_text():
             row.parse("1")  # a misspelled lazy parser raises another exception
 
 
-def test_names_are_known_in_one_way_only():
+def test_option_name_lists_do_not_overlap():
     applied, reader = set(options.NAMES), set(options.READER_OPTIONS)
     groups = [applied, reader, APPLICATION, CRON, LOGS, set(UNSUPPORTED)]
     assert sum(map(len, groups)) == len(set().union(*groups))
@@ -136,7 +136,7 @@ def test_hooks_keep_phase_and_order():
     ]
 
 
-def test_switch_with_another_word_is_on_as_in_uwsgi():
+def test_invalid_boolean_is_true_as_in_uwsgi():
     lines = ("master = web", "die-on-term = off", "vacuum = /run/web.sock", "strict = very")
     spec = load_lines(*lines, "logto = /log", "logfile-chown = www-data  # the owner")
     assert (spec.die_on_term, spec.vacuum) == (False, True)
@@ -145,7 +145,7 @@ def test_switch_with_another_word_is_on_as_in_uwsgi():
     assert told == [5, 2, 4, 7]
 
 
-def test_option_that_a_template_has_left_empty_is_left_out():
+def test_empty_option_is_ignored():
     names = ("touch-reload", "reload-mercy", "procname-prefix", "stats", "exec-as-user", "add-gid")
     spec = load_lines(*(f"{name} =" for name in (*names, "attach-daemon")), "attach-daemon = x")
     assert (spec.touch_reload, spec.hooks, spec.stats) == ((), (), None)
@@ -153,7 +153,7 @@ def test_option_that_a_template_has_left_empty_is_left_out():
     assert str(spec.notices).count("the value is empty") == len(names) + 1
 
 
-def test_variable_without_a_value_is_taken_away_as_in_uwsgi():
+def test_env_without_a_value_unsets_the_variable():
     (change,) = load_lines("attach-daemon = x", "env = FOO").env
     assert (change.name, change.value) == ("FOO", None)
 
@@ -165,7 +165,7 @@ def test_invalid_log_size_does_not_prevent_startup(size):
     assert "will not be rotated" in str(spec.notices)
 
 
-def test_shell_substitution_in_a_hook_is_no_environment_variable():
+def test_shell_substitution_in_a_hook_is_not_expanded():
     (hook,) = load_lines(
         "basedir = /srv", "exec-as-user-atexit = kill -HUP $(cat %(basedir)/celery.pid)"
     ).hooks
@@ -245,7 +245,7 @@ def test_attach_daemon2_of_a_real_file():
     assert (daemon.stop_signal, daemon.reload_signal) == (15, 2)
 
 
-def test_blanks_around_commas_do_not_count_but_are_reported():
+def test_spaces_around_commas_cause_a_warning():
     spec = load_lines("attach-daemon2 = cmd=python worker.py, touch=/srv/w.py,chdir=/srv")
     (daemon,) = spec.daemons
     assert (daemon.touch, daemon.chdir) == (("/srv/w.py",), "/srv")
@@ -318,7 +318,7 @@ def test_key_sets_its_field(keyval, field, value):
 
 
 @pytest.mark.parametrize("key", ["cmd", "command", "exec"])
-def test_command_has_three_names_and_the_last_counts(key):
+def test_last_command_alias_wins(key):
     (daemon,) = load_lines(f"attach-daemon2 = cmd=a,{key}=b").daemons
     assert daemon.command.text == "b"
 
@@ -473,7 +473,7 @@ def test_smart_daemon(name, value, pidfile, freq, argv):
     ],
 )
 @pytest.mark.parametrize("name", ["smart-attach-daemon", "smart-attach-daemon2"])
-def test_bad_line_of_a_smart_daemon_is_one_error_with_advice(name, value, reason, advice):
+def test_invalid_smart_daemon_gives_one_error(name, value, reason, advice):
     (error,) = errors_of(f"{name} = {value}")
     found, _, way = error.partition("; ")
     assert reason in found
@@ -511,7 +511,7 @@ def test_bad_line_of_a_smart_daemon_is_one_error_with_advice(name, value, reason
         (["chdir = /b", "smart-attach-daemon = a.pid x"], ""),
     ],
 )
-def test_two_with_the_same_pidfile(lines, reason):
+def test_shared_pidfile_is_refused(lines, reason):
     errors = errors_of("smart-attach-daemon = /a.pid x", *lines)
     assert len(errors) == bool(reason)
     assert reason in "".join(errors)
@@ -540,7 +540,7 @@ def test_all_problems_are_reported_together():
     assert len(errors_of(*lines)) == 5
 
 
-def test_documented_examples_have_only_the_notices_they_deserve():
+def test_documented_examples_cause_only_expected_warnings():
     assert warnings_of("master = true", "socket = :3031", "attach-daemon = memcached -p 1") == [
         "ignoring uWSGI application server options: socket; "
     ]

@@ -40,7 +40,7 @@ def key(file):
         ("cpuset.cpus", "0-3 6; 8", "0-3,6,8"),
     ],
 )
-def test_value_is_the_kernels(file, text, value):
+def test_value_is_converted_to_the_kernel_format(file, text, value):
     assert key(file).parse(text) == (CgroupSetting(file, value),)
 
 
@@ -79,7 +79,7 @@ def test_every_file_has_a_key():
     assert {name for name in keys.NAMES if name.startswith("cgroup_")} == wanted
 
 
-def test_daemon_collects_its_settings_and_the_last_of_a_file_counts():
+def test_last_value_of_a_cgroup_file_wins():
     spec = load_lines(
         "[daemon:web]", "command = x", "cgroup_memory_max = 64M", "cgroup-pids-max = 9"
     )
@@ -116,7 +116,7 @@ def test_limits_are_refused_where_daemons_get_no_cgroup(line, reason, advice):
     assert error.origin.key == "cgroup_pids_max"
 
 
-def test_limits_are_taken_where_the_cgroups_are_the_hosts():
+def test_limits_are_accepted_with_host_cgroups():
     spec = load_lines("unshare = uts", "attach-daemon2 = cmd=x,cgroup_pids_max=9")
     assert spec.daemons[0].cgroup == (CgroupSetting("pids.max", "9"),)
 

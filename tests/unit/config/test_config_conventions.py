@@ -21,7 +21,7 @@ from tests.support.config_world import (
 
 
 @pytest.mark.parametrize("key", ["freq=3", "daemonize", "daemon=1", "notify-pid"])
-def test_key_of_a_pidfile_without_one_is_a_warning_and_the_daemon_runs(key):
+def test_pidfile_key_without_a_pidfile_is_a_warning(key):
     spec = load_lines(f"attach-daemon2 = cmd=sh -c 'echo a\\,b, c',{key},name=one")
     (warning,) = spec.notices
     assert (warning.origin.line, warning.is_error) == (2, False)
@@ -47,7 +47,7 @@ def test_key_of_a_pidfile_without_one_is_a_warning_and_the_daemon_runs(key):
         ("stats = 127.0.0.1:9191 ; for uwsgitop", "stats", parse_endpoint("127.0.0.1:9191")),
     ],
 )
-def test_comment_behind_a_value_is_ignored_and_reported_once(line, field, value):
+def test_inline_comment_is_ignored_and_reported_once(line, field, value):
     spec = load_lines("attach-daemon = x", line, "master = true ; always", "logto = /x")
     assert getattr(spec, field) == value
     (warning,) = spec.notices
@@ -56,7 +56,7 @@ def test_comment_behind_a_value_is_ignored_and_reported_once(line, field, value)
     assert warning.origin.line == 3
 
 
-def test_comment_behind_a_key_of_a_daemon_is_ignored():
+def test_inline_comment_after_a_daemon_key_is_ignored():
     spec = load_text(
         "[daemon:a]\ncommand = x ; y\nns_pid = true ; alone\nstop_timeout = 5 # s\n"
         "[uwsgi]\nattach-daemon2 = cmd=b,stopsignal=15 ; graceful\n"
@@ -79,14 +79,14 @@ def test_comment_behind_a_key_of_a_daemon_is_ignored():
         ("env = A=b # c", False),
     ],
 )
-def test_comment_in_a_text_is_named_as_the_cause(line, is_error):
+def test_inline_comment_in_a_string_is_reported(line, is_error):
     (problem,) = problems_of(f"[uwsgi]\n{line}\n")
     assert problem.is_error == is_error
     assert "the inline comment is treated as part of the value, as in uWSGI" in problem.reason
     assert problem.advice == "put comments on a separate line"
 
 
-def test_text_with_a_number_sign_is_no_comment():
+def test_number_sign_inside_a_word_is_not_a_comment():
     assert warnings_of("chdir = /srv/a#b", "env = U=http://x/#y", "procname = web #1") == []
 
 
@@ -137,7 +137,7 @@ def test_mode_of_the_log_file_is_changed_by_its_descriptor():
     assert "also take effect" not in str(rotated.notices), "it would contradict that"
 
 
-def test_options_that_are_hooks_by_another_name():
+def test_shorthand_options_define_hooks():
     spec = load_lines(
         *("hook-master-start = print:a", "chdir2 = /b", "file-write = /f=c", "print = d"),
         *(
@@ -202,7 +202,7 @@ def test_shell_on_a_terminal_is_hung_up(command, signal):
     assert load_text(section).daemons[0].stop_signal == 15
 
 
-def test_addresses_to_be_fetched_are_named_each():
+def test_each_url_cron_option_causes_a_warning():
     lines = ("curl-cron = 0 -1 -1 -1 -1 http://a", "legion-curl-cron = l 0 0 1 1 0 http://b")
     found = warnings_of(*lines)
     assert len(found) == 2
@@ -215,7 +215,7 @@ def test_empty_lines_and_comments_of_an_env_file_set_nothing():
     assert spec.env == (EnvChange("A", "b"),)
 
 
-def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
+def test_daemon_in_an_unselected_section_is_reported():
     text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     (warning,) = problems_of(text)
     assert (
@@ -238,7 +238,7 @@ def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
         ("web: gunicorn app\nworker: celery\n", "a Procfile"),
     ],
 )
-def test_file_of_another_tool_is_named(text, tool):
+def test_file_of_another_tool_is_detected(text, tool):
     reason = f"no daemons defined: this looks like {tool}"
     (problem,) = [each for each in problems_of(text) if each.reason == reason]
     is_convertible = "circus" not in tool
@@ -256,19 +256,19 @@ def test_file_of_another_tool_is_named(text, tool):
         ("COMMAND", "command"),
     ],
 )
-def test_key_of_another_tool_gets_its_right_name(key, ours):
+def test_key_of_another_tool_gets_a_suggestion(key, ours):
     found = problems_of(f"[daemon:a]\ncommand = x\n{key} = y\n")
     assert [each.advice for each in found] == [f"did you mean {ours}?"]
 
 
-def test_other_names_are_known_however_many_keys_are_wrong():
+def test_foreign_key_hints_ignore_the_suggestion_limit():
     wrong = "".join(f"foo{number} = 1\n" for number in range(50))
     found = problems_of(f"[daemon:a]\ncommand = x\n{wrong}WorkingDirectory = y\nnumprocs = 2\n")
     advice = [each.advice for each in found[-2:]]
     assert advice == ["did you mean chdir?", "use replicas = N"]
 
 
-def test_option_in_capitals_or_with_a_colon_gets_its_right_name():
+def test_uppercase_or_colon_option_gets_a_suggestion():
     assert "did you mean attach-daemon?" in warnings_of("ATTACH-DAEMON = x")[0]
     (warning,) = warnings_of("attach-daemon: sleep 1")
     assert "unknown option (missing = after the option name)" in warning
@@ -284,7 +284,7 @@ def test_errors_come_last():
     assert [each.is_error for each in found] == [False, False, True, True]
 
 
-def test_file_with_cr_alone_at_its_line_ends_is_named():
+def test_cr_line_endings_are_reported():
     (error,) = [each for each in problems_of("[uwsgi]\rattach-daemon = x\r") if each.is_error]
     assert "unsupported CR line endings" in error.reason
     assert load_text("[uwsgi]\r\nattach-daemon = x\r\n").daemons
@@ -305,18 +305,18 @@ def test_likely_mistake_is_reported_once(lines, reason):
     assert found[0].endswith(("; ", "single line", "remove them"))
 
 
-def test_limit_with_a_comment_behind_it_counts():
+def test_limit_with_an_inline_comment_is_applied():
     spec = load_lines("attach-daemon = x", "max-fd = 4096 ; files", "limit-as = 1G # each")
     assert [tuple(each)[:2] for each in spec.limits] == [("nofile", 4096), ("as", 1 << 30)]
 
 
-def test_keys_behind_a_blank_are_reported_in_one_line():
+def test_keys_with_leading_spaces_share_one_warning():
     spec = load_lines("attach-daemon2 = cmd=x, uid=33, gid=33,stopsignal=2")
     (warning,) = spec.notices
     assert (warning.origin.key, warning.daemon) == ("uid, gid", "x")
 
 
-def test_logger_with_a_file_is_the_log_where_there_is_no_other():
+def test_file_logger_is_the_default_log():
     lines = ("attach-daemon = x", "logger = cron file:/cron", "logger = file:/all")
     spec = load_lines(*lines, "log-route = cron x")
     assert spec.logto == "/all"

@@ -30,7 +30,7 @@ def test_invalid_credential_is_refused(text):
         ("uid = 1000\nmaster-as-root = true", "credential = other:/other", ""),
     ],
 )
-def test_credential_without_a_place_is_refused(master, daemon, reason):
+def test_unmountable_credential_is_refused(master, daemon, reason):
     lines = [
         "[uwsgi]",
         *master.splitlines(),

@@ -23,7 +23,7 @@ from tests.support.config_world import load_lines, load_text, problems_of
         ("cron2 = week=7,unique=1 a", "* * * * 0", "a"),
     ],
 )
-def test_uwsgi_cron_is_a_timed_daemon(line, at, command):
+def test_uwsgi_cron_defines_a_scheduled_daemon(line, at, command):
     (daemon,) = load_lines(line).daemons
     assert (daemon.at, daemon.command.text) == ((at,), command)
     assert (daemon.kind, daemon.restart, daemon.starts_late) == ("oneshot", "never", True)
@@ -44,7 +44,7 @@ def test_uwsgi_cron_runs_overlap_unless_unique(line, doubles):
     assert daemon.overlap == doubles
 
 
-def test_harakiri_is_the_longest_run():
+def test_harakiri_sets_the_timeout():
     lines = (
         "cron-harakiri = 30",
         "cron = 0 0 1 1 1 a",
@@ -73,7 +73,7 @@ def test_harakiri_is_the_longest_run():
         ("cron2 = minutes=1 a", "cron job ignored: unknown key minutes"),
     ],
 )
-def test_cron_that_cannot_run_keeps_no_daemon_down(line, why):
+def test_invalid_cron_does_not_prevent_startup(line, why):
     spec = load_lines("attach-daemon = top", line)
     assert [each.name for each in spec.daemons] == ["top"]
     (notice,) = spec.notices
@@ -81,7 +81,7 @@ def test_cron_that_cannot_run_keeps_no_daemon_down(line, why):
     assert why in notice.reason
 
 
-def test_cron_of_a_legion_that_there_is_not_never_runs():
+def test_cron_of_an_unknown_legion_never_runs():
     lines = ("attach-daemon = top", "legion-cron = x 0 0 1 1 1 a", "cron2 = legion=y b")
     spec = load_lines(*lines)
     assert [each.name for each in spec.daemons] == ["top"]
@@ -124,7 +124,7 @@ def test_schedule_keys_define_a_job():
         (f"at = {'1,' * 200}1 * * * *", "schedule must not exceed 200 characters"),
     ],
 )
-def test_times_that_are_wrong_are_refused(lines, reason):
+def test_invalid_schedule_is_refused(lines, reason):
     problems = [
         each for each in problems_of(f"[daemon:a]\ncommand = b\n{lines}\n") if each.is_error
     ]
@@ -132,7 +132,7 @@ def test_times_that_are_wrong_are_refused(lines, reason):
     assert reason in problems[0].reason
 
 
-def test_nothing_can_wait_for_a_timed_daemon():
+def test_dependency_on_a_scheduled_daemon_is_refused():
     text = "[daemon:a]\ncommand = b\nevery = 5m\n[daemon:web]\ncommand = c\nrequires = a\n"
     (problem,) = problems_of(text)
     assert "cannot depend on scheduled daemon a" in problem.reason

@@ -47,7 +47,7 @@ def test_every_value_keeps_its_file_and_line_through_includes():
     assert reading.files == (MAIN, f"{CWD}/inc.ini")
 
 
-def test_values_of_a_for_keep_the_line_of_the_repeated_line():
+def test_loop_values_keep_their_line_number():
     reading = read("for = a b\nx = %(_)\nendfor")
     places = [(each.value, each.origin.line, each.origin.value) for each in reading.options[2:4]]
     assert places == [("a", 3, "a"), ("b", 3, "b")]
@@ -62,7 +62,7 @@ def test_include_loop_names_the_chain():
     assert fault == ("b.ini", 2, f"include cycle: {MAIN} -> {CWD}/b.ini -> {MAIN}")
 
 
-def test_files_that_each_load_the_next_one_twice_are_refused_early():
+def test_exponential_includes_are_refused_early():
     files = {f"{CWD}/{n}.ini": "[uwsgi]\n" + f"ini = {n + 1}.ini\n" * 2 for n in range(40)}
     world = FakeEnvironment(
         {MAIN: "[uwsgi]\nini = 0.ini\n", f"{CWD}/40.ini": "[uwsgi]\nx = 1\n"} | files
@@ -76,7 +76,7 @@ def test_section_that_includes_itself_is_a_loop():
     assert "include cycle" in faults(read("ini = :two\n[two]\nini = :two"))[0][2]
 
 
-def test_section_of_the_same_file_is_no_loop():
+def test_including_another_section_is_not_a_loop():
     assert not faults(read("ini = :two\n[two]\na = 1"))
 
 
@@ -102,7 +102,7 @@ def test_missing_file_is_reported_with_its_location():
         ("exit = true", "this option aborts startup"),
     ],
 )
-def test_fault_of_a_line_reports_the_reason(line, advice):
+def test_invalid_line_reports_the_reason(line, advice):
     text = " ".join(errors_of(line, "endif" if line.startswith("if") else ";"))
     assert advice in text
 
@@ -132,7 +132,7 @@ def test_else_belongs_to_an_if():
     assert "no matching if block" in faults(read("for = a\nelse =\nendfor"))[0][2]
 
 
-def test_nested_blocks_are_one_fault():
+def test_nested_blocks_give_one_error():
     text = "for = a b\nif-env = X\nc = 1\nendif\nendfor"
     assert faults(read(text)) == [("main.ini", 3, "blocks cannot be nested, as in uWSGI")]
 
@@ -181,12 +181,12 @@ def test_else(environ, expected):
     assert values(read(text, environ=environ), "a") == expected
 
 
-def test_sections_uwsgi_and_lowsuper_are_alike():
+def test_uwsgi_and_lowsuper_sections_are_equivalent():
     reading = FakeEnvironment({MAIN: "[lowsuper]\na = 1\n[uwsgi]\nb = 2\n"}).read("main.ini")
     assert values(reading, "a") + values(reading, "b") == ["1", "2"]
 
 
-def test_comment_behind_a_section_name_is_no_part_of_it():
+def test_comment_after_a_section_header_is_ignored():
     reading = FakeEnvironment({MAIN: "[uwsgi]    ; memcached, 'dumb'\na = 1\n"}).read("main.ini")
     assert values(reading, "a") == ["1"]
     assert not reading.problems
@@ -202,7 +202,7 @@ def test_section_of_the_command_line():
     assert values(reading, "y") == []
 
 
-def test_first_file_of_the_command_line_is_that_of_the_upper_case_magic():
+def test_uppercase_magic_refers_to_the_first_file():
     files = {MAIN: "[uwsgi]\ninclude = b.ini", f"{CWD}/b.ini": "[uwsgi]\nx = %S %n %N"}
     assert values(FakeEnvironment(files).read("main.ini"), "x") == ["main.ini b main"]
 
@@ -292,7 +292,7 @@ def test_split_section(asked, expected):
         ("plugin = python", "application server options"),
     ],
 )
-def test_line_is_warned_of(line, warning):
+def test_line_causes_a_warning(line, warning):
     assert warning in " ".join(warnings_of(line))
 
 
@@ -309,16 +309,16 @@ def test_line_is_warned_of(line, warning):
         "a = 1\nif-opt = a\nchdir = /\nendif",
     ],
 )
-def test_line_is_not_warned_of(line):
+def test_line_causes_no_warning(line):
     assert warnings_of(line, commands={"/bin/date +%Y-%m-%d": "2024\n"}) == []
 
 
-def test_options_of_applications_share_one_notice():
+def test_application_options_share_one_warning():
     (warning,) = warnings_of("mule = a", "mule = b", "plugins = c", "socket = :1", "emperor = /x")
     assert warning.endswith("options: mule, plugins, emperor, socket; ")
 
 
-def test_file_without_a_section_is_warned_of():
+def test_file_without_a_section_causes_a_warning():
     for text, words in (("[uwgsi]\na = 1", "did you mean uwgsi"), ("a = 1", "outside a section")):
         spec = load_text(text)
         assert any(words in f"{each.reason} {each.advice}" for each in spec.notices)
@@ -364,7 +364,7 @@ def test_daemons_come_in_the_order_of_the_file():
     assert spec.daemons[0].user == "1"
 
 
-def test_daemon_sections_are_read_once_however_often_the_file_is():
+def test_daemon_sections_of_a_repeated_include_are_read_once():
     text = "[uwsgi]\nini = :more\nini = :more\n[more]\nx = 1\n[daemon:a]\ncommand = x\n"
     assert len(load_text(text).daemons) == 1
 
@@ -377,7 +377,7 @@ def test_unknown_values_do_not_reach_the_specification():
     assert "--exec" in notice.advice
 
 
-def test_option_that_reads_files_is_no_key_of_a_daemon():
+def test_include_directive_is_not_a_daemon_key():
     reasons = [each.reason for each in problems_of("[daemon:a]\ncommand = x\ninclude = nope.ini")]
     assert reasons == ["unknown daemon key"]
 

@@ -96,7 +96,7 @@ def test_format_option_overrides_the_file_extension(option, text):
     assert load(text, "settings", option, "settings").chdir == "/a"
 
 
-def test_section_of_another_name_is_read_when_it_is_asked_for():
+def test_selected_section_is_read():
     text = '{"uwsgi": {"chdir": "/a"}, "b": {"chdir": "/b"}}'
     assert load(text, "x.json", "x.json:b").chdir == "/b"
     xml = (
@@ -106,7 +106,7 @@ def test_section_of_another_name_is_read_when_it_is_asked_for():
     assert load(xml, "x.xml", "x.xml:b").chdir == "/b"
 
 
-def test_key_that_comes_twice_in_json_counts_twice():
+def test_duplicate_json_key_is_repeated():
     text = '{"uwsgi": {"attach-daemon": "a", "attach-daemon": "b"}}'
     assert [each.name for each in load(text, "x.json").daemons] == ["a", "b"]
 
@@ -181,7 +181,7 @@ def test_yaml_aliases_do_not_grow():
     assert "must be a string or a list" in str(caught.value.problems)
 
 
-def test_yaml_without_pyyaml_is_one_clear_line(monkeypatch):
+def test_yaml_without_pyyaml_gives_one_error(monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "yaml", None)
     with pytest.raises(ConfigError) as caught:
         load("uwsgi:\n", "x.yaml")
@@ -190,7 +190,7 @@ def test_yaml_without_pyyaml_is_one_clear_line(monkeypatch):
     assert " install " in problem.advice
 
 
-def test_compose_file_is_named():
+def test_compose_file_is_detected():
     pytest.importorskip("yaml")
     text = "services:\n  web:\n    image: x\n    command: run\n"
     found = str(
@@ -204,6 +204,6 @@ def test_ini_file_may_include_another_format():
     assert not problems_of("[uwsgi]\na = 1\ninclude = b.json\numask = %(c)\n", files)
 
 
-def test_format_is_that_of_the_ending():
+def test_extension_selects_the_format():
     assert text.find_format("/a.b/c.yml") == text.YAML
     assert text.find_format("/a.yml/c") == text.INI

@@ -85,7 +85,7 @@ def test_bad_keep_mount_is_an_error_and_all_are_reported(value, reason):
     ]
 
 
-def test_switches_of_the_jail():
+def test_jail_flags():
     jail = load_lines("namespace = /x", "ns-net = true", "namespace-overlay = yes").jail
     assert (jail.net, jail.overlay) == (True, True)
     assert not load_lines("namespace = /x", "namespace-net = false").jail.net
@@ -99,7 +99,7 @@ def test_switches_of_the_jail():
         load_lines("namespace = /x", "namespace-overlay = eth0")
 
 
-def test_options_of_a_jail_without_one_are_noticed():
+def test_jail_options_without_a_jail_cause_a_warning():
     spec = load_lines("namespace-keep-mount = /dev", "namespace-net = true")
     assert spec.jail is None
     assert [notice.reason for notice in spec.notices] == [
@@ -107,11 +107,11 @@ def test_options_of_a_jail_without_one_are_noticed():
     ] * 2
 
 
-def test_last_namespace_counts():
+def test_last_namespace_wins():
     assert load_lines("namespace = /a:x", "namespace = /b").jail == JailSpec("/b")
 
 
-def test_cgroups_cannot_be_asked_for_in_a_jail():
+def test_cgroup_kill_domain_is_refused_in_a_jail():
     with pytest.raises(ConfigError) as caught:
         load_lines("kill-domain = cgroup", "namespace = /x")
     assert [problem.reason for problem in caught.value.problems] == [
@@ -152,7 +152,7 @@ def bare(way, root=None, **more):
         (("namespace = /x", "setns = /run/s"), JailSpec("/x", joins="/run/s")),
     ],
 )
-def test_ways_into_a_jail(lines, jail):
+def test_jail_methods(lines, jail):
     assert load_lines(*lines).jail == jail
 
 
@@ -175,7 +175,7 @@ def test_ways_into_a_jail(lines, jail):
         ("setns-skip = nett", "unknown namespace nett; did you mean net?"),
     ],
 )
-def test_bad_way_into_a_jail_is_an_error(line, reason):
+def test_invalid_jail_method_is_an_error(line, reason):
     with pytest.raises(ConfigError) as caught:
         load_lines(line)
     assert [problem.reason for problem in caught.value.problems] == [reason]
@@ -242,7 +242,7 @@ def test_sharing_of_namespaces():
         ("yes  # a comment", (0, 65536)),
     ],
 )
-def test_users_of_a_jail_are_chosen_or_named(value, users):
+def test_id_range_is_automatic_or_explicit(value, users):
     assert load_lines("namespace = /x", f"namespace-user = {value}").jail.users == users
 
 
@@ -266,7 +266,7 @@ def test_bad_ids_are_an_error(value):
         ),
     ],
 )
-def test_jail_without_the_users_that_were_asked_for_is_an_error(lines, reason):
+def test_unusable_namespace_user_is_an_error(lines, reason):
     with pytest.raises(ConfigError) as caught:
         load_lines(*lines, "namespace-user = true")
     assert [problem.reason for problem in caught.value.problems] == [reason]

@@ -69,7 +69,7 @@ class Play:
         return self
 
 
-def test_network_is_made_before_post_jail_hooks_and_before_the_master_begins():
+def test_network_is_created_before_post_jail_hooks_and_the_master():
     play = Play(SPEC.replace(hooks=(HOOK,)))
     play.do(Boot())
     assert play.do(JailEntered()) == [CreateNetwork()]
@@ -77,7 +77,7 @@ def test_network_is_made_before_post_jail_hooks_and_before_the_master_begins():
     assert play.do(HookFinished(0)) == [StartJailedMaster()]
 
 
-def test_jail_without_links_makes_no_network():
+def test_jail_without_links_creates_no_network():
     play = Play(SPEC.replace(jail=JailSpec("/x", net=True)))
     play.do(Boot())
     assert play.do(JailEntered()) == [StartJailedMaster()]
@@ -92,7 +92,7 @@ def test_failed_network_is_fatal_at_the_start():
     assert play.said[-1] == "jail: eth0: no"
 
 
-def test_failed_network_of_a_later_jail_is_tried_again():
+def test_network_failure_of_a_recreated_jail_is_retried():
     play = Play().start()
     play.do(KILLED, NetworkRemoved(), JailTimerExpired(), JailEntered(), NetworkCreated("no"))
     done = play.do(KILLED, NetworkRemoved())
@@ -103,7 +103,7 @@ def test_failed_network_of_a_later_jail_is_tried_again():
     assert play.do(JailEntered(), NetworkCreated()) == [CreateNetwork(), StartJailedMaster()]
 
 
-def test_network_is_removed_before_the_jail_is_made_again():
+def test_network_is_removed_before_the_jail_is_recreated():
     play = Play().start()
     assert play.do(KILLED, after=60) == [SetJailTimer(None), RemoveNetwork()]
     assert play.do(NetworkRemoved()) == [SetJailTimer(None), CreateJail()]
@@ -117,7 +117,7 @@ def test_network_is_removed_before_exit():
     assert "a link is left" in play.said
 
 
-def test_stop_while_the_network_is_made_kills_the_helper_and_then_removes():
+def test_stop_during_network_setup_kills_the_helper_and_cleans_up():
     play = Play()
     play.do(Boot(), JailEntered())
     assert play.do(SignalReceived(SIGTERM)) == [KillJail()]
@@ -150,7 +150,7 @@ def test_stop_waits_for_network_removal(signal):
     assert play.do(NetworkRemoved())[-1] == ExitMaster(0)
 
 
-def test_reload_removes_the_network_and_makes_it_again():
+def test_reload_recreates_the_network():
     play = Play().start()
     assert play.do(SignalReceived(SIGHUP), ConfigReloaded()) == [LoadConfig(), SignalJail(SIGTERM)]
     assert play.do(JailExited(0, 0)) == [SetJailTimer(None), RemoveNetwork()]
@@ -167,14 +167,14 @@ def test_reload_is_deferred_during_network_removal():
     assert done == [CreateNetwork(), StartJailedMaster(), LoadConfig()]
 
 
-def test_configuration_that_was_read_when_the_jail_died_is_that_of_the_next():
+def test_recreated_jail_uses_the_pending_configuration():
     play = Play().start()
     play.do(SignalReceived(SIGHUP), KILLED)
     assert play.do(ConfigReloaded()) == []
     assert play.do(NetworkRemoved()) == [SetJailTimer(None), CreateJail()]
 
 
-def test_removed_links_of_a_new_configuration_are_removed_all_the_same():
+def test_links_missing_from_a_new_configuration_are_removed():
     play = Play().start()
     play.spec = SPEC.replace(jail=JailSpec("/x", net=True))
     play.do(SignalReceived(SIGHUP), ConfigReloaded())

@@ -25,7 +25,7 @@ def test_all_keys_of_uwsgi_are_known():
         assert keys.find_key(name) is not None
 
 
-def test_hyphen_and_underscore_are_alike():
+def test_hyphen_and_underscore_are_equivalent():
     assert keys.find_key("ns-pid") is keys.find_key("ns_pid")
     assert keys.find_key("notify-pid") is keys.find_key("notifypid")
 
@@ -36,12 +36,12 @@ def test_name_is_accepted(name):
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", ".x", "a/b", "a b", "é", "a" * 65, "a\n", "a\0"])
-def test_name_that_is_no_directory_is_refused(name):
+def test_invalid_directory_name_is_refused(name):
     with pytest.raises(ValueError, match=r"empty|dot|invalid character|at most"):
         values.parse_name(name)
 
 
-def test_cleaned_names_are_names():
+def test_sanitized_names_are_valid():
     for text in ("a b", "../x", "é", "x" * 100, ".hidden", "a/b/c", "---"):
         cleaned = keys.sanitize_name(text)
         assert cleaned == "" or values.parse_name(cleaned) == cleaned

@@ -31,7 +31,7 @@ def test_items(text, expected):
     assert pairs(text) == expected
 
 
-def test_blank_before_a_key_is_reported():
+def test_space_before_a_key_is_reported():
     assert parse_items("cmd=a, uid=1,gid=2") == [
         KeyValueItem("cmd", "a", False),
         KeyValueItem("uid", "1", True),
@@ -44,7 +44,7 @@ def test_unterminated_quote_is_refused():
         parse_items("cmd=echo 'a,b")
 
 
-def test_unquote_takes_only_quotes_around_the_whole():
+def test_unquote_removes_only_enclosing_quotes():
     assert [unquote(text) for text in ("'a b'", '"a"', "'a' 'b'", "a'b'", "'")] == [
         "a b",
         "a",

@@ -30,7 +30,7 @@ def test_lines_may_come_in_any_order():
     ).replace(origin=legion_of(*THREE).origin)
 
 
-def test_times_are_uwsgis_unless_they_are_given():
+def test_times_default_to_those_of_uwsgi():
     found = legion_of(*THREE)
     times = (found.freq, found.tolerance, found.skew_tolerance)
     assert times == (3 * SECOND, 15 * SECOND, 60 * SECOND)
@@ -44,7 +44,7 @@ def test_multicast_goes_to_its_group():
     assert (found.multicast, found.multicast_ttl) == (True, 4)
 
 
-def test_etcd_has_servers_a_preference_and_a_way_in():
+def test_etcd_servers_valor_and_credentials():
     found = legion_of(
         "legion-etcd = l https://a:2379,b:2379 9",
         "legion-etcd-valor = l 7",
@@ -161,7 +161,7 @@ def test_invalid_legion_causes_no_follow_up_errors():
     assert len(errors_of(*lines)) == 1
 
 
-def test_weakness_of_one_of_two_legions_is_reported_at_its_own_line():
+def test_weak_legion_is_reported_at_its_line():
     lines = [
         *("[uwsgi]", ONE, "legion-node = l 10.0.0.2:1", "legion-quorum = l 9"),
         *(f"legion = m 10.0.0.1:2 5 {CIPHER}", "legion-node = m 10.0.0.2:1", "legion-quorum = m 2"),
@@ -197,7 +197,7 @@ def test_weak_setting_causes_a_warning(lines, text):
     assert [each for each in warnings_of(*lines) if each.startswith(text)]
 
 
-def test_no_message_and_no_listing_has_the_secret():
+def test_secret_is_absent_from_messages_and_listings():
     assert SECRET not in repr(load_lines(*THREE))
     for lines, _ in MISTAKES.values():
         for problem in problems_of("[uwsgi]\n" + "\n".join(lines)):
@@ -213,7 +213,7 @@ def test_no_message_and_no_listing_has_the_secret():
         f"[daemon:web]\ncommand = true\nlegion-etcd-user = beat:{SECRET}",
     ],
 )
-def test_secret_is_not_told_wherever_its_line_stands(text):
+def test_secret_is_hidden_in_any_section(text):
     problems = [each for each in problems_of(text) if "legion" in each.origin.key]
     assert problems
     for problem in problems:
@@ -248,7 +248,7 @@ def test_possible_secret_is_redacted(name, value, shown):
     assert hide_value(name, value) == shown
 
 
-def test_daemon_without_a_time_to_stop_gets_one_that_fits():
+def test_default_stop_timeout_fits_the_lease():
     spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9", "reload-mercy = 60")
     assert spec.daemons[0].stop_timeout == max_stop_timeout(spec.legions[0]) == 8 * SECOND
     spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9")
@@ -256,7 +256,7 @@ def test_daemon_without_a_time_to_stop_gets_one_that_fits():
 
 
 @pytest.mark.parametrize("own", ["10.0.0.1:9191", ":9191"])
-def test_file_that_lists_all_nodes_counts_this_one_once(own):
+def test_local_node_is_counted_once(own):
     nodes = [f"legion-node = l 10.0.0.{number}:9191" for number in (1, 2, 3)]
     lines = [f"legion = l {own} 5 {CIPHER}", *nodes, "legion-quorum = l 2"]
     assert warnings_of(*lines) == []
@@ -280,7 +280,7 @@ def test_nopreempt_is_a_flag():
     assert not legion_of(*THREE, "legion-nopreempt = l false").nopreempt
 
 
-def test_two_legions_have_an_address_each_unless_it_is_a_group():
+def test_legions_can_share_only_a_multicast_address():
     other = f"legion = m 10.0.0.1:9191 5 {CIPHER}"
     (error,) = errors_of(*THREE, "legion-quorum = l 2", other, "legion-quorum = m 1")
     assert "address is already used by legion l" in str(error)
@@ -288,7 +288,7 @@ def test_two_legions_have_an_address_each_unless_it_is_a_group():
     assert len(load_lines(*groups).legions) == 2
 
 
-def test_address_of_one_link_gets_the_link():
+def test_link_local_address_gets_the_interface():
     """A `%` would have to be doubled, because a single one starts a variable."""
     node = "legion-node = l [fe80::2]:9191"
     for link, own in (("legion-link = l eth0", "fe80::1"), ("", "fe80::1%%eth0")):

@@ -131,7 +131,7 @@ def test_link(text, link):
         ("macvlan:e", "macvlan requires link=NAME, the parent interface on the host"),
     ],
 )
-def test_bad_link_is_one_clear_problem(text, reason):
+def test_invalid_link_gives_one_error(text, reason):
     link, (found,) = parse_link(text)
     assert link is None
     assert reason in found
@@ -139,7 +139,7 @@ def test_bad_link_is_one_clear_problem(text, reason):
         assert reasons_of(*BASE, f"namespace-net-link = {text}") == [found]
 
 
-def test_invalid_everything_with_a_link_is_reported():
+def test_all_link_errors_are_reported():
     text = "veth:lo,mtu=1,address=x,gatway=10.0.0.1"
     assert len(reasons_of(*BASE, f"namespace-net-link = {text}")) == 4
 
@@ -177,7 +177,7 @@ def test_invalid_everything_with_a_link_is_reported():
         ),
     ],
 )
-def test_links_that_do_not_go_together(first, second, reason):
+def test_conflicting_links_are_refused(first, second, reason):
     lines = (f"namespace-net-link = {first}", f"namespace-net-link = {second}")
     assert reasons_of(*BASE, *lines) == [reason]
 
@@ -218,7 +218,7 @@ def test_link_without_a_jail_does_nothing():
         (("ns-net = blue", "ns-net = red"), False, "/run/netns/red"),
     ],
 )
-def test_network_that_is_joined_and_the_last_one_counts(lines, net, netns):
+def test_last_joined_network_wins(lines, net, netns):
     jail = load_lines("namespace = /x", *lines).jail
     assert (jail.net, jail.netns) == (net, netns)
 
@@ -269,7 +269,7 @@ def test_check_reports_missing_host_requirements():
     assert find(hooked) == [(key, reason, False) for key, reason, _ in missing]
 
 
-def test_check_says_that_a_network_is_not_there():
+def test_check_reports_a_missing_network():
     spec = load_lines("namespace = /x", "namespace-net = blue")
     reason = "network namespace /run/netns/blue does not exist"
     assert find(spec) == [("namespace-net", reason, True)]
@@ -302,6 +302,6 @@ def test_link_survives_the_command_line_of_the_helper(link):
 
 
 @given(st.text("vethmacln:,=.0123456789/%adrs -_é\n", max_size=60))
-def test_any_text_is_a_link_or_has_reasons(text):
+def test_any_text_gives_a_link_or_errors(text):
     link, reasons = parse_link(text)
     assert (link is None) == bool(reasons)

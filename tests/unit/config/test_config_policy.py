@@ -102,7 +102,7 @@ class Play:
         ("success-codes", "3, 4", (0, 3, 4)),
     ],
 )
-def test_key_when_good_is_read(key, text, value):
+def test_valid_key_is_parsed(key, text, value):
     assert find_key(key).parse(text) == value
 
 
@@ -121,7 +121,7 @@ def test_key_when_good_is_read(key, text, value):
         ("success_codes", "256", "$"),
     ],
 )
-def test_key_when_bad_reports_the_reason(key, text, reason):
+def test_invalid_key_reports_the_reason(key, text, reason):
     with pytest.raises(ValueError, match=reason):
         find_key(key).parse(text)
 
@@ -185,7 +185,7 @@ def test_max_restarts_counts_within_its_window_only():
     assert play.said(DaemonDied)[-1].retry_delay is None
 
 
-def test_backoff_doubles_up_to_its_longest():
+def test_backoff_doubles_up_to_the_maximum():
     play = Play(backoff=(SECOND // 2, 3 * SECOND)).start()
     pauses = []
     for _ in range(5):
@@ -195,7 +195,7 @@ def test_backoff_doubles_up_to_its_longest():
     assert pauses == [SECOND // 2, SECOND, 2 * SECOND, 3 * SECOND, 3 * SECOND]
 
 
-def test_start_that_fails_counts_too():
+def test_failed_start_counts_as_a_restart():
     play = Play(max_restarts=(1, 60 * SECOND))
     play(Start())
     play(SpawnFailed(1, "clone", 11, "", cloned=False))
@@ -250,7 +250,7 @@ def test_oneshot_is_ready_after_a_successful_exit():
     assert play.said(DaemonCompleted)[0].oneshot
 
 
-def test_oneshot_that_fails_is_tried_again_or_given_up():
+def test_failed_oneshot_is_retried_or_marked_failed():
     play = Play(kind="oneshot").start()
     play.die(FAILED)
     assert isinstance(play.state, Backoff)
@@ -261,7 +261,7 @@ def test_oneshot_that_fails_is_tried_again_or_given_up():
     assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
 
 
-def test_oneshot_that_leaves_something_behind_is_done_when_that_has_gone():
+def test_oneshot_completes_after_its_leftover_processes_exit():
     play = Play(kind="oneshot").start()
     play.die(OK, left=True)
     assert isinstance(play.state, Stopping)
@@ -288,7 +288,7 @@ def test_daemon_is_ready_on_notification_and_settles_once():
     assert play.said(DaemonReady) == [DaemonReady("d", 7, SECOND)]
 
 
-def test_daemon_that_is_not_ready_in_time_is_ended_and_tried_again():
+def test_start_timeout_stops_and_retries_the_daemon():
     play = Play(ready=NOTIFY, start_timeout=Ns(5 * SECOND)).start()
     play(NotReady(1, "nobody listens"))
     play(TimerExpired(1), after=5 * SECOND)
@@ -347,7 +347,7 @@ def test_watchdog_counts_as_a_failure_even_if_the_daemon_exits_with_zero():
 # Operator requests.
 
 
-def test_restart_and_halt_are_no_crash():
+def test_restart_and_halt_are_not_failures():
     play = Play(restart="never").start()
     play(Restart())
     play.die(ASKED)
@@ -368,7 +368,7 @@ def test_deliver_sends_to_the_process_alone():
     assert play(DeliverSignal(10, "signal")) == ()
 
 
-def test_halt_ends_a_smart_daemon():
+def test_halt_stops_a_smart_daemon():
     from lowsuper.core.events import ProcessFound, ProcessNotFound, RemoveDaemonPidfile
 
     play = Play(pidfile="/p", daemonize=True)
@@ -384,6 +384,6 @@ def test_halt_ends_a_smart_daemon():
     assert isinstance(play.state, Down)
 
 
-def test_spawn_is_asked_for_once_per_run():
+def test_spawn_is_requested_once_per_run():
     play = Play().start()
     assert play.took(Spawn) == [Spawn(1)]

@@ -14,7 +14,7 @@ def listens_of(spec, name="web"):
     return [each.endpoint.text for each in daemon.listen]
 
 
-def test_port_0_is_a_free_one_that_others_know():
+def test_port_0_is_allocated_and_can_be_referenced():
     text = "[daemon:app]\ncommand = app %(port:web) %(port:web + 1) %(port:admin)\n"
     text += (
         WEB + "listen = 127.0.0.1:0\nlisten = 127.0.0.1:0 admin\nready = tcp:[::1]:%(port:web)\n"
@@ -28,7 +28,7 @@ def test_port_0_is_a_free_one_that_others_know():
     assert spec.daemons[1].ready.target == "[::1]:40000"
 
 
-def test_port_is_the_same_for_a_reload_whatever_else_is_new():
+def test_allocated_port_is_stable_across_reloads():
     world = FakeEnvironment({MAIN: WEB + "listen = 127.0.0.1:0\n"})
     before = listens_of(world.load("main.ini"))
     world.files[MAIN] = "[daemon:new]\ncommand = new\nlisten = :0\n" + world.files[MAIN]
@@ -38,7 +38,7 @@ def test_port_is_the_same_for_a_reload_whatever_else_is_new():
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:80", "[::1]:80", ":80 name", "%(run-address):80"])
-def test_port_that_is_written_is_known_too(address):
+def test_explicit_port_can_be_referenced(address):
     assert load_text(WEB + f"listen = {address}\n").daemons[0].command.text == "web --at 80"
 
 
@@ -60,7 +60,7 @@ def test_port_0_elsewhere_is_refused_with_advice():
     )
 
 
-def test_run_has_an_address_and_a_directory_also_without_one():
+def test_run_placeholders_have_defaults():
     text = "[daemon:web]\ncommand = web %(run-address) %(run-dir)\n"
     assert load_text(text).daemons[0].command.text == "web 127.0.0.1 /tmp"
     world = FakeEnvironment({MAIN: text})

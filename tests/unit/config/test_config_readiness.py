@@ -223,7 +223,7 @@ def test_keys_of_a_section_and_of_a_line():
     assert (line.requires, line.after) == (("one", "db"), ("one",))
 
 
-def test_order_of_daemons_that_exist_has_no_problem():
+def test_ordering_of_existing_daemons_is_accepted():
     lines = [f"attach-daemon2 = name=d{n},cmd=x,after=d{n - 1},wants=d0" for n in range(2, 300)]
     assert not problems_of(
         "attach-daemon2 = name=d0,cmd=x", "attach-daemon2 = name=d1,cmd=x,requires=d0", *lines
@@ -271,7 +271,7 @@ def test_two_cycles_are_both_named():
     assert [each.reason.rpartition(": ")[2] for each in found] == ["a -> b -> a", "c -> d -> c"]
 
 
-def test_daemon_that_could_not_be_read_is_no_unknown_one():
+def test_invalid_daemon_is_not_reported_as_unknown():
     problems = problems_of("attach-daemon2 = name=web,cmd=x,after=db", "[daemon:db]", "control = 1")
     assert [each.reason for each in problems] == ["missing command"]
 
@@ -313,7 +313,7 @@ def test_contradiction_is_refused(keys, key, reason):
     assert reason in problem.reason
 
 
-def test_shell_that_stays_cannot_notify_for_its_program():
+def test_notify_with_a_compound_command_is_reported():
     command = "cmd=cd / && x"
     (problem,) = problems_of(f"attach-daemon2 = name=web,{command},ready=notify")
     assert not problem.is_error
@@ -321,7 +321,7 @@ def test_shell_that_stays_cannot_notify_for_its_program():
     assert not problems_of(f"attach-daemon2 = name=web,{command},ready=notify,notify_access=all")
 
 
-def test_pidfile_of_a_smart_daemon_is_a_way_to_be_ready():
+def test_smart_daemon_accepts_ready_pidfile():
     (daemon,) = load_daemons("attach-daemon2 = name=web,cmd=x,ready=pidfile,pidfile=/run/x")
     assert daemon.ready == ProbeSpec("pidfile")
 

@@ -79,13 +79,13 @@ def test_handler_reads_its_arguments(text, deed):
     assert hook.origin.value.endswith("***") if "putenv" in text else hook.origin.value == text
 
 
-def test_good_has_every_handler():
+def test_valid_examples_cover_every_handler():
     commands = {"exec", "safeexec", "wait_for_fs", "wait_for_file", "wait_for_dir"}
     assert {text.partition(":")[0] for text, _ in GOOD} | commands == set(HANDLERS)
 
 
 @pytest.mark.parametrize(("name", "safe"), [("exec", False), ("safeexec", True)])
-def test_handler_with_a_command_is_as_the_option_with_one(name, safe):
+def test_exec_handler_matches_the_exec_option(name, safe):
     hook, like = load_lines(
         f"hook-asap = {name}:echo $HOME a:b", "exec-asap = echo $HOME a:b"
     ).hooks
@@ -164,7 +164,7 @@ def test_touch_form_without_its_second_word_is_refused(line):
     assert len(errors_of(line)) == 1
 
 
-def test_post_jail_hook_without_a_jail_is_mentioned():
+def test_post_jail_hook_without_a_jail_causes_a_warning():
     assert "has no effect without a jail" in "".join(warnings_of("exec-post-jail = x"))
 
 
@@ -178,7 +178,7 @@ def test_post_jail_hook_without_a_jail_is_mentioned():
         ("", "", ""),
     ],
 )
-def test_word_ends_at_a_blank_or_its_quote(text, word, rest):
+def test_word_ends_at_a_space_or_closing_quote(text, word, rest):
     assert split_first_word(text) == (word, rest)
 
 
