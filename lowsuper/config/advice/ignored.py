@@ -7,6 +7,7 @@ warning, because the user has to replace it.
 from __future__ import annotations
 
 from lowsuper.config import secrets
+from lowsuper.config.advice.hints import advise_on_file
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
@@ -163,8 +164,6 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
         reason = f"{NO_DAEMON} in the selected section, but daemons are defined in {sections}"
         advice = f"specify the section: {' or '.join(reading.unread_sections)}"
     elif reading.foreign_format:
-        from lowsuper.config.advice.hints import advise_on_file
-
         reason = f"{NO_DAEMON}: this looks like {reading.foreign_format}"
         advice = advise_on_file(reading.foreign_format, reading.files[0]) or DAEMON_ADVICE
     else:

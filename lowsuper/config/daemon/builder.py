@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
+from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -140,8 +141,6 @@ class DaemonBuilder:
         Raises:
             ValueError: The key-value list is malformed.
         """
-        from lowsuper.config.read.keyval import parse_items
-
         draft = _DaemonDraft(option.origin, replica=option.replica)
         previous = None  # the last item with a valid key
         blank: list[str] = []
@@ -355,8 +354,6 @@ class DaemonBuilder:
         elif key.value_type == values.COMMAND:
             self._set(draft, key, item.value or "", origin)
         else:
-            from lowsuper.config.read.keyval import unquote
-
             value = item.value or ""
             keeps_quotes = key.field in ("touch", "mounts")
             self._set(draft, key, value if keeps_quotes else unquote(value), origin)

@@ -6,7 +6,7 @@ Values are converted to the format of the cgroup v2 interface files; see cgroups
 from __future__ import annotations
 
 from lowsuper.core.base.suggest import nearest_name
-from lowsuper.core.base.units import parse_bool, parse_int, parse_size
+from lowsuper.core.base.units import parse_bool, parse_int, parse_mode, parse_size
 from lowsuper.core.spec.values import CgroupSetting, ConfigProblem
 
 TYPE_CHECKING = False
@@ -168,8 +168,6 @@ def read_cgroup(
 
     The options are grouped by field, in file order.
     """
-    from lowsuper.core.base.units import parse_mode
-
     problems: list[ConfigProblem] = []
     fields: dict[str, object] = {}
 

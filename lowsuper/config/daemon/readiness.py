@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.daemon.devices import check_device, parse_mount
 from lowsuper.config.values import parse_choice, parse_name
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
@@ -60,8 +61,6 @@ def parse_dependencies(text: str) -> tuple[str, ...]:
     """Parse a list like `parse_names`, but also accept `mount:PATH`."""
     if "/" not in text:
         return parse_names(text)
-    from lowsuper.config.daemon.devices import parse_mount
-
     words = text.replace(",", " ").replace(";", " ").split()
     names = (
         parse_mount(x) if x.startswith("mount:") and "/" in x else parse_names(x)[0] for x in words
@@ -297,8 +296,6 @@ def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Itera
                         True,
                     )
                 elif other in daemon.devices:
-                    from lowsuper.config.daemon.devices import check_device
-
                     yield from ((daemon.name, key, *each, True) for each in check_device(other))
                 elif other not in names:
                     if other not in suggestions and len(suggestions) < _MAX_SUGGESTIONS:

@@ -11,6 +11,7 @@ from lowsuper.config.read.requests import FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
+from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, INCLUDE_DEFAULT, syscall_names
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -104,8 +105,6 @@ def _read_policy(
 
 def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[str, ...]:
     """Return the rules of a seccomp policy file, appending invalid lines to `problems`."""
-    from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, INCLUDE_DEFAULT, syscall_names
-
     names = syscall_names()
     rules = []
     max_problems = len(problems) + _MAX_ERRORS
