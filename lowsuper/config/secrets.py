@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 HIDDEN = "***"
 _NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_."
 _ASSIGNMENT = "NAME=VALUE"
-_ASSIGNING_DIRECTIVES = ("set", "declare-option", "if-opt", "if-not-opt", "if-env", "if-not-env")
+_CONDITIONS = ("if-opt", "if-not-opt", "if-env", "if-not-env", "ifenv")
 _SECRET_FIELDS = (":SECRET", ":PASSWORD")
 
 
@@ -117,7 +117,9 @@ def _find_syntax(key: str) -> str | None:
     if options.find_reader_option(name):
         if name == "for":
             return None
-        return _ASSIGNMENT if name.startswith((*_ASSIGNING_DIRECTIVES, "ifenv")) else ""
+        if name in _CONDITIONS:
+            return "VARIABLE"
+        return _ASSIGNMENT if name.startswith(("set", "declare-option")) else ""
     from lowsuper.config.instance.machine import NAMES
 
     return "" if keys.normalize(name) in NAMES else None

@@ -75,11 +75,14 @@ BAD = {
     ),
     "directory instead of a file": ("include = {T}\n", r"test\.ini:3: error: .*not a directory"),
     "include loop": ("include = {T}/test.ini\n", r"test\.ini:3: error: include=.*include cycle"),
-    "unterminated for": ("for = a b\nfoo = %(_)\n", r"test\.ini:3: error: for=a b: .*(end|endfor)"),
+    "unterminated for": (
+        "for = a b\nfoo = %(_)\n",
+        r"test\.ini:3: error: for=\*\*\*: .*(end|endfor)",
+    ),
     "unterminated if": ("if-env = PATH\nfoo = bar\n", r"test\.ini:3: error: if-env=PATH: .*endif"),
     "option that would change what runs": (
         "resolve = db=localhost\n",
-        r"test\.ini:3: error: resolve=db=localhost: unsupported option; write the address into",
+        r"test\.ini:3: error: resolve=\*\*\*: unsupported option; write the address into",
     ),
     "smart daemon without a command": (
         "smart-attach-daemon = {T}/x.pid\n",
@@ -115,7 +118,10 @@ BAD = {
         r"test\.ini:3: error: kill-domain=magic: must be one of auto, cgroup,",
     ),
     "NUL byte": ("foo = \0\n", r"test\.ini.*NUL byte in line 3"),
-    "strict": ("strict = true\nunknwon-option = 1\n", r"test\.ini:4: error: unknwon-option=1: .*"),
+    "strict": (
+        "strict = true\nunknwon-option = 1\n",
+        r"test\.ini:4: error: unknwon-option=\*\*\*: .*",
+    ),
 }
 
 each_row = pytest.mark.parametrize("row", BAD)
@@ -167,7 +173,7 @@ def test_all_problems_are_reported_together(masters):
     )
     assert master.wait() == 78
     assert master.has_line("stopsignal=X")
-    assert master.has_line("foo=1")
+    assert master.has_line(r"foo=\*\*\*")
 
 
 # Paths that are not configuration files.
