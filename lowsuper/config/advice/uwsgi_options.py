@@ -226,9 +226,6 @@ wait-interface-timeout xml xmlconfig yaml yml
 IMPLEMENTED = frozenset(_IMPLEMENTED.split())
 """The options and directives that both programs have. uWSGI reads all others as placeholders."""
 
-APPLICATION = frozenset((_APPLICATION + _APPLICATION_FLAGS).split())
-"""Ignored application server options: workers, requests, routers, caches and the Emperor."""
-
 CRON = frozenset(_CRON.split())
 """Options that fetch URLs on a schedule."""
 
@@ -279,3 +276,15 @@ SHORT = {
     "z": "socket-timeout",
 }
 """The long names of uWSGI's short command-line options."""
+
+_application: set[str] = set()
+
+
+def get_application_options() -> set[str]:
+    """Return the ignored application server options: workers, routers, caches and the Emperor.
+
+    The set is built on first use, because it would take 1% of the startup time.
+    """
+    if not _application:
+        _application.update((_APPLICATION + _APPLICATION_FLAGS).split())
+    return _application

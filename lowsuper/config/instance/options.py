@@ -498,7 +498,7 @@ def explain_unsupported(name: str) -> tuple[str, str] | None:
 def ignored_category(name: str) -> str:
     """Return the `IGNORED_*` category of an ignored uWSGI option, otherwise ""."""
     for kind, names in (
-        (IGNORED_APPLICATION, uwsgi.APPLICATION),
+        (IGNORED_APPLICATION, uwsgi.get_application_options()),
         (IGNORED_LOG, uwsgi.LOGS),
         (IGNORED_CRON, uwsgi.CRON),
         (IGNORED_LOCK, uwsgi.LOCKS),
@@ -542,7 +542,10 @@ def list_implemented() -> list[str]:
 
 def list_names() -> list[str]:
     """Return all known option names, with the implemented options first."""
-    ignored = [*sorted(uwsgi.CRON | uwsgi.LOGS | uwsgi.LOCKS), *sorted(uwsgi.APPLICATION)]
+    ignored = [
+        *sorted(uwsgi.CRON | uwsgi.LOGS | uwsgi.LOCKS),
+        *sorted(uwsgi.get_application_options()),
+    ]
     return [*list_implemented(), *uwsgi.UNSUPPORTED, *ignored]
 
 

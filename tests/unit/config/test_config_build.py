@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from lowsuper.config.advice.uwsgi_options import APPLICATION, CRON, LOGS, UNSUPPORTED
+from lowsuper.config.advice.uwsgi_options import CRON, LOGS, UNSUPPORTED, get_application_options
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.config.instance.parsers import DEFAULT_LOG_DATE, UwsgiValueError
@@ -90,9 +90,9 @@ def test_every_parser_returns_a_value_or_rejects_the_text():
 
 def test_option_name_lists_do_not_overlap():
     applied, reader = set(options.NAMES), set(options.READER_OPTIONS)
-    groups = [applied, reader, APPLICATION, CRON, LOGS, set(UNSUPPORTED)]
+    groups = [applied, reader, get_application_options(), CRON, LOGS, set(UNSUPPORTED)]
     assert sum(map(len, groups)) == len(set().union(*groups))
-    assert len(APPLICATION) > 900
+    assert len(get_application_options()) > 900
 
 
 @pytest.mark.parametrize("line", ["master = true", "master = false", "master"])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import functools
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,18 @@ STDLIB_OF_PURE_BY_MODULE = {
 }
 STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json"}  # only on error paths
 
+CLIENTS = (
+    "__init__",
+    "cli",
+    "client",
+    "commands",
+    "pytest_plugin",
+    "control.discovery",
+    "core.base",
+)
+"""Modules that also run outside a master, where its modules are not loaded."""
+MAX_FUNCTION_IMPORTS = 201
+
 
 def module_of(path):
     parts = path.relative_to(ROOT).with_suffix("").parts
@@ -80,6 +93,7 @@ class Imports(ast.NodeVisitor):
     def __init__(self):
         self.found = {"now": set(), "called": set(), "types": set()}
         self.when = "now"
+        self.statements = Counter()
 
     def visit_If(self, node):
         if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
@@ -92,10 +106,12 @@ class Imports(ast.NodeVisitor):
         self._visit_as("called" if self.when == "now" else self.when, node.body)
 
     def visit_Import(self, node):
+        self.statements[self.when] += 1
         self.found[self.when].update(alias.name for alias in node.names)
 
     def visit_ImportFrom(self, node):
         assert node.level == 0, "imports are absolute"
+        self.statements[self.when] += 1
         self.found[self.when].update(f"{node.module}.{alias.name}" for alias in node.names)
 
     def _visit_as(self, when, nodes):
@@ -106,10 +122,14 @@ class Imports(ast.NodeVisitor):
 
 
 @functools.cache
-def read_imports(name):
+def parse_imports(name):
     visitor = Imports()
     visitor.visit(ast.parse(MODULES[name].read_text(encoding="utf-8")))
-    return visitor.found
+    return visitor
+
+
+def read_imports(name):
+    return parse_imports(name).found
 
 
 def own(imports):
@@ -197,3 +217,48 @@ def test_restricted_module_is_imported_in_one_place(owner, what):
         )
     }
     assert users == {owner}
+
+
+def list_loaded_with(*names):
+    """Return the modules that importing these executes."""
+    loaded, ahead = set(), set(names)
+    while ahead:
+        loaded.add(name := ahead.pop())
+        ahead |= reach(name, "now") - loaded
+    return loaded
+
+
+def test_functions_import_only_optional_modules():
+    """A module that is loaded anyway must be imported at the top of the file."""
+    in_every_master = list_loaded_with("master.start")
+    needless = {
+        (name, target)
+        for name in MODULES
+        for target in reach(name, "called")
+        if target in list_loaded_with(name)
+        or (target in in_every_master and name in in_every_master and not name.startswith(CLIENTS))
+    }
+    assert needless == set()
+
+
+def test_few_imports_are_inside_functions():
+    """They are for dispatching a subcommand and for creating an optional subsystem."""
+    count = sum(parse_imports(name).statements["called"] for name in MODULES)
+    assert count <= MAX_FUNCTION_IMPORTS
+
+
+@pytest.mark.parametrize(
+    ("what", "users"),
+    [
+        ("_socket", {"linux.primitives"}),
+        ("_signal", {"linux.primitives", "core.base.signals"}),  # `core` is below `linux`
+        # The agent runs with another installation, and the plugin loads nothing until it is used.
+        ("contextlib.suppress", {"pytest_remote.agent", "pytest_plugin"}),
+    ],
+)
+def test_replaced_module_is_not_imported_directly(what, users):
+    imports = {name: set().union(*read_imports(name).values()) for name in MODULES}
+    prefix = f"{what}."
+    assert {
+        name for name, texts in imports.items() if any(f"{x}.".startswith(prefix) for x in texts)
+    } == users
