@@ -27,7 +27,7 @@ def jail_files(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs: root")
-def test_identity_in_a_jail_is_of_the_jails_users(jail_files):
+def test_identity_in_a_jail_uses_the_jails_passwd(jail_files):
     passwd.use_files(passwd.read_files(str(jail_files)))
     identity = resolve_identity("web", None, ORIGIN)
     assert (identity.uid, identity.gid, identity.home) == (1234, 1235, "/srv/web")

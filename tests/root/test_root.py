@@ -226,7 +226,7 @@ def test_existing_mount_points_are_not_removed(tree):
     assert names(tree) == ["dev", "etc", "proc"]
 
 
-def test_link_in_the_jail_leads_no_mount_to_the_host(tree, tmp_path):
+def test_symlink_in_the_jail_cannot_redirect_a_mount_to_the_host(tree, tmp_path):
     victim = tmp_path / "victim"
     victim.mkdir()
     (tree / "dev").symlink_to(victim)  # absolute: there is nothing at that path in the jail

@@ -166,8 +166,6 @@ class Master:
         """Return whether any output line so far matches `pattern`."""
         return bool(self._find([pattern]))
 
-    has_said, wait_lines = has_line, wait_all
-
     def drain(self) -> None:
         """Read all pending output without blocking."""
         before = -1

@@ -12,7 +12,6 @@ import sys
 from pathlib import Path
 
 from tests.support.masters import DAEMONS, Master, describe, is_alive, wait_text
-from tests.support.polling import wait_until  # noqa: F401
 
 
 def find_python() -> str:

@@ -386,7 +386,7 @@ def send_requests(path: str, *requests: bytes) -> list[dict]:
         return answers
 
 
-def test_ten_thousand_connections_do_no_harm(masters):
+def test_ten_thousand_connections_do_not_disrupt_the_master(masters):
     master = masters.start("attach-daemon2 = name=web,cmd=sleep 1000")
     path = socket_of(masters)
     open_ones: list[socket.socket] = []
@@ -416,7 +416,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
 
 
 @needs_root
-def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters):
+def test_other_uid_has_only_the_configured_permissions(open_masters):
     def request_as(uid: int, gid: int, verb: bytes, groups=()) -> dict:
         read_fd, write_fd = os.pipe()
         child = os.fork()

@@ -262,7 +262,7 @@ def test_connections_survive_socket_recreation(masters):
 
 
 @pytest.mark.parametrize("what", ["link", "others", "file"])
-def test_directory_that_is_not_to_be_trusted_is_refused_and_the_master_runs(masters, what):
+def test_untrusted_directory_is_refused_and_the_master_runs(masters, what):
     place = masters.directory / "place"
     if what == "link":
         (masters.directory / "real").mkdir()
@@ -435,7 +435,7 @@ def test_foreign_socket_is_not_removed(masters):
         assert path.lstat().st_ino == status.st_ino
 
 
-def test_socket_has_the_mode_from_its_first_moment(masters):
+def test_socket_is_created_with_its_final_mode(masters):
     """The umask has no effect on the socket's mode."""
     for umask in (0, 0o077):
         master = masters.start(SLEEP, prefix=("sh", "-c", f'umask {umask:o}; exec "$@"', "sh"))

@@ -153,7 +153,7 @@ def test_namespaces_without_a_root_are_entered(tmp_path):
         process.communicate()
 
 
-def test_command_cannot_have_more_than_the_process_that_it_joins(masters):
+def test_command_has_no_more_privileges_than_the_process_that_it_joins(masters):
     master = masters.start(
         "attach-daemon2 = name=a,cmd=sleep 1000,ns_pid=true,caps=kill,no_new_privs=true,"
         "seccomp=default"

@@ -109,7 +109,7 @@ echo over
 """
 
 
-def test_root_of_the_jail_gets_at_nothing_of_the_host(masters, root, tmp_path):
+def test_jail_root_cannot_access_the_host(masters, root, tmp_path):
     shown = tmp_path / "shown"
     shown.mkdir(mode=0o755)
     (shown / "file").write_text("the host's")
@@ -130,7 +130,7 @@ def test_root_of_the_jail_gets_at_nothing_of_the_host(masters, root, tmp_path):
     assert os.listdir(shown) == ["file"]
 
 
-def test_ids_are_the_same_at_every_start_and_no_other_jails(masters, root):
+def test_ids_are_stable_and_unique_to_each_jail(masters, root):
     text = jail(root, "namespace-overlay = true")
     master = masters.start(text)
     found = read_ids(find_jail_init(master))
@@ -229,7 +229,7 @@ os.execvp(sys.argv[1], sys.argv[1:])
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs: the numbers of x86-64")
 @pytest.mark.parametrize(("ids", "sees_it"), [("true", False), ("false", True)])
-def test_keys_of_the_session_stay_outside(masters, root, ids, sees_it):
+def test_session_keyring_is_not_inherited(masters, root, ids, sees_it):
     prefix = (sys.executable, "-c", KEYS)
     text = jail(root, "exec-as-root = cat /proc/keys", users=ids)
     master = masters.start(text, prefix=prefix)

@@ -348,7 +348,7 @@ def test_agent_exits_with_an_error_for_an_unavailable_cipher(agents):
 
 
 @needs_root
-def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
+def test_agent_has_no_privileges_and_no_unneeded_resources(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
     agents.wait(lambda: agent.received)
@@ -380,7 +380,7 @@ def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
     assert not any("agent sandbox" in text for text in agent.log_lines())
 
 
-def test_secret_is_in_no_place_that_others_can_read(agents):
+def test_secret_is_not_readable_by_other_users(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
     agents.wait(lambda: agent.received)
@@ -569,7 +569,7 @@ def receive_all(sock: socket.socket) -> list[bytes]:
 
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "aes-256-cbc"])
 @pytest.mark.timing
-def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, observer, cipher):
+def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer, cipher):
     first, second = free_ports(*LOOPBACK[:2])
     listener = endpoint(*observer.getsockname())
     low = agents.start(make_legion(first, (second, listener), cipher=cipher))

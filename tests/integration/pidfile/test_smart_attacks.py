@@ -212,7 +212,7 @@ VICTIMS = {
         *((victim, "shim") for victim in VICTIMS if victim != "the-guard"),
     ],
 )
-def test_number_of_another_process(scene, victim):
+def test_pid_of_another_process(scene, victim):
     """No unrelated process is signalled when the daemon or the master restarts or dies."""
     if victim == "a-kernel-thread" and Path("/proc/2/exe").exists():
         pytest.skip("needs: kernel threads in sight")
@@ -458,7 +458,7 @@ def fight(scene, victims, ready):
                 chores[count](name)
 
 
-def test_swaps_at_every_moment(scene):
+def test_pidfile_swapped_at_every_step(scene):
     """Crashes, touch restarts and new masters while an attacker keeps swapping the pidfile."""
     victims = [scene.bystanders.add(f"victim-{uid}", uid=uid).pid for uid in (0, DAEMON, NOBODY)]
     victims += [1, scene.master.pid, os.getpid(), scene.master.pid_of("other")]

@@ -210,7 +210,7 @@ def test_envfile_is_read_at_each_start_and_never_logged(masters):
 
 @needs_root
 @pytest.mark.parametrize("how", ["link", "hard", "writable", "stranger", "fifo", "huge"])
-def test_envfile_that_is_not_to_be_trusted_is_not_read(open_masters, how):
+def test_untrusted_envfile_is_not_read(open_masters, how):
     masters = open_masters
     place = masters.directory / "own"
     place.mkdir()

@@ -143,7 +143,7 @@ def send(path, text, uid=None):
 
 
 @needs_root
-def test_stranger_is_not_believed(open_masters, puppet):
+def test_unrelated_process_is_not_trusted(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,notify_access=all")
     path = puppet.do(master, "variable", "NOTIFY_SOCKET")
     send(path, "READY=1", NOBODY)
@@ -175,7 +175,7 @@ def test_other_processes_cannot_impersonate_the_daemon(open_masters, puppet):
     expect_unready(master)
 
 
-def test_other_daemon_speaks_for_itself_only(open_masters, puppet):
+def test_daemon_cannot_notify_for_another_daemon(open_masters, puppet):
     other = Puppet(open_masters.directory, "other")
     try:
         master = begin(open_masters, puppet, "ready=notify", more=other.line("ready=notify"))

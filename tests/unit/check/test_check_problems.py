@@ -98,7 +98,7 @@ def test_limit_without_its_controller_is_an_error():
     assert line.endswith("web: cgroup_io_weight=default 7: there is no controller io")
 
 
-def test_cgroup_that_cannot_be_is_an_error():
+def test_impossible_cgroup_is_an_error():
     assert check("[uwsgi]\ncgroup = /sys/fs/cgroup/x\n") == []
     (line,) = check("[uwsgi]\ncgroup = /srv/x\n")
     assert line.endswith("cgroup=/srv/x: it is not in a cgroup hierarchy")
@@ -318,7 +318,7 @@ def test_compound_command_warning_mentions_the_pidfile():
     assert line.endswith("main process will be a shell")
 
 
-def test_directory_that_a_hook_may_make_is_a_warning():
+def test_directory_that_a_hook_may_create_is_a_warning():
     (line,) = check("[uwsgi]\nexec-asap = true mkdir /nope\nlogto = /nope/x\n") or [""]
     assert line == (
         "main.ini:3: warning: logto=/nope/x: directory /nope does not exist; ignore this "
@@ -422,6 +422,6 @@ def test_paths_of_an_isolated_daemon_are_checked(keys, found):
     assert [line.partition("web: ")[2].removeprefix("warning: ") for line in lines] == found
 
 
-def test_places_that_a_hook_may_still_make_are_missed_with_a_warning():
+def test_missing_paths_that_a_hook_may_create_cause_a_warning():
     text = "[uwsgi]\nexec-asap = true\nattach-daemon2 = cmd=true,root=/nope,mounts=/no:/no\n"
     assert not any(problem.is_error for problem in find_problems(load_text(text), World()))

@@ -48,7 +48,7 @@ def test_command_line(words, expected):
     assert parse(*words) == expected
 
 
-def test_unknown_option_names_the_nearest():
+def test_unknown_option_suggests_the_closest_match():
     assert refuse("--atach-daemon", "x") == [
         "--atach-daemon: unknown option; did you mean attach-daemon?"
     ]

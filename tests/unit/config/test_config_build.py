@@ -357,7 +357,7 @@ def test_problem_of_a_key_names_daemon_key_and_value():
     assert problem.daemon == "web"
 
 
-def test_names_are_made_unique():
+def test_duplicate_default_names_get_a_suffix():
     spec = load_lines(
         "attach-daemon = memcached -p 1",
         "attach-daemon = /usr/bin/memcached -p 2",

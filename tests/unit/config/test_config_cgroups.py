@@ -89,7 +89,7 @@ def test_last_value_of_a_cgroup_file_wins():
     )
 
 
-def test_share_is_written_with_the_percent_sign_doubled():
+def test_percentage_is_written_with_a_doubled_percent_sign():
     spec = load_lines("attach-daemon2 = cmd=x,cgroup_cpu_max=50%%")
     assert spec.daemons[0].cgroup == (CgroupSetting("cpu.max", "50000 100000"),)
 

@@ -256,7 +256,7 @@ def test_file_of_another_tool_is_detected(text, tool):
         ("COMMAND", "command"),
     ],
 )
-def test_key_of_another_tool_gets_a_suggestion(key, ours):
+def test_key_of_another_tool_suggests_the_equivalent(key, ours):
     found = problems_of(f"[daemon:a]\ncommand = x\n{key} = y\n")
     assert [each.advice for each in found] == [f"did you mean {ours}?"]
 

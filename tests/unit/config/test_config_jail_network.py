@@ -53,14 +53,14 @@ class Play:
 
     def __init__(self, spec=SPEC):
         self.spec, self.state, self.now = spec, JailState(), 0
-        self.said = []
+        self.logged = []
 
     def do(self, *events, after=0.0):
         self.now += int(after * SECOND)
         done = []
         for event in events:
             self.state, actions = step(self.spec, self.state, event, self.now)
-            self.said += [action.text for action in actions if isinstance(action, LogLine)]
+            self.logged += [action.text for action in actions if isinstance(action, LogLine)]
             done += [action for action in actions if not isinstance(action, LogLine)]
         return done
 
@@ -89,7 +89,7 @@ def test_failed_network_is_fatal_at_the_start():
     assert play.do(NetworkCreated("eth0: no")) == [KillJail()]
     assert play.do(KILLED) == [SetJailTimer(None), RemoveNetwork()]
     assert play.do(NetworkRemoved())[-1] == ExitMaster(125)
-    assert play.said[-1] == "jail: eth0: no"
+    assert play.logged[-1] == "jail: eth0: no"
 
 
 def test_network_failure_of_a_recreated_jail_is_retried():
@@ -98,7 +98,7 @@ def test_network_failure_of_a_recreated_jail_is_retried():
     done = play.do(KILLED, NetworkRemoved())
     assert isinstance(done[-1], SetJailTimer)
     assert done[-1].at is not None
-    assert any("setup failed" in line for line in play.said)
+    assert any("setup failed" in line for line in play.logged)
     assert play.do(JailTimerExpired(), after=60) == [CreateJail()]
     assert play.do(JailEntered(), NetworkCreated()) == [CreateNetwork(), StartJailedMaster()]
 
@@ -114,7 +114,7 @@ def test_network_is_removed_before_exit():
     assert play.do(SignalReceived(SIGTERM)) == [SignalJail(SIGTERM)]
     assert play.do(JailExited(7 << 8, 7)) == [SetJailTimer(None), RemoveNetwork()]
     assert play.do(NetworkRemoved("a link is left"))[-1] == ExitMaster(7)
-    assert "a link is left" in play.said
+    assert "a link is left" in play.logged
 
 
 def test_stop_during_network_setup_kills_the_helper_and_cleans_up():

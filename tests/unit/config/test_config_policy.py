@@ -78,7 +78,7 @@ class Play:
         self(TimerExpired(self.state.run), after=self.state.until - self.now)
         return self.up()
 
-    def said(self, kind):
+    def logged(self, kind):
         return [a.event for a in self.done if isinstance(a, Log) and isinstance(a.event, kind)]
 
     def took(self, kind):
@@ -159,8 +159,8 @@ def test_restart_policy_decides_what_follows_an_exit(restart, status, outcome):
         return
     assert play.state == Finished(1, outcome, status)
     assert play.took(DaemonFinished) == [DaemonFinished("d", outcome == "failed", status)]
-    assert bool(play.said(DaemonFailed)) == (outcome == "failed")
-    assert bool(play.said(DaemonCompleted)) == (outcome == "exited")
+    assert bool(play.logged(DaemonFailed)) == (outcome == "failed")
+    assert bool(play.logged(DaemonCompleted)) == (outcome == "exited")
 
 
 def test_success_codes_are_a_success():
@@ -179,13 +179,13 @@ def test_max_restarts_counts_within_its_window_only():
     play.again().die(FAILED)
     play.again().die(FAILED)
     assert isinstance(play.state, Finished)
-    assert [note.reason for note in play.said(DaemonFailed)] == [
+    assert [note.reason for note in play.logged(DaemonFailed)] == [
         "restarted 2 times within 10 s (max_restarts)"
     ]
-    assert play.said(DaemonDied)[-1].retry_delay is None
+    assert play.logged(DaemonDied)[-1].retry_delay is None
 
 
-def test_backoff_doubles_up_to_the_maximum():
+def test_backoff_doubles_up_to_its_maximum():
     play = Play(backoff=(SECOND // 2, 3 * SECOND)).start()
     pauses = []
     for _ in range(5):
@@ -202,7 +202,7 @@ def test_failed_start_counts_as_a_restart():
     play(TimerExpired(1), after=play.state.until - play.now)
     play(SpawnFailed(2, "clone", 11, "", cloned=False))
     assert play.state == Finished(2, "failed", None)
-    assert [note.retry_delay for note in play.said(StartFailed)] == [SECOND, None]
+    assert [note.retry_delay for note in play.logged(StartFailed)] == [SECOND, None]
 
 
 def test_leftover_processes_are_stopped_before_the_daemon_fails():
@@ -247,7 +247,7 @@ def test_oneshot_is_ready_after_a_successful_exit():
     play.die(OK, after=SECOND)
     assert play.state == Finished(1, "done", OK)
     assert play.took(StartOutcome) == [StartOutcome("d", True, True)]
-    assert play.said(DaemonCompleted)[0].oneshot
+    assert play.logged(DaemonCompleted)[0].oneshot
 
 
 def test_failed_oneshot_is_retried_or_marked_failed():
@@ -285,14 +285,14 @@ def test_daemon_is_ready_on_notification_and_settles_once():
     play(Ready(1))
     assert play.state == Up(1, 100 * SECOND, 1, 7)
     assert play.took(StartOutcome) == [StartOutcome("d", True, True)]
-    assert play.said(DaemonReady) == [DaemonReady("d", 7, SECOND)]
+    assert play.logged(DaemonReady) == [DaemonReady("d", 7, SECOND)]
 
 
 def test_start_timeout_stops_and_retries_the_daemon():
     play = Play(ready=NOTIFY, start_timeout=Ns(5 * SECOND)).start()
     play(NotReady(1, "nobody listens"))
     play(TimerExpired(1), after=5 * SECOND)
-    assert play.said(StartTimedOut) == [StartTimedOut("d", 7, Ns(5 * SECOND), "nobody listens")]
+    assert play.logged(StartTimedOut) == [StartTimedOut("d", 7, Ns(5 * SECOND), "nobody listens")]
     assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
     assert isinstance(play.state, Stopping)
     play.die(ASKED)
@@ -332,7 +332,7 @@ def test_watchdog_aborts_the_daemon_and_counts_as_a_failure():
     play = Play(max_restarts=(0, SECOND)).start()
     play(WatchdogMissed(1, Ns(SECOND)))
     assert play.took(SendSignal) == [SendSignal(1, 6, send_cont=True)]
-    assert play.said(WatchdogExpired)
+    assert play.logged(WatchdogExpired)
     play.die(6)
     assert play.state == Finished(1, "failed", 6)
 
@@ -359,11 +359,11 @@ def test_restart_and_halt_are_not_failures():
     assert play.took(DaemonFinished) == []
 
 
-def test_deliver_sends_to_the_process_alone():
+def test_deliver_signals_only_the_main_process():
     play = Play().start()
     play(DeliverSignal(10, "signal"))
     assert play.took(SendSignal) == [SendSignal(1, 10, group=False)]
-    assert play.said(DaemonSignalled) == [DaemonSignalled("d", 7, 10, "signal")]
+    assert play.logged(DaemonSignalled) == [DaemonSignalled("d", 7, 10, "signal")]
     play(Stop())
     assert play(DeliverSignal(10, "signal")) == ()
 

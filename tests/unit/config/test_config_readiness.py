@@ -248,7 +248,7 @@ def test_unknown_daemon_and_the_daemon_itself_are_refused():
         ("wants", "requires", "requires"),
     ],
 )
-def test_cycle_is_named(keys):
+def test_cycle_is_reported(keys):
     found = problems_of(
         "attach-daemon2 = name=z,cmd=x,after=a",
         f"attach-daemon2 = name=a,cmd=x,{keys[0]}=b",

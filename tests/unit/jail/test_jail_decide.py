@@ -59,7 +59,7 @@ class Play:
 
     def __init__(self, spec=SPEC):
         self.spec, self.state, self.now = spec, JailState(), 0
-        self.said = []
+        self.logged = []
 
     def do(self, *events, after=0.0):
         """Return the actions for these events, excluding log messages."""
@@ -67,7 +67,7 @@ class Play:
         done = []
         for event in events:
             self.state, actions = step(self.spec, self.state, event, self.now)
-            self.said += [action.text for action in actions if isinstance(action, LogLine)]
+            self.logged += [action.text for action in actions if isinstance(action, LogLine)]
             done += [action for action in actions if not isinstance(action, LogLine)]
         return done
 
@@ -113,7 +113,7 @@ def test_failed_hook_outside_is_fatal():
     play = Play(SPEC.replace(hooks=(hook("asap"), hook("pre-jail"))))
     play.do(Boot())
     assert play.do(HookFinished(3 << 8)) == [SetJailTimer(None), ExitMaster(1)]
-    assert play.said[-1] == "exec-asap: true: exited with 3; stopping"
+    assert play.logged[-1] == "exec-asap: true: exited with 3; stopping"
 
 
 def test_failed_post_jail_hook_kills_the_jail():
@@ -133,7 +133,7 @@ def test_hooks_that_print_and_exit():
     hooks = (hook("asap", Print("hello")), hook("pre-jail", Exit(4)))
     play = Play(SPEC.replace(hooks=hooks))
     assert play.do(Boot())[-1] == ExitMaster(4)
-    assert play.said[0] == "hello"
+    assert play.logged[0] == "hello"
 
 
 @pytest.mark.parametrize("code", [0, 1, 7])
@@ -145,7 +145,7 @@ def test_failure_of_the_first_creation_is_fatal():
     play = Play()
     play.do(Boot())
     assert play.do(JailExited(125 << 8, 125, "no"))[-1] == ExitMaster(125)
-    assert play.said[-1] == "no"
+    assert play.logged[-1] == "no"
 
 
 def test_dead_jail_is_recreated_with_increasing_delays():
@@ -317,7 +317,7 @@ def test_inner_configuration_omits_host_settings():
 def test_jail_is_recreated_when_the_joined_pid_namespace_exits():
     play = Play().start()
     assert play.do(JailExited(0, 0, shared=True), after=10) == [SetJailTimer(None), CreateJail()]
-    assert "lost its shared PID namespace" in play.said[-1]
+    assert "lost its shared PID namespace" in play.logged[-1]
     assert Play().start().do(JailExited(0, 0), after=10)[-1] == ExitMaster(0)
     assert Play().start().do(JailExited(256, 1, shared=True), after=10)[-1] == ExitMaster(1)
     control = DaemonSpec("a", parse_command("x"), ConfigOrigin("f", 1, "", ""), control=True)

@@ -149,7 +149,7 @@ def test_changed_datagram_is_refused_or_read_as_something_else(name, at, bit, si
 
 
 @pytest.mark.parametrize("name", MODERN)
-def test_every_bit_of_a_modern_datagram_counts(name):
+def test_every_bit_of_an_authenticated_datagram_is_protected(name):
     data = SEALS[name].encrypt(TEXT)
     for at in range(8 * len(data)):
         changed = bytearray(data)
