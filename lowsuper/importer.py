@@ -28,6 +28,7 @@ PREFIX = "lowsuper."
 PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
 READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
+_IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.base.errors")
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 
@@ -151,6 +152,9 @@ def install() -> None:
     """Add the finder to sys.meta_path."""
     if FINDER not in sys.meta_path:
         sys.meta_path.insert(0, FINDER)
+        for name in _IMPORTED_EVERYWHERE:  # other loaders create these
+            __import__(name)
+            sys.modules[name].__class__ = _OwnModule
 
 
 def seal() -> None:

@@ -18,7 +18,6 @@ from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
-from lowsuper.hooks.phase import run_phase
 from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
@@ -235,6 +234,8 @@ def _run_hooks(spec: MasterSpec, spawner: Spawner, null_fd: int) -> None:
     assert spec.jail is not None
     hooks = [hook for hook in spec.hooks if hook.phase in POST_JAIL_PHASES]
     if hooks and spec.jail.post_jail == "inside":
+        from lowsuper.hooks.phase import run_phase
+
         run_phase(hooks, spec.env, MasterLog(spec.log_date, spec.log_format), spawner, null_fd)
 
 

@@ -7,7 +7,6 @@ from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.reopen import select_streams
 from lowsuper.log.streams import needs_logger
 from lowsuper.log.tee import TeeClient, captured_daemons
 
@@ -100,6 +99,8 @@ class LogManager:
             return []
         if not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
             return []  # the pipes of the tee
+        from lowsuper.log.reopen import select_streams
+
         return select_streams(spec, plan)
 
     def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:

@@ -10,7 +10,6 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts, needs_monitoring
-from lowsuper.log.output import plan_output, plan_stderr
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     DEFAULT_PATH,
@@ -26,7 +25,6 @@ from lowsuper.process.plan import (
     isolate,
     shared_fd_source,
 )
-from lowsuper.process.rlimits import merge_limits
 from lowsuper.process.spawn import SETTINGS, pack_parts
 
 TYPE_CHECKING = False
@@ -249,16 +247,22 @@ class StartPreparer:
         output, log_path, tee = _INHERITED_OUTPUT, None, self._logs.tee
         null_fd, logger = self._context.null_fd, self._logs.logger
         if spec.log is not None:
+            from lowsuper.log.output import plan_output
+
             output, log_path = plan_output(spec, spec.log, null_fd, logger)
         elif tee is not None:
             output = tee.plan(spec.name, self._users.uid_of(spec))
         if spec.log_stderr is not None:
+            from lowsuper.log.output import plan_stderr
+
             output = output[0], plan_stderr(spec, null_fd, logger)
         return output, log_path
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
         if not spec.limits:
             return self._context.limits
+        from lowsuper.process.rlimits import merge_limits
+
         return merge_limits(self._context.limits, spec.limits)
 
     @property

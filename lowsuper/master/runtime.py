@@ -16,7 +16,6 @@ from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
-from lowsuper.process.auxiliary import continue_stopped
 from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
@@ -136,6 +135,8 @@ class ProcessRuntime(ProcessContext):
     def _continue_stopped(self) -> None:
         if not pidfd.stopped_child():
             return
+        from lowsuper.process.auxiliary import continue_stopped
+
         if continue_stopped(self.log.put, self.wake_guard):
             at = self.loop.now() + CONTINUE_INTERVAL
             self.loop.set_timer(CONTINUE_TIMER, at, self._continue_stopped)

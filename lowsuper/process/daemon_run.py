@@ -24,7 +24,6 @@ from lowsuper.linux.native import pid_of
 from lowsuper.linux.pidfd import has_exited, send_signal, signal_non_child
 from lowsuper.process import spawn
 from lowsuper.process.plan import describe_step
-from lowsuper.process.signals import list_descendants, record_recipients, signal_members
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -368,6 +367,8 @@ class DaemonRun:
         if self._child.channel_fd >= 0 and recipients is None:
             spawn.send_signal_all(self._child.channel_fd, signal)
             return
+        from lowsuper.process.signals import signal_members
+
         signal_members(self.members, signal, recipients)
 
     def _group_recipients(self, signal: int) -> SignalRecipients | None:
@@ -376,6 +377,8 @@ class DaemonRun:
             pids = self.members()
             if len(pids) <= 1:
                 return None  # fast path: thousands of daemons may be stopping
+            from lowsuper.process.signals import record_recipients
+
             return record_recipients(signal, self._main_pid, pids)
         except OSError:
             return None  # signalling twice is better than not at all
@@ -385,6 +388,8 @@ class DaemonRun:
         has_keeper = self._child.channel_fd >= 0
         if not has_keeper and self._leaf is not None:
             return self._leaf.members()
+        from lowsuper.process.signals import list_descendants
+
         if has_keeper:
             return list_descendants(self._child.pid)
         pid = pid_of(self._child.pidfd)  # the init of a pid namespace, with ns_init = false
