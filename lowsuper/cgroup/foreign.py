@@ -10,7 +10,7 @@ import os
 from lowsuper.cgroup.leaf import LeafCgroup
 from lowsuper.cgroup.paths import DIRECTORY, find_leaf, find_mount, is_private
 from lowsuper.cgroup.tree import remove_instance
-from lowsuper.linux.locks import try_lock
+from lowsuper.linux.locks import try_lock_idle
 from lowsuper.linux.native import move_high
 
 
@@ -58,7 +58,7 @@ def _remove_parents(leaf: str) -> None:
     try:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
-        try_lock(fds[1])
+        try_lock_idle(fds[1])
         remove_instance(name, fds[1], fds[0])
     except (FileNotFoundError, PermissionError, BlockingIOError):
         pass  # already removed, owned by another user, or in use

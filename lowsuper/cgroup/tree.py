@@ -35,7 +35,7 @@ from lowsuper.linux.pidfd import is_running
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from typing import Final
 
 
@@ -163,7 +163,9 @@ class CgroupTree:
             os.close(fd)
 
 
-def open_tree(instance: str, timeout: float = LOCK_TIMEOUT) -> CgroupTree:
+def open_tree(
+    instance: str, timeout: float = LOCK_TIMEOUT, lock: Callable[[int], None] = locks.try_lock
+) -> CgroupTree:
     """Create or reuse an instance's cgroup subtree, and lock it.
 
     After a master is killed, its guard holds the lock until cleanup is complete.
@@ -171,6 +173,7 @@ def open_tree(instance: str, timeout: float = LOCK_TIMEOUT) -> CgroupTree:
     Args:
         instance: A name that is stable across starts of the same configuration.
         timeout: Seconds to wait for such a guard.
+        lock: Decides whose locks count; see `linux.locks`.
 
     Raises:
         UnsupportedError: The host or sandbox does not allow the use of cgroup v2.
@@ -184,7 +187,7 @@ def open_tree(instance: str, timeout: float = LOCK_TIMEOUT) -> CgroupTree:
         raise UnsupportedError(f"cgroup v2: cannot open {parent}: {error.strerror}") from error
     base_fd = -1
     try:
-        base_fd = _lock_directory(path.rpartition("/")[2], parent_fd, timeout)
+        base_fd = _lock_directory(path.rpartition("/")[2], parent_fd, timeout, lock)
         tree = CgroupTree(path, parent_fd, base_fd)
     except OSError as error:
         if base_fd >= 0:
@@ -203,7 +206,7 @@ def open_tree(instance: str, timeout: float = LOCK_TIMEOUT) -> CgroupTree:
     return tree
 
 
-def _lock_directory(name: str, parent_fd: int, timeout: float) -> int:
+def _lock_directory(name: str, parent_fd: int, timeout: float, lock: Callable[[int], None]) -> int:
     """Create and lock a directory; return its descriptor, which the caller closes.
 
     Raises:
@@ -218,7 +221,7 @@ def _lock_directory(name: str, parent_fd: int, timeout: float) -> int:
         except FileNotFoundError:
             continue  # the lock holder has just removed it
         try:
-            locks.try_lock(fd)
+            lock(fd)
             # The previous holder may have removed the directory just before unlocking it.
             if safepath.is_named(fd, name, parent_fd):
                 return fd
@@ -245,7 +248,7 @@ def sweep_unlocked(transient_prefix: str) -> None:
     for entry in os.listdir(parent):
         if entry.startswith(f"{PREFIX}{transient_prefix}"):
             try:
-                tree = open_tree(entry.removeprefix(PREFIX), timeout=0)
+                tree = open_tree(entry.removeprefix(PREFIX), 0, locks.try_lock_idle)
             except (InstanceLockedError, UnsupportedError):
                 continue  # still running, or owned by another user
             tree.sweep()
@@ -261,7 +264,7 @@ def _remove_abandoned(parent: str, name: str) -> None:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         # A starting master tolerates this brief lock; see `_lock_directory`.
-        locks.try_lock(fds[1])
+        locks.try_lock_idle(fds[1])
         remove_cgroup(name, fds[0], MAX_DEPTH)
     except OSError:
         return  # already removed, owned by another user, or in use

@@ -582,7 +582,7 @@ def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
 def _lock_exclusive(fd: int) -> None:
     """Lock a mount point exclusively; raise BlockingIOError if a jail is using it."""
     try:
-        locks.try_lock(fd)
+        locks.try_lock_idle(fd)
     except BlockingIOError:
         raise
     except OSError:

@@ -4,6 +4,8 @@ Any user who can open a file can flock(2) it, so a lock file must not be readabl
 that is impossible, `lock_shared` and `try_lock` disregard the locks of everyone but root, the
 file's owner and our own user. If such a lock is in the way, they leave a mark in place of a flock:
 a read lock of fcntl(2), which nobody can prevent on a directory. Both belong to the open file.
+
+A cleanup can always be left undone, so `try_lock_idle` yields to every lock.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def try_lock(fd: int) -> None:
     if _try_flock(fd, LOCK_EX):
         if not _is_marked(fd):
             return
-    elif status.st_mode & 0o066:
+    elif status.st_mode & 0o066 and find_lock_holder(fd):  # 0: in an outer PID namespace
         _mark(fd)  # before the search, so that at least one of two contenders sees the other
     else:
         raise LockedError(find_lock_holder(fd))
@@ -77,6 +79,12 @@ def try_lock(fd: int) -> None:
     ]
     if holders:
         raise LockedError(locker if locker in holders else 0)
+
+
+def try_lock_idle(fd: int) -> None:
+    """Lock a file exclusively, unless anyone at all holds a lock on it. Raises as `try_lock`."""
+    if not _try_flock(fd, LOCK_EX) or _is_marked(fd):
+        raise LockedError(0)
 
 
 def _try_flock(fd: int, operation: int) -> bool:

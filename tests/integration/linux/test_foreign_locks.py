@@ -5,10 +5,12 @@ from __future__ import annotations
 import fcntl
 import os
 import subprocess
+import sys
 from contextlib import contextmanager
 
 import pytest
 
+from lowsuper.cgroup.paths import own_directory
 from lowsuper.cgroup.tree import InstanceLockedError, open_tree
 from lowsuper.network import resolv_conf
 from tests.support.jails import make_root
@@ -30,13 +32,18 @@ def locked_by(uid, path):
 
 
 @pytest.fixture
-def instance():
+def instance(monkeypatch):
+    """An unlocked instance, in a cgroup where the masters of other tests cannot sweep it."""
     need(has_cgroups(), "cgroup v2")
     name = f"locks-{os.getpid()}"
+    parent = f"{own_directory()}/{name}"
+    os.mkdir(parent)
+    monkeypatch.setattr("lowsuper.cgroup.tree.instance_parent", lambda _: parent)
     tree = open_tree(name)
     tree.close(remove=False)
     yield name, tree.path
     open_tree(name).close(remove=True)
+    os.rmdir(parent)
 
 
 def test_other_users_cannot_lock_an_instance(instance):
@@ -64,6 +71,25 @@ def test_master_of_an_earlier_release_is_detected(instance, uid):
     os.chown(path, uid, -1)
     with locked_by(uid, path), pytest.raises(InstanceLockedError):
         open_tree(name, timeout=0)
+
+
+def test_master_of_an_earlier_release_is_detected_from_a_pid_namespace(instance):
+    name, path = instance
+    os.chmod(path, 0o755)
+    script = f"""
+from lowsuper.cgroup import tree
+tree.instance_parent = tree.own_directory = lambda *_: {os.path.dirname(path)!r}
+tree.sweep_unlocked("no-such-prefix")
+tree.sweep_unlocked({name!r})
+try:
+    tree.open_tree({name!r}, timeout=0)
+except tree.InstanceLockedError:
+    print("locked")
+"""
+    with locked_by(0, path):
+        command = ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", script]
+        assert subprocess.check_output(command) == b"locked\n"
+        assert os.path.isdir(f"{path}/dumb")
 
 
 def test_jail_starts_while_its_mount_point_is_locked(open_masters):
