@@ -51,22 +51,30 @@ def hide_by_syntax(syntax: str, value: str) -> str:
         return _hide_assignment(value)
     if any(field in syntax for field in _SECRET_FIELDS):
         return _hide_field(syntax, value)
-    if syntax == "KEY=VALUE,...":
+    if "KEY=VALUE,..." in syntax:
         value = _hide_items(value)
     elif syntax.endswith("HANDLER:ARGUMENTS"):
         value = _hide_hook(value)
     return hide_passwords(value)
 
 
-def hide_passwords(text: str) -> str:
-    """Mask the password in each URL of the form SCHEME://USER:PASSWORD@HOST."""
-    head, *urls = text.split("://")
-    for index, url in enumerate(urls):
-        credentials, at, _ = url.partition("/")[0].partition(" ")[0].rpartition("@")
-        user, colon, _ = credentials.partition(":")
-        if at and colon and not url[len(credentials) :].startswith("@sha256:"):
-            urls[index] = f"{user}:{HIDDEN}{url[len(credentials) :]}"
-    return "://".join((head, *urls))
+def hide_passwords(text: str, source: str = "") -> str:
+    """Mask the password of each SCHEME://USER:PASSWORD@HOST in `text` or in the value it quotes."""
+    for password in _find_passwords(f"{text} {source}"):
+        text = text.replace(f":{password}@", f":{HIDDEN}@")
+    return text
+
+
+def _find_passwords(text: str) -> set[str]:
+    """Return the passwords in the URLs of a text. A password may contain a slash."""
+    passwords = set()
+    for url in text.split("://")[1:]:
+        credentials, at, host = url.partition(" ")[0].rpartition("@")
+        user, _, password = credentials.partition(":")
+        is_port = "/" in password and password.partition("/")[0].isdigit()
+        if at and password and "/" not in user and not is_port and not host.startswith("sha256:"):
+            passwords.add(password)
+    return passwords
 
 
 def is_public(line: ConfigLine) -> bool:
@@ -141,7 +149,7 @@ def _hide_field(syntax: str, value: str) -> str:
         return " ".join((*fields, f"{head}:{HIDDEN}"))
     # Any part of a malformed value could be the secret.
     first = value.partition(" ")[0].partition(":")[0]
-    return value if first == value else f"{first} {HIDDEN}"
+    return HIDDEN if first == value else f"{first} {HIDDEN}"
 
 
 def _hide_items(value: str) -> str:

@@ -32,8 +32,8 @@ def format_location(origin: ConfigOrigin) -> str:
 def _hide_secrets(problem: ConfigProblem) -> ConfigProblem:
     return problem.replace(
         origin=secrets.hide(problem.origin),
-        reason=secrets.hide_passwords(problem.reason),
-        advice=secrets.hide_passwords(problem.advice),
+        reason=secrets.hide_passwords(problem.reason, problem.origin.value),
+        advice=secrets.hide_passwords(problem.advice, problem.origin.value),
     )
 
 

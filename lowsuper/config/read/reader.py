@@ -636,6 +636,8 @@ class ConfigReader:
             # A name that is not uppercase is probably a shell command, as in `$(date)`.
             if name.isidentifier() and name.isupper() and name not in self._unset:
                 self._unset.add(name)
+                if not value.endswith(f"=$({name})"):  # it may be part of a password
+                    name = secrets.quote(option.origin, name)
                 reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
                 advice = (
                     f"set it before starting lowsuper, or use ${name} in a command for a "

@@ -236,7 +236,7 @@ def test_secret_of_a_misspelt_option_is_not_reported():
         ("legion", "l secret", "l ***"),
         ("legion", "l bf-cbc:secret 5 10.0.0.1:1", "l ***"),
         ("legion", "bf-cbc:secret", "bf-cbc ***"),
-        ("legion", "l", "l"),
+        ("legion", "l", "***"),
         ("legion-mcast", "l  10.0.0.1:1 5 secret", "l ***"),
         ("legion-etcd-user", "l beat:secret", "l beat:***"),
         ("legion-secret-next", "l aes-256-gcm:secret", "l aes-256-gcm:***"),

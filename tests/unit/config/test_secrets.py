@@ -16,7 +16,7 @@ VALUES = (
     *(f"{S} #1", f"{S}%({S})", f"%({S} {S})x%({S})", f"{S}%z", f"{S}%2F", f"{S}@({S})"),
     *(f"{S}@(exec://echo {S})", f"{S}$(UNSET)", f"{S},{S.upper()}={S}", f"{S},{S}", f"{S}\0"),
     *(f"{S}${{", f'"{S}', f"{S} \\\n  {S}", f"{S} \\\n  {S}={S}", f"{S}\n{S}\n\n{S}+/==\n{S}=x"),
-    *(f"{S}\n[{S}", f"{S}\n{S} {S}%z", f"{S}%(env)"),
+    *(f"{S}\n[{S}", f"{S}\n{S} {S}%z", f"{S}%(env)", f"x$({S.upper()})"),
 )
 DAEMON = "[daemon:a]\ncommand = web\n"
 LINES = (
@@ -87,6 +87,21 @@ def test_secret_is_hidden_in_an_included_file_of_any_format(name, text):
 )
 def test_secret_is_hidden_in_arguments_and_the_environment(arguments, environ):
     problems = problems_with({}, *arguments, environ=environ)
+    assert problems
+    assert_hidden(problems)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{DAEMON}ready = tcp://user:{S}@127.0.0.1:5",
+        f"{DAEMON}ready = postgres://user:{S}/x@host/db",
+        f"[uwsgi]\nlegion-secret-next = {S}",
+        f"[uwsgi]\ncron2 = minute=1,env=A={S} true",
+    ],
+)
+def test_secret_is_hidden_in_an_invalid_value(text):
+    problems = problems_of(text)
     assert problems
     assert_hidden(problems)
 
