@@ -31,6 +31,7 @@
 #define OPEN_ATTEMPTS 10
 #define LOOKUP_FLAGS (O_PATH | O_NOFOLLOW | O_CLOEXEC)
 #define PERMISSIONS (R_OK | W_OK | X_OK)
+#define CHANGES (W_OK | LOWSUPER_PATH_OWN | LOWSUPER_PATH_ENTRY | LOWSUPER_PATH_CREATE)
 #define PROC_MAGIC 0x9fa0
 #define FUSE_MAGIC 0x65735546
 #define RESOLVE_NO_MAGICLINKS_ 2u
@@ -227,6 +228,12 @@ static int controls(const struct suspect *suspect, const struct file *directory)
 	       (!(directory->status.st_mode & S_ISVTX) && may(suspect, directory, W_OK | X_OK));
 }
 
+/* A group's sticky directory counts as its members' once the link has chosen only the directory. */
+static int is_team_directory(const struct suspect *suspect, const struct file *directory)
+{
+	return !(directory->status.st_mode & S_IWOTH) && may(suspect, directory, W_OK | X_OK);
+}
+
 /* Return whether a directory is at or below the link's directory, or one that the suspect owns. */
 static int is_in_territory(const struct suspect *suspect, const struct file *directory)
 {
@@ -260,10 +267,15 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 		return 1;
 	if (suspect->is_locked_out)
 		return 0;
-	if (is_directory && controls(suspect, file))
+	if (is_directory && (controls(suspect, file) || is_team_directory(suspect, file)))
 		return 1;
-	return strcmp(walk->result->name, "..") && controls(suspect, &walk->directory) &&
-	       (!is_directory || may(suspect, file, X_OK));
+	if (!strcmp(walk->result->name, "..") || !controls(suspect, &walk->directory))
+		return 0;
+	if (!is_directory || may(suspect, file, X_OK))
+		return 1;
+	/* A release that the deploying user has handed over, as opposed to a private one of root's. */
+	return walk->directory.status.st_uid == suspect->account.uid &&
+	       (file->status.st_uid || file->status.st_mode & S_IXGRP);
 }
 
 static void clear_suspects(struct walk *walk, const struct file *file)
@@ -282,6 +294,11 @@ static void check_search(struct walk *walk)
 		if (is_same(&walk->directory.status, &suspect->home))
 			suspect->is_locked_out = 0;
 		suspect->is_locked_out |= !may(suspect, &walk->directory, X_OK);
+		/* In /proc, the mode does not decide access, and names depend on the caller. */
+		if (is_on(walk->directory.fd, PROC_MAGIC)) {
+			suspect->is_locked_out = 1;
+			suspect->home = (struct stat){ 0 };
+		}
 	}
 }
 
@@ -377,17 +394,13 @@ static int is_magic(const struct walk *walk, const struct file *link, int is_las
 	       is_on(link->fd, PROC_MAGIC);
 }
 
-/* Replace `file`, a link in /proc, with its target. That would be another file for another user. */
+/* Replace `file`, a link in /proc, with its target. */
 static int follow_magic(struct walk *walk, struct file *file)
 {
 	const struct sys_open_how how = { .flags = O_PATH | O_CLOEXEC,
 					  .resolve = RESOLVE_NO_MAGICLINKS_ };
 	const char *const name = walk->result->name;
 
-	for (int i = 0; i < walk->suspect_count; i++) {
-		walk->suspects[i].is_locked_out = 1;
-		walk->suspects[i].home = (struct stat){ 0 };
-	}
 	close(file->fd);
 	if (walk->use & LOWSUPER_PATH_NO_MAGIC)
 		return hold(file, sys_openat2(walk->directory.fd, name, &how));
@@ -421,11 +434,17 @@ int path_has_other_name(int dir_fd, int fd)
 
 /* The last component. */
 
-/* Return whether the account can do with an existing file what the caller is about to do. */
+/* Return whether the account can do with a file what the caller is about to do. */
 static int may_use(const struct walk *walk, const struct account *account, const struct file *file)
 {
 	int wanted = walk->use & PERMISSIONS;
 
+	if (file->fd < 0)
+		return !(walk->use & CHANGES) || account_may(account, walk->directory.fd,
+							     &walk->directory.status, W_OK | X_OK);
+	if (walk->use & LOWSUPER_PATH_ENTRY)
+		return file->status.st_uid == account->uid && is_sticky(walk) &&
+		       account_may(account, walk->directory.fd, &walk->directory.status, W_OK);
 	if (walk->use & LOWSUPER_PATH_OWN)
 		return file->status.st_uid == account->uid;
 	if (S_ISDIR(file->status.st_mode) && wanted & W_OK)
@@ -456,9 +475,7 @@ static int check_suspects(struct walk *walk, const struct file *file)
 	for (int i = 0; i < walk->suspect_count; i++) {
 		const struct suspect *const suspect = &walk->suspects[i];
 
-		if (suspect->is_locked_out || use & LOWSUPER_PATH_ENTRY ||
-		    (file->fd < 0 ? use & (LOWSUPER_PATH_WRITE | LOWSUPER_PATH_OWN) :
-				    !may_use(walk, &suspect->account, file)))
+		if (suspect->is_locked_out || !may_use(walk, &suspect->account, file))
 			return refuse(walk, suspect);
 	}
 	return 0;

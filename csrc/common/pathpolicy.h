@@ -13,12 +13,13 @@ enum lowsuper_path_use {
 	LOWSUPER_PATH_READ = 4,		/* R_OK */
 	LOWSUPER_PATH_OWN = 8,		/* change the owner or mode */
 	LOWSUPER_PATH_ENTRY = 16,	/* create, remove, rename or mount over the last component */
+	LOWSUPER_PATH_CREATE = 32,	/* create the file if it does not exist */
 	/* Modifiers: */
-	LOWSUPER_PATH_NOFOLLOW = 32,	/* do not follow a link in the last component */
-	LOWSUPER_PATH_NO_MAGIC = 64,	/* do not follow the links in /proc/PID, which ignore the root */
-	LOWSUPER_PATH_PARENTS = 128,	/* create missing parent directories */
-	LOWSUPER_PATH_OUTPUT = 256,	/* a log: a link may lead to our own standard output or error */
-	LOWSUPER_PATH_STRICT = 512	/* distrust root's links below any directory that others modify */
+	LOWSUPER_PATH_NOFOLLOW = 64,	/* do not follow a link in the last component */
+	LOWSUPER_PATH_NO_MAGIC = 128,	/* do not follow the links in /proc/PID, which ignore the root */
+	LOWSUPER_PATH_PARENTS = 256,	/* create missing parent directories */
+	LOWSUPER_PATH_OUTPUT = 512,	/* a log: a link may lead to our own standard output or error */
+	LOWSUPER_PATH_STRICT = 1024	/* distrust root's links below any directory that others modify */
 };
 
 enum lowsuper_path_reason {

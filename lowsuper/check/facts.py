@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import resource
 import stat
-from contextlib import ExitStack
 from errno import EACCES
 
 from lowsuper.cgroup import limits
+from lowsuper.check import paths
 from lowsuper.check.privileges import Privileges
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.base.capabilities import CAPABILITIES
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from lowsuper.check.problems import EnvFile
-    from lowsuper.config.paths import ConfiguredPath
 
 _HEAD_BYTES = 256
 _ELF = b"\x7fELF"
@@ -279,31 +278,7 @@ class HostFacts:
             return os.strerror(error.errno or 0)
         return "directory is writable by other users" if is_shared else problem
 
-    def find_refusal(
-        self, configured: ConfiguredPath, uid: int, master_uid: int
-    ) -> tuple[str, bool]:
-        """Return why the path policy refuses a path, or "", and whether a link is the cause.
-
-        `uid` is the daemon's user, and `master_uid` the user that opens the path.
-        """
-        is_resolved = False
-        try:
-            with ExitStack() as stack:
-                root_fd = -1
-                if configured.root is not None:
-                    root_fd = os.open(configured.root, os.O_PATH | os.O_CLOEXEC)
-                    stack.callback(os.close, root_fd)
-                with pathpolicy.ResolvedPath(
-                    configured.path, configured.use, root_fd=root_fd, trusted_uid=master_uid
-                ) as file:
-                    is_resolved = True
-                    if file.fd >= 0 and not stat.S_ISDIR(os.fstat(file.fd).st_mode):
-                        file.check_log(uid)
-        except pathpolicy.PathRefusedError as error:
-            return str(error.strerror), not is_resolved
-        except OSError:
-            pass  # a missing path is reported separately
-        return "", False
+    find_refusal = staticmethod(paths.find_refusal)
 
     def _check_format(self, path: str, *, by_shell: bool) -> str:
         """Return an error message if the file's executable format is invalid, else ""."""

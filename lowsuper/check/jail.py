@@ -12,7 +12,7 @@ from errno import ENOENT
 
 from lowsuper.check import facts
 from lowsuper.check.mount_points import find_mount_problems
-from lowsuper.config.paths import list_jail_paths
+from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
     from lowsuper.check.problems import EnvFile
-    from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
@@ -90,6 +89,11 @@ def validate_replacement(
         if not bind_mount.optional and not os.path.exists(bind_mount.source):
             raise KernelError("namespace-keep-mount", ENOENT, bind_mount.source, "create it first")
     problems = find_jail_refusals(after)
+    if after.chdir is not None and new.root is not None:
+        origin = find_origin(after, ("chdir",), after.chdir)
+        chdir = ConfiguredPath(origin, after.chdir, chdir_use(after))
+        if reason := JailSystemFacts({}, new).find_refusal(chdir, 0, 0)[0]:
+            problems.append(ConfigProblem(origin, reason))
     problems += find_mount_problems(after, temporary, with_chdir=not after.hooks)
     if new.needs_network_setup or new.netns is not None:
         problems += find_network_problems(after, os.path.exists, has_link, lambda _: True)

@@ -5,6 +5,8 @@ This module performs no I/O; all queries go through `SystemFacts`.
 
 from __future__ import annotations
 
+from posixpath import normpath
+
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.config.paths import ETCD_FILES, chdir_use, list_daemon_paths, list_master_paths
 from lowsuper.core.base.errors import SpawnPlanError
@@ -466,7 +468,7 @@ class _ConfigChecker:
                 self._check_log_path(daemon, key, output.path)
 
     def _check_log_path(self, daemon: DaemonSpec, key: str, value: str) -> None:
-        path = join_path(self._spec.chdir or "", value)
+        path = normpath(join_path(self._spec.chdir or "", value))  # as the master does
         parent = path.rpartition("/")[0] or "/"
         origin = daemon.origin.of_key(key, value)
         if self._facts.is_directory(path):

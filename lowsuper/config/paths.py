@@ -6,7 +6,7 @@ from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.options import OPTIONS, SPEC
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.hook import Mount, Unmount, mount_source_use
+from lowsuper.core.spec.hook import MakeDirectories, Mount, Unmount, mount_source_use
 from lowsuper.core.spec.model import is_rotated, master_log_use
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use, source_use
 from lowsuper.core.spec.values import (
@@ -58,7 +58,7 @@ def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
                 )
     for hook in spec.hooks:
         is_after_drop = hook.phase.startswith("as-user") or hook.phase == "touch"
-        for each in _list_hook_paths(hook):
+        for each in list_hook_paths(hook):
             yield each.replace(is_after_drop=is_after_drop)
     for legion in spec.legions:
         etcd = legion.etcd
@@ -131,12 +131,15 @@ def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOri
     return next((each for each in reversed(origins) if path in each.value), fallback)
 
 
-def _list_hook_paths(hook: Hook) -> Iterator[ConfiguredPath]:
+def list_hook_paths(hook: Hook) -> Iterator[ConfiguredPath]:
+    """Yield the paths of a hook's action."""
     action = hook.action
     if isinstance(action, Mount):
         if use := mount_source_use(action):
             yield ConfiguredPath(hook.origin, action.source, use)
         yield ConfiguredPath(hook.origin, action.target, "replace")
+    elif isinstance(action, MakeDirectories) and not action.user:
+        yield ConfiguredPath(hook.origin, action.path, "create")
     elif use := _as_use(getattr(action, "path_use", "")):
         path = action.target if isinstance(action, Unmount) else getattr(action, "path", "")
         yield ConfiguredPath(hook.origin, path, use)
@@ -155,9 +158,6 @@ def _find_paths(value: object) -> Iterator[str]:
     match value:
         case str() if value:
             yield value
-        case tuple():
-            for each in value:
-                yield from _find_paths(each)
         case OutputTarget(kind="file", path=path) | Credential(path=path):
             yield path
         case ListenSocket(endpoint=endpoint):
@@ -165,3 +165,6 @@ def _find_paths(value: object) -> Iterator[str]:
         case Endpoint(kind="unix", host=path) | ProbeSpec(kind="unix", target=path):
             if not path.startswith("@"):
                 yield path
+        case tuple() if not isinstance(value, Record):
+            for each in value:
+                yield from _find_paths(each)

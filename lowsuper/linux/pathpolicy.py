@@ -27,6 +27,7 @@ _USES: dict[PathUse, int] = {
     "own": lib.LOWSUPER_PATH_OWN,
     "entry": _ENTRY | lib.LOWSUPER_PATH_NOFOLLOW,
     "replace": _ENTRY,
+    "create": lib.LOWSUPER_PATH_CREATE,
     "inspect": lib.LOWSUPER_PATH_NOFOLLOW,
     "input": _READ | _STRICT,
     "log": _WRITE | _STRICT,

@@ -147,7 +147,12 @@ class ConfigLoader:
                 from lowsuper.legion.process import find_agent_user
 
                 find_agent_user(spec)
-            return spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
+            spec = spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
+            if is_reload and spec.hooks:
+                from lowsuper.check.paths import validate_reload_hooks
+
+                validate_reload_hooks(spec)
+            return spec
         finally:
             if cwd_fd >= 0:
                 os.fchdir(cwd_fd)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         "own",  # change the owner or mode, or use the owner's rights
         "entry",  # create, replace or remove the name, without following a link there
         "replace",  # rename or mount over the file that the path leads to
+        "create",  # create the file or directory unless it exists
         "inspect",  # look at the name without following a link there, and reveal no contents
         "input",  # read a file for a daemon; see csrc/common/logfile.c
         "log",  # append a daemon's output, likewise

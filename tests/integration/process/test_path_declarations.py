@@ -245,3 +245,36 @@ def test_mount_point_in_a_jail(masters, option):
             assert bool(master.wait()) == is_refused
             assert (f"uid {USER}" in master.text) == is_refused
     assert not (root / "etc/new").exists()
+
+
+@needs_root
+def test_reload_is_refused_if_a_hook_would_be(masters):
+    home, vault = masters.directory / "home", masters.directory / "vault"
+    home.mkdir()
+    vault.mkdir(0o700)
+    os.chown(home, USER, USER)
+    file = masters.write(f"[lowsuper]\nhook-as-root = mkdirs:{home}/data 750 {USER}\n{DAEMON}")
+    master = masters.launch(str(file)).wait_ready()
+    daemon = master.pid_of("app")
+    assert ((home / "data").stat().st_uid, (home / "data").stat().st_mode & 0o777) == (USER, 0o750)
+    (home / "data").rmdir()
+    (home / "data").symlink_to(vault)
+    assert masters.launch("reload", "-n", str(file)).wait()
+    assert daemon in master.family()
+    assert vault.stat().st_uid == 0
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("log", "is_refused"), [("ring", False), ("/dev/null", False), ("out", True)]
+)
+def test_working_directory_is_part_of_relative_paths(masters, log, is_refused):
+    link, public = masters.directory / "current", masters.directory / "public"
+    masters.directory.chmod(0o755)
+    public.mkdir()
+    link.symlink_to("public")
+    os.lchown(link, USER, USER)
+    file = masters.write(f"[lowsuper]\nchdir = {link}\n{DAEMON}log = {log}\n")
+    for arguments in (("check", str(file)), ("run", str(file), "--", "true")):
+        assert bool(masters.launch(*arguments).wait()) == is_refused
+    assert not any(public.iterdir())

@@ -119,7 +119,36 @@ def test_sticky_directory_is_not_the_users(tree):
     tree.add("tmp/", mode=0o1777)
     tree.add("tmp/file")
     tree.link("home/link", "/tmp")
-    assert all(tree.refusal("/home/link/file", use) for use in CHANGING)
+    tree.add("tmp/own", USER)
+    for use in CHANGING:
+        assert tree.refusal("/home/link/file", use)
+        assert not tree.refusal("/home/link/new", use)
+        assert not tree.refusal("/home/link/own", use)
+
+
+def test_sticky_directory_of_the_users_group(tree):
+    tree.add("team/", 0, TEAM, 0o3775)
+    tree.add("team/file")
+    tree.link("home/directory", "/team")
+    tree.link("home/file", "/team/file")
+    assert not tree.refusal("/home/directory/file", "write")
+    assert tree.refusal("/home/file", "write")
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "is_allowed"), [(OTHER, 0o700, True), (0, 0o750, True), (0, 0o700, False)]
+)
+def test_release_that_the_deploying_user_cannot_enter(tree, owner, mode, is_allowed):
+    tree.add("home/1/", owner, OTHER, mode)
+    tree.link("home/current", "1")
+    assert (not tree.refusal("/home/current", "enter")) == is_allowed
+    assert (not tree.refusal("/home/current", "own")) == is_allowed
+
+
+def test_link_into_proc_is_refused(tree):
+    tree.link("home/link", f"/proc/{os.getpid()}/maps")
+    with pytest.raises(PathRefusedError):
+        pathpolicy.open_path(f"{tree.path}/home/link", "read", os.O_RDONLY)
 
 
 def test_parent_component_after_a_link_does_not_escape(tree):
