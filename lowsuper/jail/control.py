@@ -38,6 +38,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
+from lowsuper.core.spec.model import has_smart_daemons
 from lowsuper.core.verbs import REQUESTS
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.linux import native
@@ -92,13 +93,23 @@ if TYPE_CHECKING:
 
 
 def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
-    """Return whether new daemons need cgroup controllers or low ports that the jail lacks."""
+    """Return whether new daemons need something that is set up only when the jail is created."""
     jail = before.jail
     assert jail is not None
     if not jail.has_cgroups and _cgroup_types(after) - _cgroup_types(before):
         return True
-    opens_ports = jail.users is not None and not jail.net
-    return opens_ports and bool(list_low_ports(after.daemons) - list_low_ports(before.daemons))
+    if _opened_logs(after) - _opened_logs(before):
+        return True
+    drops = before.user not in (None, "0", "root") and not before.master_as_root
+    if drops and after.state_dir is None and has_smart_daemons(after) > has_smart_daemons(before):
+        return True
+    lacks_ports = (jail.users is not None and not jail.net) or (drops and not before.caps)
+    return lacks_ports and bool(list_low_ports(after.daemons) - list_low_ports(before.daemons))
+
+
+def _opened_logs(spec: MasterSpec) -> set[str]:
+    """Return the logs that the jail inherits as descriptors; see `run --keep-logs`."""
+    return {each.log.path for each in spec.daemons if each.log is not None and each.log.fd >= 0}
 
 
 def _cgroup_types(spec: MasterSpec) -> set[str]:
@@ -128,8 +139,8 @@ def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterat
         )
     if _needs_new_jail(before, new):
         reason = (
-            "the new daemons need a cgroup controller or privileged port that the running jail "
-            "was created without; use reload"
+            "the new daemons need a cgroup controller, privileged port, state directory or kept "
+            "log that the running jail was created without; use reload"
         )
         raise RequestError(NOT_POSSIBLE, reason)
     yield config_reader.dump(encode_daemons(new.daemons))
