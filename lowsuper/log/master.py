@@ -372,10 +372,18 @@ class MasterLog:
         try:
             if rotate:
                 with pathpolicy.ResolvedPath(self.path, "entry") as file:
-                    os.rename(file.entry, f"{file.entry}.{int(time.time())}")
+                    if not _is_special(file.fd):
+                        os.rename(file.entry, f"{file.entry}.{int(time.time())}")
             self.open(self.path)
         except OSError as error:
             self.put(f"cannot reopen the log file: {error}")
+
+
+def _is_special(fd: int) -> bool:
+    """Return whether a log is a device, a FIFO or a link to one, which must keep its name."""
+    return (
+        fd >= 0 and not stat.S_ISREG(os.fstat(fd).st_mode) and not stat.S_ISREG(os.fstat(2).st_mode)
+    )
 
 
 def _is_stderr(path: str) -> bool:

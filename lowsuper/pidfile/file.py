@@ -279,7 +279,7 @@ def write_pidfile(path: str, pid: int) -> None:
     """Atomically write `pid` and a newline to `path`, with mode 0644 regardless of umask.
 
     On failure the old file is unchanged. An unprivileged owner of the directory can remove the
-    file, but cannot redirect the write.
+    file, but cannot redirect the write. Nothing is written for a device such as /dev/null.
 
     Raises:
         KernelError: The file cannot be created, or `path` is a directory.
@@ -289,12 +289,21 @@ def write_pidfile(path: str, pid: int) -> None:
     except OSError as error:
         raise pathpolicy.wrap("pidfile", path, error) from error
     try:
-        _replace_atomically(dir_fd, name, b"%d\n" % pid)
+        if not _is_device(dir_fd, name):
+            _replace_atomically(dir_fd, name, b"%d\n" % pid)
     except OSError as error:
         advice = "all temporary file names are in use" if error.errno == EEXIST else ""
         raise KernelError("pidfile", error.errno or 0, path, advice) from error
     finally:
         os.close(dir_fd)
+
+
+def _is_device(dir_fd: int, name: str) -> bool:
+    try:
+        mode = os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode
+    except FileNotFoundError:
+        return False
+    return stat.S_ISCHR(mode) or stat.S_ISBLK(mode)
 
 
 def _replace_atomically(dir_fd: int, name: str, data: bytes) -> None:
@@ -330,6 +339,8 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
     except OSError as error:
         raise pathpolicy.wrap("unlink", path, error) from error
     try:
+        if _is_device(dir_fd, name):
+            return ""
         contents = _read_at(dir_fd, name)
         if pid in (None, contents.pid):
             os.unlink(name, dir_fd=dir_fd)

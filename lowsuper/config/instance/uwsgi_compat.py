@@ -130,7 +130,8 @@ class UwsgiCompatOptions:
         if is_rotated or not (early or spec.logto2):
             for option in self._log_file.values():
                 self._announced.pop(options.normalize(option.name), None)
-        if not early and not spec.logto2:
+        path = early or spec.logto2
+        if not path or path.rpartition("/")[0] == "/dev":  # never change a device such as /dev/null
             return hooks
         for program, option in self._log_file.items():
             if is_rotated:
