@@ -12,7 +12,6 @@ holds an flock(2) on it, so anything that a killed process leaves behind is reco
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
 
 from lowsuper.config.daemon.images import split_file_reference
@@ -148,6 +147,8 @@ class ImageCache:
             return []
 
     def _record_path(self, reference: str) -> str:
+        import hashlib  # loads OpenSSL, which a start from the cache does not need
+
         return f"{self.directory}/references/{hashlib.sha256(os.fsencode(reference)).hexdigest()}"
 
     def list_references(self) -> dict[str, str]:

@@ -11,7 +11,6 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.machine import REBOOT, MachineSpec
-from lowsuper.init import devices
 from lowsuper.init.channel import DOWN, MESSAGE, SHUTDOWN, WATCHDOG, InitChannel
 
 
@@ -41,8 +40,8 @@ def test_shutdown_finishes_if_the_seed_and_the_log_are_unwritable(connection, tm
 def test_watchdog_starts_if_a_power_button_cannot_be_opened(connection, monkeypatch):
     channel, init = connection
     error = OSError(errno.ENODEV, "unplugged")
-    monkeypatch.setattr(devices, "open_buttons", Mock(side_effect=error))
-    monkeypatch.setattr(devices, "open_watchdog", lambda timeout: (-1, timeout))
+    monkeypatch.setattr("lowsuper.init.channel.open_buttons", Mock(side_effect=error))
+    monkeypatch.setattr("lowsuper.init.channel.open_watchdog", lambda timeout: (-1, timeout))
     configure(channel, watchdog=8 * SECOND)
     channel.attach(master := Mock(**{"loop.now.return_value": 0}), None)
     master.log_line.assert_called_once_with(str(error))

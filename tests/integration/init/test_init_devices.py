@@ -113,10 +113,9 @@ def test_check_of_a_data_disk_cannot_cause_a_reboot_loop(start):
     assert states(machine)["ssh"] == "running"
 
 
-def test_blocked_random_seed_does_not_block_the_boot(start, tmp_path):
-    os.mkfifo(blocker := tmp_path / "etc/seed.part")
+def test_fifo_beside_the_random_seed_does_not_block_the_boot(start, tmp_path):
+    os.mkfifo(tmp_path / "etc/seed.part")
     machine = start("random_seed = /etc/seed\ndisk_timeout = 1s")
-    blocker.unlink()
     ctl(machine, "is-active", "ssh")
 
 

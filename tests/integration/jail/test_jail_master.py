@@ -83,7 +83,9 @@ def test_missing_root_is_a_configuration_error(masters, tmp_path):
 def test_failed_mount_is_fatal_and_reported(masters, root):
     keep = f"namespace-keep-mount = {root}/none:/x"
     master = masters.begin(jail(root, keep, "attach-daemon = sleep 1000"))
-    master.wait_line("jail: open_tree .*/none: No such file or directory; create it, or specify")
+    master.wait_line(
+        "jail: namespace-keep-mount .*/none: No such file or directory; create it, or specify"
+    )
     assert master.wait() == 125
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 

@@ -121,7 +121,7 @@ def test_reload_logs_only_new_warnings(masters):
     masters.write(ONE + "nonsuch = 1\nattach-deamon = sleep 1\n")
     reload(master)
     assert master.has_line(r"test\.ini:4: warning: attach-deamon=.* did you mean attach-daemon\?")
-    assert master.text.count("nonsuch=1") == 1
+    assert master.text.count("nonsuch=") == 1
     assert master.stop() == 0
 
 
