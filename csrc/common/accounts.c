@@ -197,14 +197,17 @@ static ssize_t read_acl(int fd, void *buffer, size_t size)
 	return getxattr(proc_fd_path(path, fd), ACL_NAME, buffer, size);
 }
 
+int has_acl(int fd)
+{
+	return read_acl(fd, NULL, 0) >= 0 || (errno != ENODATA && errno != EOPNOTSUPP);
+}
+
 int lowsuper_has_private_group(int fd, uint32_t uid)
 {
 	struct account account;
 	struct stat status;
 
-	if (fstat(fd, &status) || !status.st_gid)
-		return 0;
-	if (read_acl(fd, NULL, 0) >= 0 || (errno != ENODATA && errno != EOPNOTSUPP))
+	if (fstat(fd, &status) || !status.st_gid || has_acl(fd))
 		return 0;
 	account = account_find(-1, uid);
 	return account.gid == status.st_gid && is_sole_listed_member(&account) &&

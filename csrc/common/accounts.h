@@ -40,6 +40,9 @@ struct account account_find(int root_fd, uint32_t uid);
 /* Return whether the account has all of `wanted` (R_OK, W_OK, X_OK) on the file `fd`. */
 int account_may(const struct account *account, int fd, const struct stat *status, int wanted);
 
+/* Return whether the file `fd` has an ACL, or might have one. */
+int has_acl(int fd);
+
 /* Store the name of `fd` below /proc in `path`, which must hold PROC_FD_SIZE bytes. */
 #define PROC_FD_SIZE 32
 const char *proc_fd_path(char *path, int fd);

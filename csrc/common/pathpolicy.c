@@ -147,7 +147,8 @@ static int find_writer(struct walk *walk)
 
 	if (!is_trusted(walk, status->st_uid))
 		walk->writer = (struct writer){ status->st_uid, NO_ID };
-	else if (status->st_mode & S_IWOTH)
+	else if (status->st_mode & S_IWOTH ||
+		 (status->st_mode & S_IWGRP && has_acl(walk->directory.fd)))
 		walk->writer = (struct writer){ NO_ID, NO_ID };
 	else if (status->st_mode & S_IWGRP &&
 		 !lowsuper_has_private_group(walk->directory.fd, walk->euid))
@@ -302,10 +303,19 @@ static void check_search(struct walk *walk)
 	}
 }
 
+static int is_on_root(const struct file *directory)
+{
+	struct stat root;
+
+	return !stat("/", &root) && root.st_dev == directory->status.st_dev;
+}
+
 /* Return whether another user controls a link in the current directory, and store who. */
 static int find_link_user(const struct walk *walk, const struct file *link, struct writer *user)
 {
 	*user = walk->writer;
+	if (walk->use & LOWSUPER_PATH_FRESH_ROOT && is_on_root(&walk->directory))
+		return 0;
 	if (!is_trusted(walk, link->status.st_uid)) {
 		*user = (struct writer){ link->status.st_uid, NO_ID };
 		return 1;
@@ -534,12 +544,15 @@ static int look_up(struct walk *walk, struct file *file, int is_last)
 	const int dir_fd = walk->directory.fd;
 	int fd = openat(dir_fd, name, LOOKUP_FLAGS | O_DIRECTORY); /* triggers an automount */
 
-	if (fd < 0 && errno == ENOENT && !is_last && walk->use & LOWSUPER_PATH_PARENTS &&
-	    walk->next > walk->link_end) {
+	if (fd < 0 && errno == ENOENT && !is_last && walk->use & (CHANGES | LOWSUPER_PATH_PARENTS)) {
 		file->fd = -1;
 		clear_suspects(walk, file);
+		if (walk->next <= walk->link_end)
+			return fail(ENOENT);
 		if (walk->suspect_count)
 			return refuse(walk, walk->suspects);
+		if (!(walk->use & LOWSUPER_PATH_PARENTS))
+			return fail(ENOENT);
 		if (mkdirat(dir_fd, name, 0755) && errno != EEXIST)
 			return -1;
 	} else if (fd >= 0 || errno != ENOTDIR) {

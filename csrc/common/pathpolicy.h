@@ -19,7 +19,8 @@ enum lowsuper_path_use {
 	LOWSUPER_PATH_NO_MAGIC = 128,	/* do not follow the links in /proc/PID, which ignore the root */
 	LOWSUPER_PATH_PARENTS = 256,	/* create missing parent directories */
 	LOWSUPER_PATH_OUTPUT = 512,	/* a log: a link may lead to our own standard output or error */
-	LOWSUPER_PATH_STRICT = 1024	/* distrust root's links below any directory that others modify */
+	LOWSUPER_PATH_STRICT = 1024,	/* distrust root's links below any directory that others modify */
+	LOWSUPER_PATH_FRESH_ROOT = 2048	/* the root is a new copy of an image: trust its links */
 };
 
 enum lowsuper_path_reason {

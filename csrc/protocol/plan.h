@@ -67,7 +67,8 @@ enum lowsuper_flag {
 };
 
 enum lowsuper_capability_set {
-	LOWSUPER_DEVICE_CAPS = 0x8020000	/* CAP_MKNOD and CAP_SYS_RAWIO */
+	LOWSUPER_DEVICE_CAPS = 0x8020000,	/* CAP_MKNOD and CAP_SYS_RAWIO */
+	LOWSUPER_FILE_CAPS = 0x2000cf		/* those that override file permissions or change user */
 };
 
 enum lowsuper_mount_flag {

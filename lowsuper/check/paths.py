@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack
 
 from lowsuper.config.paths import list_hook_paths
 from lowsuper.core.base.errors import ConfigError
@@ -26,22 +25,23 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
     is_resolved, path = False, configured.path
     if configured.use.endswith("log"):
         path = os.path.normpath(path)  # as the master does
+    root_fd = -1
     try:
-        with ExitStack() as stack:
-            root_fd = -1
-            if configured.root is not None:
-                root_fd = os.open(configured.root, os.O_PATH | os.O_CLOEXEC)
-                stack.callback(os.close, root_fd)
-            with pathpolicy.ResolvedPath(
-                path, configured.use, root_fd=root_fd, trusted_uid=master_uid
-            ) as file:
-                is_resolved = True
-                if file.fd >= 0 and not stat.S_ISDIR(os.fstat(file.fd).st_mode):
-                    file.check_log(uid)
+        if configured.root is not None:
+            root_fd = os.open(configured.root, os.O_PATH | os.O_CLOEXEC)
+        with pathpolicy.ResolvedPath(
+            path, configured.use, root_fd=root_fd, trusted_uid=master_uid
+        ) as file:
+            is_resolved = True
+            if file.fd >= 0 and not stat.S_ISDIR(os.fstat(file.fd).st_mode):
+                file.check_log(uid)
     except pathpolicy.PathRefusedError as error:
         return str(error.strerror), not is_resolved
     except OSError:
         pass  # a missing path is reported separately
+    finally:
+        if root_fd >= 0:
+            os.close(root_fd)
     return "", False
 
 

@@ -23,6 +23,7 @@ from lowsuper.core.spec.lifecycle import (
 from lowsuper.core.spec.model import LOG_FILE_HOOKS
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.linux.native import lib
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import check_switchable
 
@@ -197,7 +198,7 @@ class _ConfigChecker:
     def _check_policy(self, configured: ConfiguredPath, uid: int = 0) -> None:
         """Report a path that the path policy refuses. `uid` is the user of its daemon."""
         is_before_drop = not configured.daemon and not configured.is_after_drop
-        if configured.root is None and (configured.daemon or configured.origin.key != "chdir"):
+        if configured.is_below_chdir:
             configured = configured.replace(path=join_path(self._spec.chdir or "", configured.path))
         reason, is_link = self._facts.find_refusal(
             configured, uid or self._master_uid, 0 if is_before_drop else self._master_uid
@@ -339,7 +340,9 @@ class _ConfigChecker:
             self._report(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
 
     def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
-        for each in list_daemon_paths(daemon, is_root=not uid):
+        is_root = not uid if daemon.image is None else daemon.user in (None, "0", "root")
+        is_root |= any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in daemon.caps or ())
+        for each in list_daemon_paths(daemon, is_root=is_root):
             if each.use != "input":  # `_check_environment` reads these
                 self._check_policy(each, uid)
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.paths import Declaration, PathUse
 
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
+_BEFORE_CHDIR = ("chdir", "logto", "daemonize")
 _AFTER_DROP = ("logto2", "pidfile2")
 _INSIDE_ROOT = ("chdir", "ready", "health")
 
@@ -40,6 +41,12 @@ class ConfiguredPath(Record):
     daemon: str = ""
     root: str | None = None  # the root directory of a daemon or jail, if the path is inside it
     is_after_drop: bool = False  # the master uses this path of its own after switching user
+
+    @property
+    def is_below_chdir(self) -> bool:
+        """Whether the path is relative to the `chdir` option, unlike that option and `logto`."""
+        is_exempt = not self.daemon and self.origin.key in _BEFORE_CHDIR
+        return self.root is None and not self.path.startswith("/") and not is_exempt
 
 
 def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
@@ -83,13 +90,15 @@ def list_jail_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
     for key, path, use in paths:
         if path:
             yield ConfiguredPath(find_origin(spec, (key,), path), path, use)
+    if jail.image is not None:
+        return  # an image's own links are trusted
     targets = [("namespace-keep-mount", each.target) for each in jail.keeps]
     for key, target in (*targets, *(("namespace-tmpfs", each) for each in jail.tmpfs)):
         yield ConfiguredPath(find_origin(spec, (key,), target), target, "replace", root=jail.root)
 
 
 def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[ConfiguredPath]:
-    """Yield the paths of a daemon's keys. `is_root` says whether the daemon runs as root."""
+    """Yield the paths of a daemon's keys. `is_root` says whether the daemon has root's access."""
 
     def create(key: str, path: str, use: PathUse, root: str | None = None) -> ConfiguredPath:
         return ConfiguredPath(daemon.origin.of_key(key, path), path, use, daemon.name, root)
@@ -111,7 +120,8 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
             yield create(name, path.removeprefix(optional), use, root)
     for bind in daemon.mounts:
         yield create("mounts", bind.source, source_use(is_writable=is_root and not bind.read_only))
-        yield create("mounts", bind.target, "replace", daemon.root)
+        if daemon.image is None:  # an image's own links are trusted
+            yield create("mounts", bind.target, "replace", daemon.root)
 
 
 def chdir_use(spec: MasterSpec) -> PathUse:
@@ -119,7 +129,7 @@ def chdir_use(spec: MasterSpec) -> PathUse:
     paths = list(list_master_paths(spec))
     for daemon in spec.daemons:
         paths += list_daemon_paths(daemon, is_root=True)
-    is_relative = any(each.use != "enter" and not each.path.startswith("/") for each in paths)
+    is_relative = any(each.is_below_chdir and each.use != "enter" for each in paths)
     return "replace" if is_relative else "enter"
 
 

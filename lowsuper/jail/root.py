@@ -292,6 +292,7 @@ def _attach_all(  # noqa: C901  # one loop per type of mount
 ) -> None:
     """Attach the private file systems, then the bind mounts, in the new root."""
     points = _MountPoints(_ignore, _ignore) if jail.overlay else _MountPoints(on_created, hold_lock)
+    points.is_image = jail.image is not None
     if jail.users is not None:
         points.root_id = jail.users[0]
     files = [each for each in private_trees if each[0].startswith("/etc/")]
@@ -378,6 +379,7 @@ class _MountPoints:
         """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
         self._on_created, self._hold_lock = on_created, hold_lock
         self.own_mount_ids: frozenset[int] | None = None
+        self.is_image = False
         self.root_id = 0  # the host UID of the jail's root user
         self._private_devices: set[int] = set()
 
@@ -454,7 +456,9 @@ class _MountPoints:
             return os.dup(entry.fd)  # a file can be mounted on the dangling link itself
 
     def _resolve(self, path: str, use: PathUse) -> pathpolicy.ResolvedPath:
-        return pathpolicy.ResolvedPath(path, use, confined=True, trusted_uid=self.root_id)
+        return pathpolicy.ResolvedPath(
+            path, use, confined=True, is_image=self.is_image, trusted_uid=self.root_id
+        )
 
     def _create(self, parent_fd: int, name: str, path: str, as_directory: bool) -> int:
         """Create a mount point or one of its parents, and open it with O_PATH."""

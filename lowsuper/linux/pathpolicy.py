@@ -80,6 +80,7 @@ class ResolvedPath:
         *,
         parents: bool = False,
         confined: bool = False,
+        is_image: bool = False,
         root_fd: int = -1,
         trusted_uid: int = 0,
     ) -> None:
@@ -88,6 +89,7 @@ class ResolvedPath:
         Args:
             parents: Create missing parent directories.
             confined: Do not follow the links in /proc/PID, which can lead out of the root.
+            is_image: The root is a new copy of an image, in which no user has placed a link.
             root_fd: A directory to treat as the root.
             trusted_uid: A user to trust besides root and our own.
 
@@ -98,6 +100,7 @@ class ResolvedPath:
         found.root_fd, found.trusted_uid = root_fd, trusted_uid
         bits = _USES[use] | (lib.LOWSUPER_PATH_PARENTS if parents else 0)
         bits |= lib.LOWSUPER_PATH_NO_MAGIC if confined else 0
+        bits |= lib.LOWSUPER_PATH_FRESH_ROOT if is_image else 0
         _check(lib.lowsuper_path_resolve(_encode(path), bits, found), path, found.refusal)
         self._path, self._use, self.trust = path, use, found.trust
         self.dir_fd, self.name = found.dir_fd, os.fsdecode(ffi.string(found.name))

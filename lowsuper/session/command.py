@@ -7,6 +7,7 @@ import sys
 
 from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
 from lowsuper.core.base.units import parse_duration
+from lowsuper.linux import pathpolicy
 from lowsuper.session import attached
 from lowsuper.session.front import CommandRunner
 from lowsuper.session.resources import RunResources
@@ -101,12 +102,13 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
     try:
         options = RunOptions(argv)
         if options.log_directory is not None:
-            os.makedirs(options.log_directory, exist_ok=True)
+            with pathpolicy.ResolvedPath(f"{options.log_directory}/log", "create", parents=True):
+                pass  # only the directory is created
     except ValueError as error:
         sys.stderr.write(f"lowsuper: run: {error}\n")
         return EXIT_USAGE
     except OSError as error:
-        sys.stderr.write(f"lowsuper: run: --keep-logs {error.filename}: {error.strerror}\n")
+        sys.stderr.write(f"lowsuper: run: --keep-logs {options.log_directory}: {error.strerror}\n")
         return EXIT_USAGE
     resources = RunResources()
     try:

@@ -15,7 +15,7 @@ from time import monotonic
 from lowsuper.core.base.errors import KernelError, assert_never
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.linux import mount, native, pidfd, unix
+from lowsuper.linux import mount, native, pathpolicy, pidfd, unix
 from lowsuper.linux.loop import READ, EventLoop
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.process.spawn import HELPER, wait_readable
@@ -262,7 +262,8 @@ class CommandRunner:
             return
         path = f"{self._log_directory}/{name}.why"
         try:
-            with open(path, "a", encoding="utf-8", errors="surrogateescape") as file:
+            fd = pathpolicy.open_log(path, "log", os.geteuid())
+            with open(fd, "a", encoding="utf-8", errors="surrogateescape") as file:
                 file.write(f"{name}: {reason}\n")
         except OSError as error:
             print_message(f"cannot write {path}: {error.strerror}")

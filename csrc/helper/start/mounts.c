@@ -35,7 +35,10 @@ static int open_mount_path(struct task *task, const char *path, int use)
 /* Return the use of a mount's source. The kernel limits what an unprivileged daemon does there. */
 static int source_use(const struct task *task, const struct lowsuper_mount *mount)
 {
-	const int is_unprivileged = task->plan->flags & LOWSUPER_HAS_UID && task->plan->uid;
+	const struct lowsuper_plan *const plan = task->plan;
+	const int has_caps = plan->caps[0] & LOWSUPER_FILE_CAPS &&
+			     !(plan->flags & LOWSUPER_CAPS_ARE_LIMIT);
+	const int is_unprivileged = plan->flags & LOWSUPER_HAS_UID && plan->uid && !has_caps;
 
 	if (is_unprivileged || mount->flags & LOWSUPER_MOUNT_READ_ONLY)
 		return LOWSUPER_PATH_READ;
@@ -149,11 +152,11 @@ static int types_match(int tree, int path_fd)
 }
 
 /* Create a mount point and its parents. A file can be mounted on a dangling symbolic link. */
-static int create_target(struct task *task, const char *path, int is_directory)
+static int create_target(struct task *task, const char *path, int use, int is_directory)
 {
-	const int use = LOWSUPER_PATH_ENTRY | LOWSUPER_PATH_NOFOLLOW | LOWSUPER_PATH_NO_MAGIC;
+	const int flags = LOWSUPER_PATH_NOFOLLOW | LOWSUPER_PATH_NO_MAGIC | LOWSUPER_PATH_PARENTS;
 	struct lowsuper_path found = { .root_fd = -1 };
-	const int result = lowsuper_path_resolve(path, use | LOWSUPER_PATH_PARENTS, &found);
+	const int result = lowsuper_path_resolve(path, use | flags, &found);
 
 	task->refusal = found.refusal;
 	if (result) {
@@ -173,11 +176,13 @@ static int create_target(struct task *task, const char *path, int is_directory)
 /* Open the mount point at an absolute path, creating it if `flags` permits. */
 static int open_target(struct task *task, const char *path, uint32_t flags, int is_directory)
 {
-	const int fd = open_mount_path(task, path, LOWSUPER_PATH_ENTRY);
+	const int is_image = task->root && flags & LOWSUPER_MOUNT_CREATE;
+	const int use = LOWSUPER_PATH_ENTRY | (is_image ? LOWSUPER_PATH_FRESH_ROOT : 0);
+	const int fd = open_mount_path(task, path, use);
 
 	if (fd >= 0 || errno != ENOENT || !(flags & LOWSUPER_MOUNT_CREATE))
 		return fd;
-	return create_target(task, path, is_directory);
+	return create_target(task, path, use, is_directory);
 }
 
 /* Attach a tree at `target` and close it. */

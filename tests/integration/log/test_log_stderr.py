@@ -29,12 +29,12 @@ def test_rotated_file_survives_reexec(masters):
     master.wait_output("out")
 
 
-def test_symlink_in_a_shared_directory_is_not_followed(masters):
+def test_symlink_out_of_a_shared_directory_is_not_followed(masters):
     shared = masters.directory / "shared"
     shared.mkdir()
     shared.chmod(0o777)
-    (shared / "err").symlink_to("target")
+    (shared / "err").symlink_to("../target")
     masters.start(f"{DAEMON}log_stderr = {shared}/err\nrestart = never\n")
     with Client(socket_of(masters)) as client:
         assert client.refused("wait", "web")[0] == "failed"
-    assert not (shared / "target").exists()
+    assert not (masters.directory / "target").exists()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import stat
 import subprocess
 from typing import NamedTuple, get_args
 
@@ -278,3 +279,49 @@ def test_working_directory_is_part_of_relative_paths(masters, log, is_refused):
     for arguments in (("check", str(file)), ("run", str(file), "--", "true")):
         assert bool(masters.launch(*arguments).wait()) == is_refused
     assert not any(public.iterdir())
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("keys", "is_refused"),
+    [
+        ("", True),
+        (f"uid = {USER}\ngid = 0", False),
+        (f"uid = {USER}\ngid = 0\ncaps = dac_override", True),
+    ],
+)
+def test_public_directory_is_not_mounted_writable_for_root(open_masters, keys, is_refused):
+    top = open_masters.directory / "top"
+    for name in ("public", "place"):
+        (top / name).mkdir(parents=True)
+    (top / "link").symlink_to("public")
+    os.lchown(top / "link", USER, USER)
+    file = open_masters.write(f"{DAEMON}mounts = {top}/link:{top}/place\n{keys}\n")
+    for arguments in (("check", str(file)), ("run", str(file), "--", "true")):
+        assert bool(open_masters.launch(*arguments).wait()) == is_refused
+
+
+@needs_root
+def test_keep_logs_does_not_follow_a_users_link(masters):
+    logs, secret = masters.directory / "logs", masters.directory / "secret"
+    secret.touch(0o600)
+    logs.mkdir()
+    (logs / "app.why").symlink_to(secret)
+    subprocess.run(["chown", "-hR", str(USER), logs], check=True)
+    file = masters.write("[daemon:app]\ncommand = false\nrestart = never\ntype = oneshot\n")
+    master = masters.launch("run", str(file), "--keep-logs", str(logs), "--", "true")
+    assert master.wait()
+    assert f"uid {USER}" in master.text
+    assert not secret.read_text()
+
+
+@needs_root
+def test_device_is_neither_replaced_nor_renamed(masters):
+    node, fifo = masters.directory / "null", masters.directory / "fifo"
+    os.mknod(node, stat.S_IFCHR | 0o666, os.makedev(1, 3))
+    before = node.stat().st_ino
+    text = f"pidfile = {node}\nlogto = {node}\nvacuum = true\nmaster-fifo = {fifo}\n"
+    command = f"echo L >{fifo}; echo q >{fifo}; sleep 60"
+    assert masters.begin(f"{text}attach-daemon = {command}").wait() == 0
+    assert node.stat().st_ino == before
+    assert not list(masters.directory.glob("null.*"))

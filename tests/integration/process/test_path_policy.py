@@ -290,3 +290,9 @@ print(has_other_writers(fd, os.fstat(fd)))
 """
     output = subprocess.check_output(["unshare", "-m", sys.executable, "-c", script], text=True)
     assert output.strip() == str(not is_private)
+
+
+def test_link_of_root_in_a_directory_that_an_acl_opens(tree):
+    set_acl(tree.add("shared/"), 0o755, 2, USER, 7)
+    tree.link("shared/moved", "/vault/file", 0)
+    assert tree.refusal("/shared/moved", "write")
