@@ -351,6 +351,9 @@ static int add_suspect(struct walk *walk, const struct file *link)
 	if (!find_link_user(walk, link, &user))
 		return 0;
 	suspect.account = find_account(walk, user);
+	/* A user who is not listed, as in a jail or with LDAP, needed the group to create the link. */
+	if (suspect.account.gid == NO_ID && user.uid != NO_ID && walk->is_writable && walk->writer.gid)
+		suspect.account.gid = walk->writer.gid;
 	describe(&suspect.refusal,
 		 link->status.st_uid == user.uid || is_on(link->fd, FUSE_MAGIC) ?
 			 LOWSUPER_REFUSED_LINK :

@@ -178,6 +178,25 @@ def test_groups_of_the_user_count(tree, gid, is_allowed):
 
 
 @pytest.mark.parametrize(
+    ("owner", "gid", "mode", "is_allowed"),
+    [
+        (0, TEAM, 0o2770, True),
+        (0, TEAM, 0o2750, False),
+        (0, TEAM, 0o2777, False),
+        (0, 0, 0o2770, False),
+        (OTHER, TEAM, 0o2770, False),
+    ],
+)
+def test_unlisted_user_has_the_group_that_the_link_required(tree, owner, gid, mode, is_allowed):
+    tree.add("site/", owner, gid, mode)
+    tree.add("shared/", 0, gid, 0o2770)
+    tree.link("site/link", "/shared", 4999)
+    tree.link("site/escape", "/vault", 4999)
+    assert (not tree.refusal("/site/link/new", "write")) == is_allowed
+    assert tree.refusal("/site/escape/new", "write")
+
+
+@pytest.mark.parametrize(
     ("mode", "entry", "is_allowed"),
     [(0o700, (2, USER, 7), True), (0o700, (8, TEAM, 7), True), (0o777, (2, USER, 5), False)],
 )
