@@ -258,6 +258,13 @@ def test_apply_starts_a_new_required_daemon_once():
     )
 
 
+def test_reset_failed_keeps_the_outcome_of_a_completed_daemon():
+    play = Play(config(daemon("a"), daemon("b"))).boot()
+    play.daemons.update(a=Finished(1, "done", 0), b=Finished(2, "failed", 256))
+    done = play.step(ControlCommand("reset-failed", ("a", "b"), "uid 0"))
+    assert acts(done) == [Dispatch("b", ResetFailures())]
+
+
 def test_apply_does_not_start_a_manually_stopped_dependency():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(ControlCommand("stop", ("a",), "uid 0"))
