@@ -85,7 +85,10 @@ def start_and_wait(
         runs: dict[str, int] = response.get("runs", {})
         pending = [name for name in response["names"] if name not in skipped]
         watched: dict[str, int] = {}
-        while pending := _find_pending(master, pending, runs, watched, needs_new_run=do != "start"):
+        allowed: set[str] = set()
+        while pending := _find_pending(
+            master, pending, runs, watched, allowed, needs_new_run=do != "start"
+        ):
             waiter.wait(pending)
 
 
@@ -111,9 +114,12 @@ def await_up(
     with _EventWaiter(master, end, on_progress, "in time") as waiter:
         pending = list(runs)
         watched: dict[str, int] = {}
+        allowed: set[str] = set()
         while pending:
             try:
-                if pending := _find_pending(master, pending, runs, watched, needs_new_run=True):
+                if pending := _find_pending(
+                    master, pending, runs, watched, allowed, needs_new_run=True
+                ):
                     waiter.wait(pending)
             except ClientError as error:
                 if error.code != "unknown-name":
@@ -223,17 +229,24 @@ def _find_pending(
     names: list[str],
     runs: dict[str, int],
     watched: dict[str, int],
+    allowed: set[str],
     *,
     needs_new_run: bool,
 ) -> list[str]:
     """Return the names of the daemons that are still starting; raise if one has failed.
 
     `watched` records the runs seen waiting for `min_uptime`. A later run means that the start
-    failed, even if the restart delay was too short to observe.
+    failed, even if the restart delay was too short to observe. `allowed` records the daemons that
+    were not on standby, because a changed legion setting makes them wait for an election.
     """
     pending: list[str] = []
     waiting: list[Daemon] = []
     for daemon in _query_daemons(master, names):
+        if daemon.standby is None:
+            allowed.add(daemon.name)
+        elif daemon.name in allowed and daemon.state != "failed":
+            reason = f"this node is no longer the lord of legion {daemon.standby}"
+            raise ClientError("failed", f"{daemon.name}: start cancelled: {reason}", vars(daemon))
         if daemon.rollout in ("failed", "skipped"):
             raise _rollout_error(master, daemon)
         if daemon.rollout:  # the master decides whether this start succeeds

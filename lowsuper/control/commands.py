@@ -165,6 +165,8 @@ class CommandHandler:
         if names and not eligible:
             legion = specs[names[0]].legion
             text = f"{names[0]}: this node is not the lord of legion {legion}"
+            if (legion, names[0]) in self._supervisor.master.resigned:
+                text += f"; use lowsuper reset-failed {names[0]} to end its resignation"
             raise RequestError(NOT_POSSIBLE, text)
         return eligible
 

@@ -52,6 +52,7 @@ class DaemonRuntimeInfo(Record):
     next_run: Ns | None = None  # next scheduled run, CLOCK_REALTIME
     listens: bool = False  # socket activation is enabled
     rollout: str | None = None  # the stage in a rolling restart
+    standby: str | None = None  # the daemon's legion, if this node is not its lord
 
     @property
     def idle_state(self) -> str:
@@ -202,6 +203,7 @@ def describe_daemon(
         "next_run": None if info.next_run is None else seconds(info.next_run),
         "failed_checks": state.failed_checks if isinstance(state, Up) else 0,
         "rollout": info.rollout,
+        "standby": info.standby,
         "min_uptime_until": seconds(confirm_at) if confirm_at else None,
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
@@ -243,6 +245,7 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
     held: bool,
     missing: Sequence[tuple[str, str]] = (),
     standby_reason: str = "",
+    has_resigned: bool = False,
     next_run: str = "",
 ) -> str:
     """Explain whether and when a daemon will start again, for `lowsuper why`.
@@ -253,6 +256,7 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         held: An operator stopped the daemon.
         missing: The name and state description of each dependency that is not ready.
         standby_reason: The result of `explain_standby`, or "".
+        has_resigned: This node has resigned from the daemon's legion.
         next_run: The formatted time of the next scheduled run, or "".
     """
     if missing and not (held or standby_reason) and isinstance(state, Down | Backoff):
@@ -261,6 +265,16 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         return f"starts when {names} {'are' if len(missing) > 1 else 'is'} ready ({reason})"
     if next_run and not (held or standby_reason) and isinstance(state, Down | Finished):
         return f"next run at {next_run}; use lowsuper start to run it now"
+    if standby_reason and isinstance(state, Down | Finished) and (has_resigned or not held):
+        return standby_reason
+    legion_note = ""
+    if standby_reason:
+        legion_note = f"; it then {standby_reason}"
+    elif spec.legion is not None:
+        legion_note = (
+            f"; this node remains the lord of legion {spec.legion}, "
+            "so no other node runs the daemon"
+        )
     match state:
         case Backoff(until=until, spawns=spawns):
             delay = format_duration(max(0, until - now))
@@ -268,13 +282,12 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         case Finished(outcome="done"):
             return "completed successfully; will not restart automatically"
         case Finished(outcome="failed"):
-            return "failed; use lowsuper reset-failed or lowsuper start to clear this state"
+            advice = "use lowsuper reset-failed or lowsuper start to clear this state"
+            return f"failed{legion_note}; {advice}"
         case Finished():
-            return f"will not restart automatically (restart = {spec.restart})"
+            return f"will not restart automatically (restart = {spec.restart}){legion_note}"
         case Down() if held:
-            return "stopped by an operator; use lowsuper start to start it again"
-        case Down() if standby_reason:
-            return standby_reason
+            return f"stopped by an operator; use lowsuper start to start it again{legion_note}"
         case Down() if waiting:
             dependencies = ", ".join((*spec.requires, *spec.wants, *spec.after))
             return (
@@ -299,18 +312,25 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
             return f"running or starting; on exit: {on_exit}"
 
 
-def explain_standby(legion: str, view: LegionStatus | None) -> str:
+def explain_standby(legion: str, view: LegionStatus | None, failed: Sequence[str] = ()) -> str:
     """Explain that a daemon cannot start until this node is the lord of its legion.
 
-    `view` is the legion agent's latest report, or None before the first report.
+    Args:
+        view: The legion agent's latest report, or None before the first report.
+        failed: The daemons whose failure made this node resign.
     """
     text = f"starts when this node becomes the lord of legion {legion}"
+    if failed:
+        text = (
+            f"this node resigned as the lord of legion {legion} because {', '.join(failed)} "
+            f"failed; use lowsuper reset-failed {' '.join(failed)} to make it a candidate again"
+        )
     if view is None:
         return text
     lord = next((node.name for node in view.nodes if node.uuid == view.lord), "")
     if lord:
         return f"{text} (current lord: {lord})"
-    return f"{text}: {view.note}" if view.note else text
+    return f"{text} (no lord: {view.note})" if view.note else text
 
 
 def describe_legion(view: LegionStatus, now: Ns) -> dict[str, object]:

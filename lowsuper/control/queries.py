@@ -28,6 +28,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import find_unmet_dependencies, find_waiting
 from lowsuper.core.master.dependencies import find_unmet_devices
+from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
@@ -150,6 +151,7 @@ class QueryHandler:
                 missing=[(other, self._describe_dependency(other)) for other in waiting or ()],
                 held=name in master.manually_stopped,
                 standby_reason=self._explain_standby(spec),
+                has_resigned=spec.legion in find_resigned(master),
                 next_run=format_time(self._master.next_run(name)),
             ),
             **timestamp_fields(now),
@@ -246,7 +248,8 @@ class QueryHandler:
     def _render(self, name: str, spec: DaemonSpec, waiting: Names | None) -> tuple[str, bool]:
         """Return a daemon's status as JSON, and whether it came from the cache."""
         # The key holds the facts that can change without a state change.
-        key = waiting if starts_with_master(spec) else (waiting, self._trigger_info(name, spec))
+        trigger = None if starts_with_master(spec) else self._trigger_info(name, spec)
+        key = waiting, trigger, self._find_standby(spec)
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:
             return cached[1], True
@@ -262,6 +265,7 @@ class QueryHandler:
             status_text=runs.status_of(name),
             missing=waiting or (),
             rollout=self._rollout_stages.get(name),
+            standby=self._find_standby(spec),
         )
         state = self._supervisor.states[name]
         return describe.describe_daemon(spec, state, self._master.histories.get(name), info)
@@ -332,9 +336,15 @@ class QueryHandler:
 
     def _explain_standby(self, spec: DaemonSpec) -> str:
         """Explain why a legion daemon cannot run on this node; return "" if it can."""
-        if spec.legion is None or spec.legion in self._supervisor.master.lord_of:
+        legion = self._find_standby(spec)
+        if legion is None:
             return ""
-        return describe.explain_standby(spec.legion, self._master.legions.get(spec.legion))
+        failed = [name for each, name in self._supervisor.master.resigned if each == legion]
+        return describe.explain_standby(legion, self._master.legions.get(legion), failed)
+
+    def _find_standby(self, spec: DaemonSpec) -> str | None:
+        """Return a daemon's legion if this node is not its lord."""
+        return spec.legion if is_disallowed(self._supervisor.master, spec) else None
 
     def _resolve_one(self, request: ControlRequest) -> Generator[bytes, None, DaemonSpec]:
         """Resolve the request's name to exactly one daemon, yielding to the event loop."""

@@ -38,6 +38,7 @@ from lowsuper.core.events import (
     Log,
     LogStats,
     LookupFailed,
+    LordChanged,
     PidfileWriteFailed,
     ReleaseDaemon,
     Reload,
@@ -59,7 +60,7 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.master import rollout
+from lowsuper.core.master import legion, rollout
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
@@ -292,10 +293,10 @@ class Supervisor:
         self._states = {name: daemon.state for name, daemon in self._daemons.items()}
         self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
 
-    def has_active_daemons(self, legion: str) -> bool:
+    def has_active_daemons(self, name: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
         return any(
-            daemon.spec.legion == legion and not master.is_inactive(daemon.state)
+            daemon.spec.legion == name and not master.is_inactive(daemon.state)
             for daemon in self._daemons.values()
         )
 
@@ -306,9 +307,19 @@ class Supervisor:
     def post(self, event: MasterEvent) -> None:
         """Queue an event for the master state machine."""
         self.posted += 1
+        if isinstance(event, LordChanged) and not event.lord:
+            self._post_leadership_loss(event)
+            return
         self._queue.append((None, event))
         if isinstance(decode_request(self.spec, event), ShutdownRequest):
             self._shutdown_queued = True
+
+    def _post_leadership_loss(self, event: LordChanged) -> None:
+        """Queue a loss of leadership ahead of the exits that it may have caused."""
+        gain = (None, LordChanged(event.legion, lord=True))
+        while gain in self._queue:
+            self._queue.remove(gain)
+        self._queue.appendleft((None, event))
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
         """Queue an event for a daemon. The event is dropped if the daemon no longer exists."""
@@ -376,6 +387,10 @@ class Supervisor:
             self._followups.append((name, HealthConfigChanged()))
 
     def _step_daemon(self, name: str, daemon: DaemonEntry, event: DaemonEvent) -> None:
+        if daemon.spec.legion is not None and (
+            stop := legion.stop_before(self.master, daemon.spec, daemon.state, event)
+        ):
+            self._step_daemon(name, daemon, stop)
         state, actions = machine.step(daemon.spec, daemon.state, event, self._effects.now())
         if state is not daemon.state:
             daemon.state = self._states[name] = state

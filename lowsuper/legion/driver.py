@@ -65,7 +65,8 @@ class ElectionDriver(ABC):
         self._send_to_master = send
         self._no_lord_warning = no_lord_warning
         self._status_interval = status_interval
-        self._is_started = False
+        self._is_started = self._quits = False
+        self._next_valor: int | None = None  # to rejoin with, once this node has left
         self._wake_at = self._status_due = self._status_sent = Ns(0)
 
     @abstractmethod
@@ -86,18 +87,42 @@ class ElectionDriver(ABC):
 
     def on_master_message(self, message: Record) -> None:
         """Pass a message from the master to the election."""
-        if not self._is_started:
-            self.is_finished = self.is_finished or isinstance(message, messages.Quit)
-            return
         match message:
+            case messages.Quit(why=reason):
+                self._quits = True
+                self._leave(reason)
+            case messages.Rejoin(valor=valor, why=reason):
+                self._next_valor = valor
+                self._leave(reason)
+            case _ if not self._is_started:
+                pass
             case messages.BusyReport(busy=busy, until=until):
                 self._step(states.BusyReported(busy, until))
             case messages.HookFailed():
                 self._step(states.HookFailed())
-            case messages.Quit(why=reason):
-                self._step(states.QuitRequested(reason))
             case _:
                 raise AssertionError(f"unhandled message: {message!r}")
+
+    def _leave(self, reason: str) -> None:
+        if self._is_started:
+            self._step(states.QuitRequested(reason))
+        else:
+            self._on_left()
+
+    def _on_left(self) -> None:
+        """Finish, or prepare to rejoin.
+
+        To its peers, a node that rejoins is a restarted node, which every release and uWSGI accept.
+        """
+        if self._quits or self._next_valor is None:
+            self.is_finished = True
+        else:
+            self._reset(self._next_valor)
+            self._is_started, self._next_valor, self._wake_at = False, None, Ns(0)
+
+    @abstractmethod
+    def _reset(self, valor: int) -> None:
+        """Discard the election state, and take a new UUID and the given valor."""
 
     @abstractmethod
     def _step(self, event: states.CommonEvent) -> None:
@@ -120,7 +145,7 @@ class ElectionDriver(ABC):
                 self._status_due = min(self._status_due, earliest)
             case states.StopDriver():
                 self._send_status(now_boot())
-                self.is_finished = True
+                self._on_left()
 
     def _send_status(self, now: Ns) -> None:
         self._status_sent, self._status_due = now, Ns(now + self._status_interval)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
             """Queue an event for the master's state machine."""
 
         def fence(self, legion: str, until: Ns) -> None:
-            """Arrange for a legion's daemons to be killed at `until` (CLOCK_BOOTTIME)."""
+            """Have a legion's daemons and commands killed at `until` (CLOCK_BOOTTIME)."""
 
         def is_busy(self, legion: str) -> bool:
             """Return whether any process of a legion's daemons may still be running."""
@@ -90,6 +90,10 @@ class LegionManager:
         self._spec: MasterSpec | None = None
         self._leases: dict[str, messages.Lease] = {}
         self._lord: set[str] = set()  # legions whose daemons may be started
+        # The expiry of the last lease, kept after a resignation until the daemons have stopped.
+        self._deadlines: dict[str, Ns] = {}
+        self._resigned: frozenset[str] = frozenset()  # legions in which this node only votes
+        self._can_rejoin = True  # false for the agent of an earlier release
         self._received_expiry: dict[
             str, Ns
         ] = {}  # expiry of the last lease received, even if unused
@@ -123,16 +127,34 @@ class LegionManager:
         )
         if same:
             return
-        for name in tuple(self._lord):
-            self._drop_lease(name, "the legion configuration changed")
         self._legions, self._stop_timeouts = legions, stop_timeouts
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
-        self._loop.cancel_timer(_RETRY_TIMER)
-        if self._agent.is_running:
-            self._restart_pending = True
-            self._quit("the legion configuration changed")
-        elif legions:
-            self._start()
+        self._restart_agent("the legion configuration changed")
+
+    def set_resigned(self, legions: frozenset[str]) -> None:
+        """Make this node an arbiter in these legions, and a candidate in all others.
+
+        An arbiter still votes, so the other nodes keep their quorum.
+        """
+        changed, self._resigned = legions ^ self._resigned, legions
+        for name in sorted(changed & self._legions.keys()):
+            reason = "a daemon has failed (on_give_up = resign)"
+            if name not in legions:
+                reason = "the failure of a daemon was reset"
+            self._drop_lease(name, reason)
+            if self._can_rejoin:
+                self._agent.send(messages.Rejoin(name, self._valor(name), reason))
+            elif not self._stopping:
+                self._restart_agent(reason)
+
+    def drop_expired_leases(self) -> None:
+        """Report the leases that expired while the master was stalled.
+
+        Call this before handling queued events, which may report processes that the fence killed.
+        """
+        for name, lease in tuple(self._leases.items()):
+            if _has_expired(lease.until):
+                self._drop_lease(name, "the lease has expired")
 
     # Re-exec support; see `master.reexec`.
 
@@ -159,6 +181,9 @@ class LegionManager:
             started=self._started,
             pause=self._restart_delay,
             retry=self._loop.timer_deadline(_RETRY_TIMER),
+            deadlines=tuple(self._deadlines.items()),
+            resigned=tuple(self._resigned),
+            can_rejoin=self._can_rejoin,
         )
         return {"agent": self._agent.save_state(), "standing": to_plain(snapshot)}
 
@@ -176,7 +201,10 @@ class LegionManager:
         self._statuses = {view.legion: view for view in snapshot.views}
         self._lord_nodes, self._unlord_pending = dict(snapshot.titles), {*snapshot.owed}
         self._started, self._restart_delay = snapshot.started, snapshot.pause
-        for name in self._leases:
+        self._resigned, self._can_rejoin = frozenset(snapshot.resigned), snapshot.can_rejoin
+        self._deadlines = dict(snapshot.deadlines)
+        for name, lease in self._leases.items():
+            self._deadlines[name] = lease.until
             self._set_lease_timer(name)
         if snapshot.retry:
             self._loop.set_timer(_RETRY_TIMER, snapshot.retry, self._start)
@@ -187,15 +215,12 @@ class LegionManager:
             agent, self._on_message, self._on_agent_exit, is_compatible=is_compatible
         )
         if not is_compatible:
-            for name in tuple(self._lord):
-                self._drop_lease(name, "the legion agent is from an incompatible release")
-            self._restart_pending = True
-            self._quit("the master is from an incompatible release")
+            self._restart_agent("the legion agent is from an incompatible release")
 
     def restore_fences(self) -> None:
-        """Reapply the lease deadlines to the daemons inherited across a re-exec."""
-        for name, lease in self._leases.items():
-            self._owner.fence(name, lease.until)
+        """Reapply the lease deadlines to the processes inherited across a re-exec."""
+        for name, until in self._deadlines.items():
+            self._owner.fence(name, until)
 
     def on_master_phase(self, phase: str) -> None:
         """Stop the agent when the master begins to shut down."""
@@ -216,6 +241,14 @@ class LegionManager:
         """Return a legion's lease expiry (CLOCK_BOOTTIME), or 1 (expired) if it has no lease."""
         lease = self._leases.get(legion)
         return 1 if lease is None else lease.until
+
+    def remaining_lease(self, legion: str) -> Ns | None:
+        """Return until when no other node can be the lord (CLOCK_BOOTTIME), or None if one can.
+
+        Unlike `lease_expiry`, this includes the time in which a resigning lord stops its daemons.
+        """
+        until = self._deadlines.get(legion, 0)
+        return until if until > now_boot() else None
 
     def daemon_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
         """Return a daemon's environment with the legion name and fencing token added."""
@@ -265,13 +298,15 @@ class LegionManager:
     def _start(self) -> None:
         """Start the agent; on failure, log the error and schedule a retry."""
         assert self._spec is not None
-        self._quitting = False
+        self._quitting, self._can_rejoin = False, True
         self._started = monotonic_ns()
+        legions = (each.replace(valor=self._valor(each.name)) for each in self._spec.legions)
+        spec = self._spec.replace(legions=tuple(legions))
         stop_timeouts = {
             name: Ns(stop_timeouts + SLACK) for name, stop_timeouts in self._stop_timeouts.items()
         }
         try:
-            self._agent.start(self._spec, stop_timeouts, self._on_message, self._on_agent_exit)
+            self._agent.start(spec, stop_timeouts, self._on_message, self._on_agent_exit)
         except OSError as error:
             self._fail(str(error))
             return
@@ -281,6 +316,20 @@ class LegionManager:
         self._busy, self._received_expiry = {}, {}
         for name in self._legions:
             self.on_daemon_changed(name)
+
+    def _valor(self, name: str) -> int:
+        return 0 if name in self._resigned else self._legions[name].valor
+
+    def _restart_agent(self, reason: str) -> None:
+        """Resign from all legions, and start a new agent once the old one has exited."""
+        for name in tuple(self._leases):
+            self._drop_lease(name, reason)
+        self._loop.cancel_timer(_RETRY_TIMER)
+        if self._agent.is_running:
+            self._restart_pending = True
+            self._quit(reason)
+        elif self._legions:
+            self._start()
 
     def _on_agent_exit(self, status: int) -> None:
         """Handle the agent's exit, and restart it if it is still needed."""
@@ -338,14 +387,25 @@ class LegionManager:
         """Apply a new or extended lease and acknowledge it to the agent."""
         name = lease.legion
         self._received_expiry[name] = lease.until
-        if self._stopping or self._restart_pending:
-            self._report_busy(name, self._is_busy(name))
-            return
-        self._leases[name] = lease
-        self._owner.fence(name, lease.until)
-        self._set_lease_timer(name)
-        self._try_become_lord(name)
+        self.drop_expired_leases()
+        if self._accepts(lease):
+            self._leases[name] = lease
+            self._set_deadline(name, lease.until)
+            self._set_lease_timer(name)
+            self._try_become_lord(name)
         self._report_busy(name, self._is_busy(name))
+
+    def _accepts(self, lease: messages.Lease) -> bool:
+        name = lease.legion
+        if self._stopping or self._restart_pending or name in self._resigned:
+            return False
+        # After an expiry, the stop of the killed daemons must complete before they start again.
+        has_lapsed = name in self._deadlines and _has_expired(self._deadlines[name])
+        return not (_has_expired(lease.until) or (has_lapsed and self._owner.is_busy(name)))
+
+    def _set_deadline(self, name: str, until: Ns) -> None:
+        self._deadlines[name] = until
+        self._owner.fence(name, until)
 
     def _set_lease_timer(self, name: str) -> None:
         """Set the timer that stops the daemons in time if the lease is not renewed."""
@@ -375,10 +435,8 @@ class LegionManager:
         self._owner.post_master(LordChanged(name, lord=True))
 
     def _resign(self, name: str, until: Ns, reason: str) -> None:
-        lease = self._leases.get(name)
-        if lease is not None and until < lease.until:
-            self._leases[name] = lease.replace(until=until)
-            self._owner.fence(name, max(1, until))
+        if name in self._deadlines and until < self._deadlines[name]:
+            self._set_deadline(name, max(1, until))
         self._drop_lease(name, printable(reason))
         self._report_busy(name, self._is_busy(name))
 
@@ -398,6 +456,8 @@ class LegionManager:
 
     def _report_busy(self, name: str, busy: bool) -> None:
         self._busy[name] = busy
+        if not busy and name not in self._leases:
+            self._deadlines.pop(name, None)  # the agent now lets another node take over
         self._agent.send(messages.BusyReport(name, busy, self._received_expiry.get(name, 0)))
 
     # Hooks.
@@ -466,6 +526,11 @@ class LegionManager:
             self._drop_lord_hooks(name)
             self._hook_failed.add(name)
             self._agent.send(messages.HookFailed(name))
+
+
+def _has_expired(until: Ns) -> bool:
+    """Return whether a lease is so close to its expiry that a renewal may miss the fence."""
+    return now_boot() + SLACK >= until
 
 
 def max_stop_timeout(spec: MasterSpec, legion: str) -> Ns:

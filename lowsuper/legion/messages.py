@@ -129,6 +129,19 @@ class HookFailed(Record):
     legion: str
 
 
+class Rejoin(Record):
+    """Message: this node must resign, leave the legion and join it again with another valor.
+
+    Agents up to version 0.3.0 exit if they receive this message.
+    """
+
+    wire_name = "Rejoin"
+
+    legion: str
+    valor: int
+    why: str
+
+
 class Quit(Record):
     """Message: the agent must resign, leave all legions and exit."""
 
@@ -145,7 +158,7 @@ FROM_AGENT: tuple[type[Record], ...] = (
     LegionStatus,
     AgentExiting,
 )
-FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Quit)
+FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Rejoin, Quit)
 
 _TYPES: dict[type[Record], dict[str, type]] = {
     NodeInfo: {
@@ -166,6 +179,7 @@ _TYPES: dict[type[Record], dict[str, type]] = {
     AgentExiting: {},
     BusyReport: {"legion": str, "busy": bool, "until": int},
     HookFailed: {"legion": str},
+    Rejoin: {"legion": str, "valor": int, "why": str},
     Quit: {"why": str},
 }
 

@@ -192,8 +192,8 @@ class AgentProcess:
         if self._run is not None:
             self._run.kill()
 
-    def send(self, message: messages.BusyReport | messages.HookFailed | messages.Quit) -> None:
-        """Send a message to the agent if it is connected."""
+    def send(self, message: Record) -> None:
+        """Send a message of a type in `messages.FROM_MASTER`, if the agent is connected."""
         if self._channel is None:
             return
         try:

@@ -31,6 +31,9 @@ class LegionSnapshot(Record):
     started: Ns = 0  # CLOCK_MONOTONIC
     pause: Ns = 0
     retry: Ns = 0  # CLOCK_MONOTONIC time of the next agent restart, or 0
+    deadlines: tuple[tuple[str, Ns], ...] = ()
+    resigned: tuple[str, ...] = ()
+    can_rejoin: bool = False  # the agent accepts `messages.Rejoin`
 
 
 def load_snapshot(plain: serialize.Plain) -> LegionSnapshot:

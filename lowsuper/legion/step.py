@@ -96,22 +96,31 @@ class ElectionStep:
         """Notify the other nodes that this node is leaving temporarily."""
         raise NotImplementedError
 
-    def check_lease(self, timeout: Ns, expiry_reason: str) -> None:
-        """Resign if the lease is expiring or the master has not acknowledged it.
+    def is_master_overdue(self) -> bool:
+        """Return whether the lease must not be extended until the master acknowledges it.
+
+        A hung master may yet read any lease that was sent, so a takeover has to wait for the last
+        one. Extending the lease for one stop timeout postpones the resignation until the
+        acknowledged lease expires, when the daemons are killed anyway.
+        """
+        return self.node.asked != 0 and self.now > self.node.asked + self.config.stop_timeout
+
+    def check_lease(self, expiry_reason: str) -> None:
+        """Resign if the lease is expiring.
 
         Call this before handling an event, so that a late event cannot revive the lease.
 
         Args:
-            timeout: Time allowed for the master to respond.
-            expiry_reason: Reason to report if the lease was not renewed.
+            expiry_reason: Reason to report if the election has not renewed the lease.
         """
-        node = self.node
-        if node.state == LORD and self.now >= node.until - self.config.stop_timeout:
-            self.resign(expiry_reason)
-        elif node.state == LORD and node.asked and self.now >= node.asked + timeout:
+        if self.node.state != LORD or self.now < self.node.until - self.config.stop_timeout:
+            return
+        if self.is_master_overdue():
             # An unresponsive master cannot run the daemons, so let another node take over.
             self.resign("the master is not responding")
             self.node = self.node.replace(out="master")
+        else:
+            self.resign(expiry_reason)
 
     def resign(self, reason: str, until: Ns | None = None) -> None:
         """Start resigning as lord; `until` can shorten the deadline for stopping the daemons."""

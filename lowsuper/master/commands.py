@@ -20,6 +20,7 @@ from lowsuper.core.spec import model, values
 from lowsuper.core.spec.command import find_program_name
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
+    POST_STOP,
     PRE_START,
     RELOAD_COMMAND,
     STOP_COMMAND,
@@ -128,6 +129,15 @@ class LifecycleCommands:
         if name in self._jobs:
             self._abort(self._jobs[name], "was cancelled")
 
+    def fence(self, legion: str, until: Ns) -> None:
+        """Arrange for a legion's commands to be killed by a CLOCK_BOOTTIME deadline."""
+        for name, job in tuple(self._jobs.items()):
+            if job.process and job.batch.spec.legion == legion and commands.needs_lease(job.batch):
+                try:
+                    job.process.fence(until)
+                except OSError as error:  # the shim keeps its previous deadline
+                    self._context.log_line(f"{name}: cannot renew the legion deadline: {error}")
+
     # Alerts.
 
     def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
@@ -186,6 +196,14 @@ class LifecycleCommands:
             self._start(job)
 
     def _start(self, job: CommandJob) -> None:
+        fence = None
+        if commands.needs_lease(job.batch):
+            fence = self._remaining_lease(job.batch)
+            checked = commands.check_lease(job.batch, is_held=fence is not None)
+            if checked is None:
+                self._finish(job, "was not run: this node does not hold the legion's lease")
+                return
+            job.batch = checked
         batch, name = job.batch, job.batch.spec.name
         daemon_run = self._table.current.get(name)
         if batch.pid and (daemon_run is None or _has_lost_main(daemon_run)):
@@ -196,7 +214,7 @@ class LifecycleCommands:
         try:
             with ExitStack() as stack:
                 plan, view = self._planner.build(batch, stack)
-                process.start(plan, view=view, deadline=batch.deadline)
+                process.start(plan, view=view, deadline=batch.deadline, fence=fence or 0)
         except OSError as error:
             if batch.key == ON_FAILURE and error.errno in TRANSIENT_ERRORS:
                 self._schedule(job, RETRY_DELAY)
@@ -206,6 +224,10 @@ class LifecycleCommands:
             return
         self._track(job, process)
         self._context.log_line(f"{name}: running {batch.key}")
+
+    def _remaining_lease(self, batch: CommandBatch) -> Ns | None:
+        legions, legion = self._context.legions, batch.spec.legion
+        return None if legions is None or legion is None else legions.remaining_lease(legion)
 
     def _create_process(self, job: CommandJob) -> CommandRun:
         policy = ALERT_POLICY if job.batch.key == ON_FAILURE else POLICY
@@ -218,11 +240,18 @@ class LifecycleCommands:
             self._running_alerts.add(job)
 
     def _on_result(self, job: CommandJob, result: CommandResult) -> None:
+        batch, failure = job.batch, result.failure
+        is_late = commands.needs_lease(batch) and self._remaining_lease(batch) is None
         if result.timed_out:
             self._abort(job, "timed out")
+        elif is_late and batch.key == POST_STOP and failure and failure.step == "fence":
+            job.process = None
+            self._start(job)  # the lease expired before the command was executed
         else:
             job.error = _current_error(job)
-            self._advance(job, is_set_up=result.failure is None or result.failure.step == "execve")
+            if is_late and job.error:
+                job.error += " (the legion's lease has expired)"
+            self._advance(job, is_set_up=failure is None or failure.step == "execve")
 
     def _advance(self, job: CommandJob, *, is_set_up: bool) -> None:
         """Start the next command now that the current one is over, or finish the batch.

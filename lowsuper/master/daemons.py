@@ -97,7 +97,12 @@ class DaemonRunner:
         """Start a daemon. An immediate failure is returned; later results are events."""
         failure = self.starter.start(spec, run)
         self._collect_overlays()
-        return failure
+        if failure is None or spec.legion is None or self._context.legions is None:
+            return failure
+        # If the lease has been lost, that must be handled first: it excuses the failure.
+        self._context.legions.drop_expired_leases()
+        self._context.post_daemon(spec.name, failure)
+        return None
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, send_cont: bool = False

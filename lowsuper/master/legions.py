@@ -36,7 +36,9 @@ class LegionCallbacks:
         return self._supervisor.has_active_daemons(legion)
 
     def fence(self, legion: str, until: Ns) -> None:
-        """Arrange for a legion's daemons to be killed by a CLOCK_BOOTTIME deadline."""
+        """Have a legion's daemons and commands killed by a CLOCK_BOOTTIME deadline."""
+        if self._runs.commands is not None:
+            self._runs.commands.fence(legion, until)
         self._runs.signaller.fence(lambda name: self._supervisor.legion_of(name) == legion, until)
 
 

@@ -59,7 +59,10 @@ class MainLoop:
         The budget keeps the master responsive while it starts thousands of daemons.
         """
         # No budget with legions: the agent must learn of daemons that are about to start.
-        deadline = self._pacer.deadline(monotonic_ns()) if self._context.legions is None else None
+        legions = self._context.legions
+        deadline = self._pacer.deadline(monotonic_ns()) if legions is None else None
+        if legions is not None:
+            self._context.attempt(legions.drop_expired_leases)
         self._context.attempt(lambda: self._supervisor.process_events(deadline))
 
     def _finish_iteration(self) -> None:

@@ -76,7 +76,7 @@ class CommandRun:
         self.result = CommandResult()  # as far as it is known
 
     def start(
-        self, plan: SpawnPlan, *, view: NamespaceView | None = None, deadline: Ns = 0
+        self, plan: SpawnPlan, *, view: NamespaceView | None = None, deadline: Ns = 0, fence: Ns = 0
     ) -> None:
         """Spawn the command.
 
@@ -84,17 +84,21 @@ class CommandRun:
             plan: The caller keeps its descriptors.
             view: The daemon whose namespaces and credentials the command shares.
             deadline: When the command is killed, or 0 for no limit.
+            fence: When the shim kills the command even if the master hangs (CLOCK_BOOTTIME), or 0.
+                After that time, the command is not executed.
 
         Raises:
             OSError: No process was started, and no result follows.
         """
         if view is None:
-            child = self._context.spawner.spawn(plan)
+            child = self._context.spawner.spawn(plan, fence=fence)
         else:
-            plan, child = self._spawn_inside(plan, view)
+            plan, child = self._spawn_inside(plan, view, fence)
         self._track(plan, child, deadline)
 
-    def _spawn_inside(self, plan: SpawnPlan, view: NamespaceView) -> tuple[SpawnPlan, ChildProcess]:
+    def _spawn_inside(
+        self, plan: SpawnPlan, view: NamespaceView, fence: Ns
+    ) -> tuple[SpawnPlan, ChildProcess]:
         if view.shared:
             joined = sum(NAMESPACES[name] for name in view.shared)
             plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
@@ -102,7 +106,9 @@ class CommandRun:
         if plan.credentials:
             plan, mount_fd = mount_credentials(plan, view.pid)
         try:
-            return plan, view.call_inside(view.shared, lambda: self._context.spawner.spawn(plan))
+            return plan, view.call_inside(
+                view.shared, lambda: self._context.spawner.spawn(plan, fence=fence)
+            )
         finally:
             if mount_fd >= 0:
                 os.close(mount_fd)
@@ -125,6 +131,10 @@ class CommandRun:
         self._context.children[child.pid] = self._run.on_exit
         if deadline:
             loop.set_timer(self._timer, deadline, self._on_deadline)
+
+    def fence(self, until: Ns) -> bool:
+        """Move the fence of a command under a shim; see `DaemonRun.fence`."""
+        return self._run.fence(until)
 
     def signal(self, signal: int) -> None:
         """Signal the command's process group or, if the command has exited, its leftovers."""

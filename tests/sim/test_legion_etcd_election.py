@@ -78,7 +78,9 @@ class Etcd:
         self.watchers = []  # (callback, pending request)
 
     def live(self, ttl):
-        return self.world.time + ttl + ttl * self.rate // 1_000_000
+        """Return an expiry time. Each lease is revoked late, so keys vanish in any order."""
+        delay = self.world.random.randint(0, self.world.plan.expiry_delay)
+        return self.world.time + ttl + ttl * self.rate // 1_000_000 + delay
 
     def expire(self):
         for lease, (_, end) in [*self.leases.items()]:
@@ -114,9 +116,10 @@ class Etcd:
             self.watchers.append((answer, flight))
 
     def go_wrong(self):
-        """Make a stalled leader expire all leases, or a new leader renew them."""
-        if self.world.random.random() < 0.5:
-            for lease in [*self.leases]:
+        """Make a stalled leader expire some leases, or a new leader renew them."""
+        source = self.world.random
+        if source.random() < 0.5:
+            for lease in source.sample([*self.leases], source.randint(0, len(self.leases))):
                 self.revoke(lease)
         else:
             self.leases = {lease: (ttl, self.live(ttl)) for lease, (ttl, _) in self.leases.items()}
@@ -383,6 +386,7 @@ class Plan:
         self.etcd_ppm = source.choice([0, 200, 10_000])
         self.servers = source.choice([1, 3])
         self.bad = source.choice([0, 1, 2])  # how bad the network is
+        self.expiry_delay = source.choice([0, SECOND // 2, 2 * self.ttl])
 
 
 class World:
@@ -400,6 +404,7 @@ class World:
         self.gap = 0
         self.broken = {}  # server -> "refuses" or "hangs"
         self.cut = set()  # of nodes that reach no server
+        self.deaf = set()  # of nodes whose requests arrive, but that receive no response
         self.etcd = Etcd(self, self.random.randint(-self.plan.etcd_ppm, self.plan.etcd_ppm))
         self.lows = [
             Low(
@@ -458,7 +463,7 @@ class World:
                 self.at(back, deliver, event)
 
         def deliver(event):
-            if birth == low.birth and low.index not in self.cut:
+            if birth == low.birth and low.index not in self.cut | self.deaf:
                 low.feed(event)
 
         def arrive():
@@ -508,7 +513,7 @@ class Chaos:
         self.world, self.random = world, world.random
         self.faults = [
             *(self.crash, self.quit, self.stop_agent, self.stop_master, self.break_server),
-            *(self.break_all, self.cut, self.leader, self.stop_both),
+            *(self.break_all, self.cut, self.deafen, self.leader, self.stop_both),
         ]
 
     def schedule(self, number, within):
@@ -563,6 +568,10 @@ class Chaos:
         self.world.cut.add(low.index)
         self.later(self.world.cut.discard, low.index)
 
+    def deafen(self, low):
+        self.world.deaf.add(low.index)
+        self.later(self.world.deaf.discard, low.index)
+
     def leader(self, _):
         self.world.etcd.go_wrong()
 
@@ -571,6 +580,7 @@ class Chaos:
         world.calm = True
         world.broken.clear()
         world.cut.clear()
+        world.deaf.clear()
         for low in world.lows:
             low.cont_agent()
             low.cont_master()
@@ -610,6 +620,53 @@ def test_known_schedules(first):
 def test_schedules_from_the_chosen_seed():
     for seed in range(SEED, SEED + COUNT):
         play(seed)
+
+
+def settle_three(seed, **settings):
+    """Return a world in which the first of three nodes has been the lord for a while."""
+    plan = Plan(random.Random(seed))
+    vars(plan).update(size=3, valors=[3, 2, 1], hook_fails=0, **settings)
+    world = World(seed, plan)
+    world.tick()
+    for low in world.lows:
+        low.start()
+    assert world.run(20 * plan.ttl, world.is_settled)
+    world.run(plan.ttl + world.random.randrange(plan.ttl))
+    return world
+
+
+@pytest.mark.parametrize("fault", ["crash", "cut", "deaf"])
+def test_successor_does_not_yield_to_the_dead_lord(fault):
+    for seed in range(30):
+        world = settle_three(seed)
+        starts, ttl = world.starts, world.plan.ttl
+        world.lows[1].occurred.clear()
+        if fault == "crash":
+            world.lows[0].crash()
+        else:
+            getattr(world, fault).add(0)
+        world.run(8 * ttl)
+        assert (world.starts - starts, [*world.running]) == (1, [1]), f"seed {seed}"
+        assert world.lows[1].occurred.count("lord") == 1, f"seed {seed}"
+        assert not world.overlaps
+
+
+def test_former_lord_takes_over_again_when_it_returns():
+    for seed in range(30):
+        world = settle_three(seed, expiry_delay=0)
+        world.cut.add(0)
+        world.run(3 * world.plan.ttl)
+        world.cut.clear()
+        assert world.run(3 * world.plan.ttl, world.is_settled), f"seed {seed}"
+
+
+def test_hung_master_delays_the_failover_by_one_stop_timeout():
+    for seed in range(30):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=5 * SECOND)
+        world.lows[0].stop_master()
+        world.run(23 * SECOND)
+        assert [*world.running] == [1], f"seed {seed}"
+        assert not world.overlaps
 
 
 def overlaps(seeds):

@@ -6,7 +6,7 @@ from lowsuper.config.values import parse_choice
 from lowsuper.core.base.units import SECOND, Ns, parse_duration, parse_int
 
 RESTART_POLICIES = ("always", "on-failure", "never")
-GIVE_UP_ACTIONS = ("stop", "exit")
+GIVE_UP_ACTIONS = ("stop", "exit", "resign")
 _ALIASES = {"on_failure": "on-failure", "no": "never", "yes": "always"}
 
 
@@ -16,7 +16,7 @@ def parse_restart(text: str) -> str:
 
 
 def parse_give_up(text: str) -> str:
-    """Parse the action taken when a daemon exceeds its restart limit: stop or exit."""
+    """Parse the action taken when a daemon exceeds its restart limit."""
     return parse_choice(text, GIVE_UP_ACTIONS, _ALIASES)
 
 

@@ -298,6 +298,7 @@ class LegionBuilder:
         self._check_addresses(legions)
         daemons = tuple(self._fit_stop_timeout(daemon, spec, legions) for daemon in spec.daemons)
         self._check_dependencies(daemons)
+        self._check_resignations(daemons)
         return spec.replace(legions=tuple(legions.values()), daemons=daemons)
 
     def _suggest(self, name: str) -> str:
@@ -407,6 +408,13 @@ class LegionBuilder:
                     reason = f"depends on {other}, which runs only on the lord (leader) of {legion}"
                     advice = f"add legion = {legion}"
                     self._problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
+
+    def _check_resignations(self, daemons: tuple[DaemonSpec, ...]) -> None:
+        for daemon in daemons:
+            if daemon.on_give_up == "resign" and daemon.legion is None:
+                reason = "on_give_up = resign requires a legion"
+                advice = "add legion = NAME, or use stop or exit"
+                self._problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
 
     def _error(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
         self._problems.append(ConfigProblem(origin, reason, advice=advice))

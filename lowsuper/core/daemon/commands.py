@@ -13,7 +13,7 @@ from lowsuper.core.report.log_events import (
     StartTimedOut,
     WatchdogExpired,
 )
-from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.lifecycle import ON_FAILURE, POST_STOP, parse_lifecycle_command
 from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
@@ -54,11 +54,28 @@ class CommandBatch(Record):
     environment: tuple[str, ...] | None = None  # that the daemon was started with, in Latin-1
     is_global: bool = False  # the master's `on-failure`: no setting of the daemon applies
     is_fallback: bool = False  # an alert that could not start with all of the daemon's settings
+    is_after_lease: bool = False  # a `post_stop` command that started without the legion's lease
 
 
 def start_timeout(spec: DaemonSpec) -> Ns:
     """Return the timeout of `pre_start` and `reload_command`."""
     return spec.start_timeout or DEFAULT_START_TIMEOUT
+
+
+def needs_lease(batch: CommandBatch) -> bool:
+    """Return whether a batch's current command must end with the lease of the daemon's legion."""
+    return batch.spec.legion is not None and batch.key != ON_FAILURE and not batch.is_after_lease
+
+
+def check_lease(batch: CommandBatch, *, is_held: bool) -> CommandBatch | None:
+    """Prepare the start of a command that needs the lease; return None if it must not run.
+
+    `post_stop` runs in any case, because it may have to remove a local address.
+    """
+    if batch.key != POST_STOP:
+        return batch if is_held else None
+    variable = f"LOWSUPER_LEGION_LEASE={'held' if is_held else 'lost'}"
+    return batch.replace(variables=(variable,), is_after_lease=not is_held)
 
 
 def advance(batch: CommandBatch, error: str) -> tuple[CommandBatch | None, str]:

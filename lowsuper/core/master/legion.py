@@ -2,13 +2,24 @@
 
 The `legion` package reports leadership changes. On any other node, no start, reload or apply starts
 these daemons, and an instance left over from an earlier master is stopped.
+
+A node resigns when a daemon with `on_give_up = resign` fails. The `legion` package then keeps the
+node from becoming the lord, until `MasterState.resigned` no longer names the legion.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down, Stopping
+from lowsuper.core.daemon import Down, Stopping, Up
 from lowsuper.core.daemon.states import DOWN, RELOADED
-from lowsuper.core.events import Dispatch, Log, StopIfRunning
+from lowsuper.core.events import (
+    Dispatch,
+    Exited,
+    KillDomainEmpty,
+    Log,
+    StopIfRunning,
+    Terminate,
+    WatchdogMissed,
+)
 from lowsuper.core.master import dependencies
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
@@ -19,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from lowsuper.core.daemon import State
-    from lowsuper.core.events import LordChanged
+    from lowsuper.core.events import DaemonEvent, LordChanged
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -105,6 +116,53 @@ def log_refused_starts(state: MasterState, specs: Sequence[DaemonSpec]) -> Actio
     )
 
 
+def stop_before(
+    state: MasterState, spec: DaemonSpec, daemon: State, event: DaemonEvent
+) -> Terminate | None:
+    """Return the stop that must precede an event so that a lost lease does not fail the daemon.
+
+    The fence does not wait for a daemon's turn in the stop order.
+    """
+    if not is_disallowed(state, spec) or getattr(event, "run", None) != daemon.run:
+        return None
+    if isinstance(daemon, Up) and not isinstance(event, Exited | KillDomainEmpty | WatchdogMissed):
+        return None  # it keeps running until its turn
+    is_queued = any(name == spec.name for name, _ in state.stop_queue)
+    return Terminate(f"this node is not the lord of legion {spec.legion}") if is_queued else None
+
+
+def revoke(state: MasterState, event: LordChanged) -> MasterState:
+    """Record a loss of leadership; ignore a gain."""
+    if event.lord:
+        return state
+    return state.replace(lord_of=dependencies.without(state.lord_of, event.legion))
+
+
+def find_resigned(state: MasterState) -> frozenset[str]:
+    """Return the legions in which this node must not be the lord."""
+    return frozenset(legion for legion, _ in state.resigned)
+
+
+def resign(state: MasterState, daemon: DaemonSpec) -> MasterState:
+    """Give up the leadership of a failed daemon's legion."""
+    if daemon.legion is None or (daemon.legion, daemon.name) in state.resigned:
+        return state
+    return state.replace(resigned=(*state.resigned, (daemon.legion, daemon.name)))
+
+
+def forget_failures(state: MasterState, names: Names) -> MasterState:
+    """Withdraw the resignations that these daemons caused."""
+    return state.replace(resigned=tuple(pair for pair in state.resigned if pair[1] not in names))
+
+
+def forget_reconfigured(spec: MasterSpec, state: MasterState, changed: Names) -> MasterState:
+    """Withdraw the resignations from the legions of added, removed or changed daemons."""
+    legions = {each.legion for each in spec.daemons if each.name in changed}
+    return forget_failures(
+        state, (*changed, *(name for legion, name in state.resigned if legion in legions))
+    )
+
+
 def on_lord_changed(
     spec: MasterSpec, state: MasterState, event: LordChanged, daemons: Daemons
 ) -> Result:
@@ -148,8 +206,7 @@ def _on_leadership_gained(
 def _on_leadership_lost(
     spec: MasterSpec, before: MasterState, event: LordChanged, daemons: Daemons
 ) -> Result:
-    lord_of = tuple(legion for legion in before.lord_of if legion != event.legion)
-    state = before.replace(lord_of=lord_of)
+    state = revoke(before, event)
     names = tuple(daemon.name for daemon in spec.daemons if daemon.legion == event.legion)
     # A reload in progress must no longer wait for these daemons to start again.
     cancelled = sum(name in names for name in find_reloading(spec, before, daemons))

@@ -64,12 +64,19 @@ def find_fatal(
     spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> str | None:
     """Return the daemon whose failure now shuts the master down (`on_give_up = exit`), if any."""
+    daemon = _find_given_up(spec, state, event, daemons)
+    return daemon.name if daemon is not None and daemon.on_give_up == "exit" else None
+
+
+def _find_given_up(
+    spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
+) -> DaemonSpec | None:
+    """Return the daemon whose `on_give_up` action is now due, if any."""
     name, failed = _resolve_failure(state, event, daemons)
     daemon = index_of(spec).by_name.get(name)
-    is_fatal = (
+    is_due = (
         daemon is not None
         and failed
-        and daemon.on_give_up == "exit"
         and state.phase != STOPPING
         and name not in state.restarting
         and (
@@ -77,7 +84,7 @@ def find_fatal(
             or name not in dependencies.find_serving_old_instances(state, daemons)
         )
     )
-    return name if is_fatal else None
+    return daemon if is_due else None
 
 
 def _resolve_failure(
@@ -152,6 +159,9 @@ def _on_finished(
     restart_pending = event.name in state.restarting
     name, failed = _resolve_failure(state, event, daemons)
     is_fatal = find_fatal(spec, state, event, daemons) is not None
+    given_up = _find_given_up(spec, state, event, daemons)
+    if given_up is not None and given_up.on_give_up == "resign":
+        state = legion.resign(state, given_up)
     # A daemon with a pending restart may have finished before it received the stop event.
     state, actions = _on_down(spec, state, event.name, was_stopped=False)
     if restart_pending or not failed or state.phase in (STOPPING, ENDED) or is_fatal:

@@ -211,8 +211,10 @@ def _handle_event(  # noqa: C901, PLR0912
             return _shut_down(spec, exiting, reason, daemons, now, requested=False, already_down=1)
         case LordChanged():
             if state.phase in (STOPPING, ENDED):
-                return state, ()
+                return legion.revoke(state, event), ()
             state, actions = legion.on_lord_changed(spec, state, event, daemons)
+            state, logs = rollout.cancel_disallowed(spec, state)
+            actions = (*actions, *logs)
             # A cancelled start may have been the last one that the current task was waiting for.
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)

@@ -72,6 +72,9 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     kept = tuple(alias for name, alias in serving.items() if name in names)
     state = _add_successions(state, event.successions, daemons, kept)
     log = Log(ApplyStarted(event.added, event.removed, (*event.changed, *event.updated_in_place)))
+    if state.resigned:
+        affected = (*event.added, *event.removed, *event.changed, *event.updated_in_place)
+        state = legion.forget_reconfigured(spec, state, affected)
     removals = _remove_unconfigured(spec, daemons)
     removed = (
         *event.removed,
@@ -273,6 +276,7 @@ def reload_all(
         old_exit_hooks=(),
         rollouts=(),
         failed_rollouts=(),
+        resigned=(),
         background_starts=tuple(
             name
             for name in dict.fromkeys((*state.background_starts, *survivors))

@@ -60,6 +60,7 @@ def _dispatch_command(  # noqa: PLR0917
     if command == "reset-failed":
         # Dependents rely on the outcome of a completed oneshot.
         names = tuple(name for name in names if not dependencies.has_finished(daemons.get(name)))
+        state = legion.forget_failures(state, names)
         return state, tuple(Dispatch(name, ResetFailures()) for name in names)
     if command == "try-restart":
         names = tuple(

@@ -90,6 +90,24 @@ def forget_failures(state: MasterState, names: Names) -> MasterState:
     )
 
 
+def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
+    """End the rollouts of daemons whose legion this node does not lead, and forget their results.
+
+    All of these daemons stop, and start with the current configuration after the next election.
+    """
+    legions = {each.name: each.legion for each in spec.daemons if legion.is_disallowed(state, each)}
+    logs, remaining = [], []
+    for each in state.rollouts:
+        if lost := tuple(name for name in each.names if name in legions):
+            reason = f"this node is no longer the lord of legion {legions[lost[0]]}"
+            logs.append(Log(RolloutFinished(lost[0], False, lost[1:], reason)))
+        if rest := tuple(name for name in each.names if name not in legions):
+            remaining.append(
+                Rollout(rest) if each.names[0] in legions else each.replace(names=rest)
+            )
+    return forget_failures(state, tuple(legions)).replace(rollouts=tuple(remaining)), tuple(logs)
+
+
 def find_stages(state: MasterState) -> dict[str, str]:
     """Return the `rollout` status field of the daemons that have one."""
     stages: dict[str, str] = {}

@@ -115,6 +115,7 @@ class MasterState(Record):
     repeated: tuple[str, ...] = ()  # daemons whose current run repeats one that a reload stopped
     survivors: tuple[str, ...] = ()  # processes that the last reload left running
     lord_of: tuple[str, ...] = ()  # legions of which this node is the lord
+    resigned: tuple[tuple[str, str], ...] = ()  # (legion, failed daemon); see `legion`
     apply_pending: bool = False  # an apply was requested and had to be deferred
     rollouts: tuple[Rollout, ...] = ()
     failed_rollouts: tuple[tuple[str, Names], ...] = ()  # (failed daemon or "", skipped daemons)

@@ -455,6 +455,7 @@ class RolloutFinished(Record):
     last: str  # the last daemon that was restarted
     succeeded: bool
     skipped: tuple[str, ...]
+    reason: str = ""  # why it was cancelled, if no daemon has failed
 
 
 class ReloadCompleted(Record):

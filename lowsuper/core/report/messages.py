@@ -305,6 +305,8 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
         case log_events.RolloutFinished(last=last, skipped=skipped):
             outcome = "completed with" if event.succeeded else "failed at"
             rest = f"; not restarted: {', '.join(skipped)}" if skipped else ""
+            if event.reason:
+                return f"rolling restart cancelled at {last}: {event.reason}"
             return f"rolling restart {outcome} {last}{rest}"
         case log_events.ReloadCompleted(elapsed=elapsed):
             return f"reloaded in {format_duration(elapsed)}"

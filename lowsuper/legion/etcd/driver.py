@@ -184,9 +184,16 @@ class EtcdDriver(ElectionDriver):
         except BlockingIOError:
             return
         while self._responses and not self.is_finished:
-            self._step(self._responses.popleft())
+            response = self._responses.popleft()
+            if self._is_started:
+                self._step(response)
 
     # The election.
+
+    def _reset(self, valor: int) -> None:
+        self._config = self._config.replace(valor=valor, uuid=make_uuid())
+        # The serial numbers continue, so that late responses match no new request.
+        self._node = etcd_states.NodeState(serial=self._node.serial)
 
     def _step(self, event: etcd_states.Event) -> None:
         self._node, actions = election.step(self._config, self._node, event, now_boot())

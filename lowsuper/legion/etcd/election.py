@@ -112,7 +112,7 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns) -> Resu
     if node.state == ENDED:
         return node, ()
     transition = _EtcdElectionStep(config, node, now)
-    transition.check_lease(config.ttl, "etcd did not respond in time")
+    transition.check_lease("etcd did not respond in time")
     match event:
         case ElectionStarted():
             transition.node = transition.node.replace(server_errors=(None,) * len(config.servers))
@@ -245,7 +245,7 @@ class _EtcdElectionStep(EtcdResponseHandler):
             self.resign(f"{better.name} has a higher valor")
             return
         until = self._lease_expiry()
-        if until > node.until:
+        if until > node.until and not self.is_master_overdue():
             asked = node.asked or self.now
             self.node = node.replace(until=until, leased=until, busy=True, asked=asked)
             self.emit(ExtendLease(until, node.token), ReportStatus())
@@ -286,6 +286,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
 
     def _next_renewal(self) -> Request | None:
         node = self.node
+        if node.state == LORD and self.is_master_overdue():
+            return None  # each write would delay the takeover
         holds_key = node.term and node.state in (FOLLOWER, LORD)
         return RenewLordKey(node.term) if holds_key and self.now >= node.next_write else None
 
@@ -315,7 +317,11 @@ class _EtcdElectionStep(EtcdResponseHandler):
         return request
 
     def _claim(self) -> ClaimLordKey:
-        better = self._list_better()
+        """Claim the lord key, and do not yield it to the nodes that have missed their turn.
+
+        These include a dead lord, whose member key may outlast its claim to the lord key.
+        """
+        better = self._list_outranking()
         if better:
             ignored = self.node.ignored.union(m.uuid for m in better)
             self.node = self.node.replace(
@@ -335,17 +341,16 @@ class _EtcdElectionStep(EtcdResponseHandler):
             and node.last_read >= 0
         )
 
-    def _list_better(self) -> list[Member]:
+    def _list_outranking(self) -> list[Member]:
         """Return the eligible members that outrank this node."""
-        me = (self.config.valor, self.config.uuid)
-        excluded = self.node.ignored | {holder_uuid(self.node.holder)}
-        return [m for m in self.node.members if (m.valor, m.uuid) > me and m.uuid not in excluded]
+        node, me = self.node, (self.config.valor, self.config.uuid)
+        return [m for m in node.members if (m.valor, m.uuid) > me and m.uuid not in node.ignored]
 
     def _claim_at(self) -> Ns:
         """Return when this node may claim the lord key; higher-ranking nodes go first."""
         node = self.node
         free = node.changed + (0 if node.holder is None else node.holder.ttl)
-        better = self._list_better()
+        better = [m for m in self._list_outranking() if m.uuid != holder_uuid(node.holder)]
         since = max((m.since for m in better), default=0)
         return max(free, since) + len(better) * _head_start(self.config)
 
@@ -367,8 +372,6 @@ class _EtcdElectionStep(EtcdResponseHandler):
             times += [
                 m.since + _preempt_delay(config) for m in node.members if m.valor > config.valor
             ]
-            if node.asked:
-                times.append(node.asked + config.ttl)
             if node.ignored:
                 times.append(node.ignored_until)
         elif node.state == RESIGNING:

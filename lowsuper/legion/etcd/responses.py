@@ -213,7 +213,8 @@ class EtcdResponseHandler(ElectionStep):
         if node.last_read < 0 or holder_uuid(node.holder) != holder_uuid(holder):
             self.emit(ReportStatus())
         changed = self.now if node.last_read < 0 or node.holder != holder else node.changed
-        ignored = node.ignored if holder is None else node.ignored - {holder.uuid}
+        # Only a new write shows that the holder is alive.
+        ignored = node.ignored if holder == node.holder else node.ignored - {holder_uuid(holder)}
         node = self.node = node.replace(holder=holder, changed=changed, ignored=ignored)
         term = 0 if holder is None or holder.uuid != config.uuid else holder.term
         if node.dropped and term != node.dropped:
@@ -229,7 +230,7 @@ class EtcdResponseHandler(ElectionStep):
     def _update_members(self, current: list[Member]) -> None:
         """Replace the member list and report the nodes that joined or left."""
         previous = {m.uuid: m for m in self.node.members}
-        members = []
+        members, returned = [], set()
         for member in current:
             before = previous.pop(member.uuid, None)
             since = self.now if before is None else before.since
@@ -237,12 +238,14 @@ class EtcdResponseHandler(ElectionStep):
             if before is None:
                 self.emit(LogLine(f"{member.name} (valor {member.valor}) joined"))
                 self.emit(TriggerHooks("node-joined", member))
+            elif before.lease != member.lease:
+                returned.add(member.uuid)
         for member in previous.values():
             self.emit(LogLine(f"{member.name} (valor {member.valor}) left"))
             self.emit(TriggerHooks("node-left", member))
         if tuple(members) != self.node.members:
             self.emit(ReportStatus())
-        ignored = self.node.ignored - previous.keys()
+        ignored = self.node.ignored - previous.keys() - returned
         self.node = self.node.replace(members=tuple(members), ignored=ignored)
 
     # Servers.

@@ -99,6 +99,8 @@ class UdpDriver(ElectionDriver):
         self._socket = LegionSocket(legion, (UWSGI_MAGIC, MAGIC[0]))
         self._config = build_config(legion, name, pid, timeout)
         self._node = election_states.NodeState()
+        self._promises: election_states.SavedPromises | None = None  # as last saved
+        self._is_open = False
         self._open_error = ""  # last logged error from opening the socket
         self._errors: dict[Endpoint, int] = {}
         self._recent: dict[int, None] = {}  # hashes of recent packets, to drop duplicates
@@ -122,8 +124,11 @@ class UdpDriver(ElectionDriver):
         if self.is_finished:
             return
         if not self._is_started:
-            if now >= self._wake_at:
+            if not self._is_open and now >= self._wake_at:
                 self._open(now)
+            if self._is_open:
+                self._is_started = True
+                self._step(election_states.ElectionStarted(self._promises))
             return
         if now >= self._wake_at:
             self._step(states.TimerExpired())
@@ -160,9 +165,13 @@ class UdpDriver(ElectionDriver):
             self._wake_at = self._status_due = Ns(now + self._config.freq)
             self._send_to_master(self._build_status(now).replace(note=str(error)))
             return
-        self._is_started = True
+        self._is_open = True
         self._log_line(f"listening on {text}")
-        self._step(election_states.ElectionStarted(self._store.load(self.name)))
+        self._promises = self._store.load(self.name)
+
+    def _reset(self, valor: int) -> None:
+        self._config = self._config.replace(valor=valor, uuid=make_uuid())
+        self._node = election_states.NodeState()
 
     def _on_datagram(self, datagram: bytes, sender: str) -> None:
         digest = hash(datagram)
@@ -245,6 +254,7 @@ class UdpDriver(ElectionDriver):
             case election_states.SendPacket(packet=outgoing):
                 self._send(outgoing)
             case election_states.SavePromises(promises=promises):
+                self._promises = promises
                 self._store.save(self.name, promises)
             case election_states.RejoinGroup():
                 self._socket.rejoin(leave_first=True)

@@ -80,7 +80,7 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns, wall: i
     if node.state == ENDED:
         return node, ()
     transition = _UdpElectionStep(config, node, now, wall)
-    transition.check_lease(config.tolerance, "too few nodes are reachable")
+    transition.check_lease("too few nodes are reachable")
     match event:
         case ElectionStarted():
             transition.start(event.promises)
@@ -325,7 +325,7 @@ class _UdpElectionStep(AnnounceStep):
             self.resign("the other nodes are not receiving this node's packets", self.now)
             return
         until = self._lease_expiry(members, binding=binding)
-        if self._extends_lease(until):
+        if self._extends_lease(until) and not self.is_master_overdue():
             asked = self.node.asked or self.now
             self.node = self.node.replace(until=until, leased=until, busy=True, asked=asked)
             self.emit(ExtendLease(until), ReportStatus())
@@ -515,8 +515,6 @@ class _UdpElectionStep(AnnounceStep):
             times.append(self.next_send(node))
         if node.state == LORD:
             times.append(node.until - config.stop_timeout)
-            if node.asked:
-                times.append(node.asked + config.tolerance)
         elif node.state == RESIGNING:
             times.append(self.resign_deadline(safety_margin(config)))
         elif self.now < node.since + startup_delay(config):

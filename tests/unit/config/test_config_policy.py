@@ -129,7 +129,7 @@ def test_invalid_key_reports_the_reason(key, text, reason):
 def test_keywords_match_the_documentation():
     assert (policy.RESTART_POLICIES, policy.GIVE_UP_ACTIONS) == (
         ("always", "on-failure", "never"),
-        ("stop", "exit"),
+        ("stop", "exit", "resign"),
     )
 
 

@@ -21,6 +21,7 @@ from lowsuper.legion.messages import (
     LogMessage,
     NodeInfo,
     Quit,
+    Rejoin,
     Resign,
     decode,
     encode,
@@ -43,6 +44,7 @@ ANSWERED = (
     BusyReport("web", busy=True, until=10**18),
     BusyReport("web", busy=False, until=0),
     HookFailed("web"),
+    Rejoin("web", 0, "a daemon has failed"),
     Quit("the master stops"),
 )
 ALL = FROM_AGENT + FROM_MASTER

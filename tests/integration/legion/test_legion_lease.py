@@ -1,0 +1,196 @@
+"""The lease covers lifecycle commands, its loss fails no daemon, and a failed lord can resign."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.legion_faults import start_etcd
+from tests.support.legions import TOLERANCE, freeze, thaw
+from tests.support.masters import RUNTIME, needs_root, wait_gone, wait_text
+from tests.support.polling import attempts
+
+pytestmark = [needs_root, pytest.mark.timing]
+
+TAKEOVER = 4 * TOLERANCE
+RESIGNS = "restart = never\non_give_up = resign"
+
+
+@pytest.fixture(params=["udp", "etcd"])
+def either(request, legion):
+    """Yield a legion for each protocol; etcd has three members."""
+    servers = start_etcd(legion) if request.param == "etcd" else {}
+    legion.options["etcd"] = ",".join(server.url for server in servers.values())
+    yield legion
+    for server in servers.values():
+        server.kill()
+
+
+def job(keys, command="sleep 600", options=""):
+    return f"{options}\n[daemon:job]\nlegion = l\ncommand = {command}\n{keys}\n"
+
+
+def begin(legion, first, others=""):
+    """Start three nodes, and wait until the first is the lord."""
+    for number in legion.wire.places:
+        legion.start(number, valor=40 - 10 * number, more=first if number == 1 else others)
+    legion.journal.wait(1, 60)
+    wait_lord(legion, 1)
+
+
+def ask(legion, number, verb, *names, **fields):
+    with Client(socket_of(legion.masters, f"node{number}")) as client:
+        return client.done(verb, *names, **fields)
+
+
+def read_legion(legion, number):
+    return next(iter(ask(legion, number, "legion")["legions"]), {"state": "", "nodes": []})
+
+
+def wait_lord(legion, number):
+    for _ in attempts(f"node {number} is not the lord", TAKEOVER):
+        legion.pass_time(0.1)
+        if read_legion(legion, number)["state"] == "lord":
+            break
+
+
+def wait_valor(legion, number, valor):
+    for _ in attempts(f"node {number} does not have valor {valor}", TAKEOVER):
+        if [node["valor"] for node in read_legion(legion, number)["nodes"][:1]] == [valor]:
+            break
+
+
+def run_client(legion, *arguments):
+    environment = {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
+    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", "node1"]
+    return subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+
+
+def hanging(path):
+    """Return a command that writes its PID to a file and never exits."""
+    script = path.with_suffix(".sh")
+    script.write_text(f"trap '' TERM; echo $$ > {path}; exec sleep 600\n")
+    return f"sh {script}"
+
+
+def is_running(pid):
+    return os.path.exists(f"/proc/{pid}")
+
+
+@pytest.mark.parametrize(
+    ("key", "domain"), [("pre_start", "shim"), ("reload_command", "cgroup"), ("post_stop", "auto")]
+)
+def test_command_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path, key, domain):
+    path = tmp_path / "pid"
+    begin(legion, job(f"{key} = {hanging(path)}", options=f"kill-domain = {domain}"))
+    client = None
+    if key != "pre_start":
+        legion.nodes[1].wait_started("job")
+        client = run_client(legion, "reload" if key == "reload_command" else "stop", "job")
+    pid = int(wait_text(path, r"\d+")[0])
+    freeze(legion.nodes[1].pid)
+    try:
+        wait_lord(legion, 2)
+        assert not is_running(pid)
+    finally:
+        thaw(legion.nodes[1].pid)
+        if client is not None:
+            client.communicate()
+
+
+def test_fence_of_a_command_is_renewed_across_a_reexec(legion, tmp_path):
+    path = tmp_path / "pid"
+    begin(legion, job(f"pre_start = {hanging(path)}"))
+    pid = int(wait_text(path, r"\d+")[0])
+    ask(legion, 1, "reexec")
+    legion.pass_time(TOLERANCE + 1)
+    assert is_running(pid)
+    legion.nodes[1].kill()
+    wait_gone(pid)
+
+
+def test_killed_daemon_has_not_failed_and_its_post_stop_knows_of_the_loss(either, tmp_path):
+    path, alert, script = tmp_path / "lease", tmp_path / "alert", tmp_path / "post"
+    script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}\n")
+    keys = f"restart = never\non_give_up = exit\non_failure = touch {alert}"
+    begin(either, job(f"{keys}\npost_stop = sh {script}\nstop_command = touch {alert}"))
+    either.nodes[1].wait_started("job")
+    freeze(either.nodes[1].pid)
+    try:
+        wait_lord(either, 2)
+    finally:
+        thaw(either.nodes[1].pid)
+    assert wait_text(path, r"\w+")[0] == "lost"
+    wait_lord(either, 1)
+    either.nodes[1].wait_started("job")
+    assert not alert.exists()
+    either.journal.check()
+
+
+def test_graceful_handover_waits_for_post_stop(legion, tmp_path):
+    path, script = tmp_path / "order", tmp_path / "post"
+    script.write_text(f"sleep 0.5; echo $LOWSUPER_LEGION_LEASE >> {path}\n")
+    successor = job(f"pre_start = sh -c 'echo next >> {path}'")
+    begin(legion, job(f"post_stop = sh {script}"), successor)
+    legion.nodes[1].wait_started("job")
+    assert legion.nodes[1].stop() == 0
+    legion.nodes[2].wait_started("job")
+    assert path.read_text().split() == ["held", "next"]
+
+
+@pytest.mark.parametrize("direction", ["out", "in"])
+def test_one_way_partition_cancels_a_rolling_restart(either, direction):
+    begin(either, job("replicas = 2\nmin_uptime = 60s"))
+    client = run_client(either, "restart", "--rolling", "job")
+    either.nodes[1].wait_event("DaemonStopping", name="job-1")
+    pairs = [(1, 2), (1, 3)]
+    either.wire.cut(*(pair if direction == "out" else pair[::-1] for pair in pairs))
+    output = client.communicate(timeout=TAKEOVER)[0]
+    assert (client.returncode, "lord of legion l" in output) == (1, True), output
+    daemons = ask(either, 1, "status")["daemons"]
+    assert {(each["rollout"], each["standby"]) for each in daemons} == {(None, "l")}
+    wait_lord(either, 2)
+    either.journal.check()
+
+
+def test_why_reports_that_a_failed_daemon_runs_nowhere(legion):
+    begin(legion, job("restart = never", "false"), job(""))
+    legion.nodes[1].wait_event("DaemonFailed", name="job")
+    assert "lord of legion l" in ask(legion, 1, "why", name="job")["decision"]
+
+
+def test_resigned_nodes_vote_and_return_after_a_reset(either, tmp_path):
+    repaired = tmp_path / "repaired"
+    broken = job(RESIGNS, f"sh -c 'test -e {repaired} && exec sleep 600'")
+    for number in either.wire.places:
+        either.start(number, valor=40 - 10 * number, more=broken if number < 3 else job(""))
+    either.nodes[3].wait_event("DaemonStarted", name="job", within=60)
+    agent = either.agent_of(1)
+    ask(either, 1, "reexec")
+    ask(either, 1, "apply")
+    either.pass_time(TOLERANCE)
+    assert read_legion(either, 3)["state"] == "lord"
+    assert "reset-failed job" in ask(either, 1, "why", name="job")["decision"]
+    repaired.touch()
+    ask(either, 1, "reset-failed", "job")
+    wait_lord(either, 1)
+    assert either.agent_of(1) == agent, "the node's other legions would be disturbed"
+    either.journal.check()
+
+
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, verb):
+    for number in legion.wire.places:
+        legion.start(number, valor=40 - 10 * number, more=job(RESIGNS, "false"))
+    for number in legion.nodes:
+        wait_valor(legion, number, 0)
+    (tmp_path / "node2.ini").write_text(legion.configure(2, valor=20, more=job(RESIGNS)))
+    ask(legion, 2, verb)
+    wait_lord(legion, 2)
+    legion.journal.check()
