@@ -84,6 +84,9 @@ void drop_capabilities(uint32_t kept);
 /* process.c: have the kernel send SIGCONT to this process on input or end of file on `fd`. */
 void continue_on_input(int fd);
 
+/* process.c: map memory whose pages are allocated on first use. Returns NULL on failure. */
+char *map_buffer(size_t size);
+
 /* pipes.c: return the limit for the total capacity of this process's pipes, in bytes. */
 int pipe_budget(void);
 

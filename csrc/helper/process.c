@@ -86,3 +86,14 @@ void continue_on_input(int fd)
 	if (!fcntl(fd, F_SETSIG, SIGCONT) && !fcntl(fd, F_SETOWN, getpid()))
 		fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_ASYNC);
 }
+
+char *map_buffer(size_t size)
+{
+	char *const bytes = mmap(NULL, size, PROT_READ | PROT_WRITE,
+				 MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+
+	if (bytes == MAP_FAILED)
+		return NULL;
+	madvise(bytes, size, MADV_NOHUGEPAGE);
+	return bytes;
+}

@@ -32,7 +32,9 @@ enum lowsuper_tee_op {
 	/* to the master: the output `place` fails with errno `value` */
 	LOWSUPER_TEE_FAILING,
 	/* the output `place` works again; `value` lines were lost */
-	LOWSUPER_TEE_RECOVERED
+	LOWSUPER_TEE_RECOVERED,
+	/* to the tee: while `value` is 1, only keep the slot's output; not in earlier releases */
+	LOWSUPER_TEE_MUTE
 };
 
 /*

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.output_text import split_colors
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -25,9 +26,16 @@ def escape(text: str) -> str:
     )
 
 
-def escape_line(text: str) -> str:
-    """Escape non-printable characters other than tabs in a line of daemon output."""
-    return "\t".join(map(escape, text.split("\t")))
+def escape_line(line: str, *, color: bool = False) -> str:
+    """Escape non-printable characters other than tabs in a line of daemon output.
+
+    Color sequences are kept until the end of the line if `color` is set, and otherwise removed.
+    """
+    text = "".join(
+        (sequence if color else "") + "\t".join(map(escape, rest.split("\t")))
+        for sequence, rest in split_colors(line)
+    )
+    return f"{text}\x1b[m" if "\x1b" in text else text
 
 
 def is_terminal(fd: int = 1) -> bool:

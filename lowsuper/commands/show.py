@@ -1,4 +1,4 @@
-"""Read-only subcommands: why, logs, events, wait, instances and the is-* tests."""
+"""Read-only subcommands: why, events, wait, instances and the is-* tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lowsuper.commands.output import (
     print_json,
 )
 from lowsuper.commands.progress import ProgressLine
-from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError, print_error
+from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
     COLORS,
     UNREADY,
@@ -28,12 +28,10 @@ from lowsuper.commands.table import (
     format_uptime,
     is_flapping,
 )
-from lowsuper.core.base.errors import LowsuperError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from typing import Any
 
     from lowsuper.client import Reasons
     from lowsuper.client.master import TargetState
@@ -136,7 +134,9 @@ def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int 
         ]
     if reasons.lines:
         lines += ["", "Recent output"]
-        lines += [_wrap("  ", screen.escape_line(line), width) for line in reasons.lines]
+        lines += [
+            _wrap("  ", screen.escape_line(line, color=color), width) for line in reasons.lines
+        ]
     return "\n".join(lines) + "\n"
 
 
@@ -186,54 +186,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
     return [(label, screen.escape(text)) for label, text in rows]
 
 
-# logs, events
-
-
-def logs(call: Invocation) -> int:
-    """Print the daemons' recent output and, with --follow, new output as it arrives."""
-    count = call.options.get("lines")
-    if count is not None and not (count.isascii() and count.isdigit()):
-        raise UsageError(f"--lines {count}: must be a non-negative integer")
-    lines = None if count is None else int(count)
-    with call.connect() as master:
-        names, stderr = list(master.status(call.names)), call.has("stderr") or None
-        is_single = len(call.names) == len(names) == 1 and "*" not in call.names[0]
-        if call.has("follow"):
-            if not is_single:
-                from lowsuper.commands.follow import follow
-
-                return follow(call, master, lines)
-            name = call.names[0]
-            for line in master.stream_lines(
-                "logs", end=call.deadline, name=name, lines=lines, follow=True, stderr=stderr
-            ):
-                _print_lines(call, line, master.parse(line))
-            return 0
-        if is_single:
-            line = master.request_line("logs", name=call.names[0], lines=lines, stderr=stderr)
-            _print_lines(call, line, master.parse(line))
-            return 0
-        for name in names:
-            line = master.request_line("logs", name=name, lines=lines, stderr=stderr)
-            if not call.has("json"):
-                screen.write(f"==> {screen.escape(name)} <==\n")
-            try:
-                _print_lines(call, line, master.parse(line))
-            except LowsuperError as error:
-                print_error(str(error))  # continue with the other daemons
-    return 0
-
-
-def _print_lines(call: Invocation, line: str, response: dict[str, Any]) -> None:
-    if call.has("json"):
-        screen.write(line + "\n")
-        return
-    lines = response.get("lines")
-    if lines is None:
-        lines = [response["line"]] if "line" in response else []
-    # Escape control characters only on a terminal; pipes get the output unchanged.
-    sanitize = screen.escape_line if screen.is_terminal() else str
-    screen.write("".join(f"{sanitize(each)}\n" for each in lines))
+# events
 
 
 def events(call: Invocation) -> int:

@@ -42,6 +42,7 @@ SPECIFIC_OPTIONS = (
     OptionSpec("all", "a", "", "select all daemons (reexec: all masters)"),
     OptionSpec("follow", "f", "", "keep printing new output"),
     OptionSpec("lines", "n", "N", "show the last N lines"),
+    OptionSpec("since", "", "TIME", "show the lines with a timestamp from TIME on, such as 10m"),
     OptionSpec("stderr", "", "", "show the log_stderr file"),
     OptionSpec("rolling", "", "", "restart one daemon at a time; stop at the first failure"),
     OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),

@@ -84,10 +84,12 @@ class SpecBuilder:
         spec = self._resolve_sockets(self._add_subsystems(spec))
         if self._draft.compat is not None:
             spec = self._draft.compat.apply(spec)
-        if self._draft.default_log is not None:
-            from lowsuper.config.daemon.logs import apply_default
+        if self._draft.default_log is not None or spec.log_timestamps:
+            from lowsuper.config.daemon.logs import apply_default, apply_timestamps
 
-            spec = apply_default(spec, self._draft.default_log, self._draft.problems)
+            if self._draft.default_log is not None:
+                spec = apply_default(spec, self._draft.default_log, self._draft.problems)
+            spec = apply_timestamps(spec, self._draft.problems) if spec.log_timestamps else spec
         spec = _mark_devices(spec)
         SpecValidator(
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems

@@ -107,11 +107,11 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
         name, use = key.names[0], _as_use(key.path)
         if use is None or name == "seccomp" or (name == "root" and daemon.image):
             continue  # a seccomp file has been read with the configuration
-        if use == "log" and is_rotated(daemon):
-            use = "rotated-log"
+        value = getattr(daemon, key.field)
+        if isinstance(value, OutputTarget):
+            use = _log_use(daemon, value)
         elif name == "pidfile" and not daemon.daemonize:
             use = "inspect"  # the daemon writes it, and a stale one may be left in place
-        value = getattr(daemon, key.field)
         if name == "image":
             value = split_file_reference(value or "")[1]
         optional = "-" if key.value_type.startswith("[-]") else ""
@@ -122,6 +122,12 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
         yield create("mounts", bind.source, source_use(is_writable=is_root and not bind.read_only))
         if daemon.image is None:  # an image's own links are trusted
             yield create("mounts", bind.target, "replace", daemon.root)
+
+
+def _log_use(daemon: DaemonSpec, target: OutputTarget) -> PathUse:
+    if target.is_syslog:
+        return "write"  # a socket, to which the checks of a log file do not apply
+    return "rotated-log" if is_rotated(daemon) else "log"
 
 
 def chdir_use(spec: MasterSpec) -> PathUse:
@@ -168,7 +174,9 @@ def _find_paths(value: object) -> Iterator[str]:
     match value:
         case str() if value:
             yield value
-        case OutputTarget(kind="file", path=path) | Credential(path=path):
+        case (
+            OutputTarget(kind="file" | "syslog" | "journal", path=path) | Credential(path=path)
+        ) if path:
             yield path
         case ListenSocket(endpoint=endpoint):
             yield from _find_paths(endpoint)

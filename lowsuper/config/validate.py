@@ -157,6 +157,7 @@ class SpecValidator:
             for daemon in self._spec.daemons
             if (daemon.log is not None and daemon.log.kind == "ring")
             or daemon.log_stderr is not None
+            or daemon.log_timestamps
             or (daemon.log_maxsize, daemon.log_max_age, daemon.log_backups) != (None, None, None)
         ]
         if not fields and not rotated:

@@ -118,8 +118,10 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return text
         case ProbeSpec(kind=kind, target=text):
             return f"{kind}:{text}" if text else kind
+        case OutputTarget(kind="syslog", address=address):
+            return f"syslog:{address}"
         case OutputTarget(kind=kind, path=path):
-            return path or kind
+            return kind if kind == "journal" else path or kind
         case ListenSocket(endpoint=endpoint, name=name):
             return f"{endpoint.text} {name}".rstrip()
         case ResourceLimit(resource=name, soft=soft, hard=hard):

@@ -5,6 +5,7 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
+import os
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -22,6 +23,7 @@ from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
+from lowsuper.log.streams import STDERR_SUFFIX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -218,7 +220,10 @@ class OutputReader:
             data = self._master.tail(spec, count)
         except LowsuperError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
-        yield f'{{"schema":1,"ok":true,"name":{encode(spec.name)},"lines":['.encode()
+        fields = f'"name":{encode(spec.name.removesuffix(STDERR_SUFFIX))}'
+        if spec.log is not None and _logs_to_file(spec):
+            fields += f',"file":{encode(os.path.realpath(spec.log.path))}'
+        yield f'{{"schema":1,"ok":true,{fields},"lines":['.encode()
         start, comma = 0, ""
         while start < len(data):
             end = data.find(b"\n", start + CHUNK_SIZE)
@@ -230,7 +235,7 @@ class OutputReader:
 
 
 def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
-    partial, skipped = b"", 0
+    name, partial, skipped = spec.name.removesuffix(STDERR_SUFFIX), b"", 0
     while True:
         data = follower.read(CHUNK_SIZE)
         if follower.skipped > skipped:
@@ -246,7 +251,7 @@ def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
             partial = b""
         for start in range(0, len(lines), 64):
             texts = [_decode(line) for line in lines[start : start + 64]]
-            yield f"{encode({'schema': SCHEMA, 'name': spec.name, 'lines': texts})}\n".encode()
+            yield f"{encode({'schema': SCHEMA, 'name': name, 'lines': texts})}\n".encode()
 
 
 def _logs_to_file(spec: DaemonSpec) -> bool:

@@ -32,6 +32,7 @@ from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
+from lowsuper.log.streams import stderr_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -361,6 +362,8 @@ class QueryHandler:
 
 def _with_stderr_log(spec: DaemonSpec) -> DaemonSpec:
     """Return a specification whose `log` is the destination of standard error."""
+    if spec.log_stderr is not None and spec.log_stderr.is_syslog:
+        return stderr_spec(spec)  # its ring buffer has a separate name
     return spec if spec.log_stderr in (None, spec.log) else spec.replace(log=spec.log_stderr)
 
 

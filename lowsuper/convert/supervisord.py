@@ -51,8 +51,6 @@ _REASONS = {
     "stderr_capture_maxbytes": "capture mode is not supported",
     "stdout_events_enabled": "output events are not supported",
     "stderr_events_enabled": "output events are not supported",
-    "stdout_syslog": "not converted; append | logger to the command to log to syslog",
-    "stderr_syslog": "not converted; append | logger to the command to log to syslog",
     "minprocs": "set rlimit_nproc for each daemon instead",
     "loglevel": "log levels are not supported",
     "childlogdir": "output without a log file is kept in memory (log = ring)",
@@ -66,7 +64,7 @@ _REASONS = {
     "socket_owner": "the socket file is always owned by the daemon's user",
     "socket_backlog": "the backlog is always the system maximum",
 }
-_SWITCHES = ("_enabled", "_syslog", "_capture_maxbytes", "strip_ansi", "nocleanup", "silent")
+_SWITCHES = ("_enabled", "_capture_maxbytes", "strip_ansi", "nocleanup", "silent")
 """Suffixes of the unsupported keys that have no effect if they are false or 0."""
 _DEFAULT_VALUES = {"serverurl": "auto", "loglevel": "info", "minprocs": "200"}
 _STREAMS = {
@@ -77,7 +75,7 @@ _STREAMS = {
     "off": "null",
     "": "null",
     "auto": "ring",
-    "syslog": "stdout",
+    "syslog": "syslog",
 }
 
 
@@ -424,8 +422,11 @@ def _read_log(section: Section, stream: str) -> tuple[str, tuple[str, int] | Non
     key = f"{stream}_logfile"
     rotation = section.size(f"{key}_maxbytes", "50MB"), section.number(f"{key}_backups", 10)
     file = section.text(key, "auto").strip()
-    if file.lower() == "syslog":
-        section.report(key, _REASONS["stdout_syslog"])
+    if section.flag(f"{stream}_syslog"):
+        if _STREAMS.get(file.lower()) in ("ring", "null", "syslog"):
+            return "syslog", None
+        reason = f"a stream has only one destination; keeping {key}, or use log = syslog"
+        section.report(f"{stream}_syslog", reason)
     if file.lower() not in _STREAMS:
         return _expand_home(file) if "/" in file or file[0] == "\0" else f"./{file}", rotation
     for name in (f"{key}_maxbytes", f"{key}_backups"):

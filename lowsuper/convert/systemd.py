@@ -33,7 +33,7 @@ _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
     "ExecStartPost": "run the command as a oneshot daemon with requires = NAME instead",
-    "SyslogIdentifier": "the daemon writes to lowsuper's output; use log = FILE to redirect it",
+    "SyslogIdentifier": "with log = journal or log = syslog, the identifier is the daemon's name",
     "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
     "Delegate": "lowsuper manages the daemon's cgroup",
     "SupplementaryGroups": "add the user to these groups instead",

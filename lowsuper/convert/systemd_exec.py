@@ -206,7 +206,7 @@ def _convert_streams(unit: Unit) -> None:
         return
     if source != "null":
         unit.report("StandardInput", "standard input is /dev/null")
-    output = _read_output(unit, "StandardOutput", "journal", inherited="null")
+    output = _read_output(unit, "StandardOutput", "", inherited="null")
     if output:
         daemon.set("log", output)
     errors = _read_output(unit, "StandardError", "inherit", inherited=output)
@@ -221,7 +221,12 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
         if kind != "append":
             unit.report(key, "output is appended to the file")
         return file
-    if kind not in ("journal", "syslog", "inherit", "null"):
+    receiver, plus, _ = kind.partition("+")
+    if receiver in ("journal", "syslog"):
+        if plus:
+            unit.report(key, "the output is not copied to the console")
+        return receiver
+    if kind not in ("", "inherit", "null"):
         unit.report(key, "the daemon writes to lowsuper's output")
     return {"inherit": inherited, "null": "null"}.get(kind, "")
 

@@ -119,6 +119,7 @@ if TYPE_CHECKING:
         fds: tuple[Fd, Fd]  # source and destination
         channel: Fd  # -1 while no relay process is running
         file: NotRequired[tuple[str, int] | None]  # path and UID, if the destination is -1
+        arguments: NotRequired[Sequence[str]]  # for timestamps and syslog
         captured: bool
         partial_line: str
 

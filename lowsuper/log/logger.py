@@ -22,6 +22,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_exists
+from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.linux.primitives import _socket
@@ -82,6 +83,7 @@ class LoggerClient:
         self._dir_fd = -1
         self._streams: dict[str, LogStream] = {}
         self._added: set[str] = set()
+        self._files: dict[str, object] = {}  # the identity of each log file when it was added
         self._dropping: set[str] = set()
         self._fifos: dict[str, int] = {}  # read ends: see `_hold_fifo`
         self._started = 0.0
@@ -111,7 +113,7 @@ class LoggerClient:
         for name in previous.keys() - self._streams.keys():
             self._drop(name)
         for name, stream in self._streams.items():
-            if previous.get(name) != stream:
+            if previous.get(name) != stream or self._has_moved(stream):
                 self._added.discard(name)
         # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
@@ -119,6 +121,10 @@ class LoggerClient:
             self._sync_streams(report_for=smart)
         else:
             self._hang_up(SHORT_TIMEOUT_MS)
+
+    def _has_moved(self, stream: LogStream) -> bool:
+        """Return whether a log was moved or deleted. After a rotation, the result is also true."""
+        return bool(stream.path) and _identify(stream.path) != self._files.get(stream.name)
 
     def _sync_streams(self, report_for: Container[str] = ()) -> bool:
         """Connect to the logger and register every log; return False if a log was not added.
@@ -156,6 +162,7 @@ class LoggerClient:
     def _drop(self, name: str) -> None:
         self._added.discard(name)
         self._dropping.discard(name)
+        self._files.pop(name, None)
         if name == MASTER and self._log.path is not None:
             self._log.open(self._log.path)
         self._send(lib.LOWSUPER_LOG_DROP, name)
@@ -180,11 +187,13 @@ class LoggerClient:
         return name in self._streams
 
     def ensure_fifo(self, name: str) -> str:
-        """Register a daemon's log if necessary and return the path of its FIFO.
+        """Register a daemon's log if it is new or has moved, and return the path of its FIFO.
 
         Raises:
             KernelError: The log cannot be opened.
         """
+        if self._has_moved(self._streams[name]):
+            self._added.discard(name)
         if name not in self._added:
             self._connect()
             try:
@@ -382,6 +391,7 @@ class LoggerClient:
                 fds.append(directory_fd)
                 message.file, message.shared = file, shared
                 message.backup = backup_name(stream)
+                self._files[stream.name] = _identify(stream.path)
             self._hold_fifo(stream)
             self._send_packet(bytes(ffi.buffer(message)), fds)
         finally:
@@ -536,6 +546,11 @@ def prepare_state_directory(spec: MasterSpec, identity: UserIdentity) -> None:
     """
     base = spec.state_dir or statedir.default_directory(identity.uid)
     statedir.prepare_for(base, identity.uid, identity.gid)
+
+
+def _identify(path: str) -> object:
+    signature = file_signature(path)
+    return signature and signature[:2]
 
 
 def _open_directory(name: str, parent_fd: int) -> int:

@@ -47,7 +47,7 @@ def plan_output(
             fd = STDOUT
         case "stderr":
             fd = STDERR
-        case "null":
+        case "null" | "syslog" | "journal":  # a relay sends the records; see `master.relays`
             fd = null_fd
         case "open":
             fd = output.fd

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack
+from errno import ENOBUFS, ETIMEDOUT
 from fcntl import F_SETPIPE_SZ, fcntl
 from stat import S_ISREG
 
@@ -26,12 +27,15 @@ from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Mapping
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.saved_state import SavedRelays
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.spawn import Spawner
+
+    RelayArguments = tuple[str, ...]
+    """The settings for timestamps and syslog, or () for neither; see `relay_messages.h`."""
 
 RESTART_DELAY: Ns = SECOND
 MAX_LINE = 16 * 1024  # bytes of a line that are kept for matching
@@ -39,6 +43,7 @@ MAX_BACKLOG = 256 * 1024
 MAX_LARGE_PIPES = 16  # a quarter of the default pipe-user-pages-soft; see pipe(7)
 FINAL_PIPE_SIZE = 1 << 20
 FINAL_TIMEOUT_MS = 5000
+_SLOW = (ENOBUFS, ETIMEDOUT)
 _REOPEN = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 
@@ -92,6 +97,7 @@ class OutputRelay:
         self.source, self.destination = fds
         self.channel = self._watched = -1
         self.file: tuple[str, int] | None = None  # without a destination: log path and daemon's UID
+        self.arguments: RelayArguments = ()
         self.partial_line = b""
         self._is_done = False
         self._started_at: Ns = 0
@@ -104,14 +110,15 @@ class OutputRelay:
         """Start the relay process, or raise OSError."""
         self._started_at = self._owner.loop.now()
         fds = (FdSource(0, self.source), FdSource(0, self.destination))
-        plan = SpawnPlan(name="relay", role=EXEC, programs=(), argv=(), envp=(), fds=fds)
+        programs = tuple(map(os.fsencode, self.arguments))
+        plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=(), fds=fds)
         if self.file is not None:
             plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
         os.close(child.error_fd)
         os.close(child.pidfd)  # end of file on the channel reports the exit
         self.channel = child.channel_fd
-        if self.capture is None:
+        if self.capture is None and self.file is None:
             self.stop_capture()
         self.update()
 
@@ -130,6 +137,13 @@ class OutputRelay:
                 channel.shutdown(_socket.SHUT_WR)
             finally:
                 channel.detach()
+
+    def request_reopen(self) -> None:
+        """Ask the relay process to exit if its log file has moved; it is then started again."""
+        if self.file is not None and self.channel >= 0:
+            # This fails for a relay of an earlier release, which keeps its file.
+            with suppress(OSError):
+                os.write(self.channel, bytes([lib.LOWSUPER_RELAY_REOPEN]))
 
     def update(self) -> None:
         """Read messages unless the capture is full, or schedule the start of a missing process."""
@@ -154,7 +168,7 @@ class OutputRelay:
     def _receive(self) -> None:
         try:
             packet = os.read(self.channel, lib.LOWSUPER_RELAY_PACKET_MAX)
-        except BlockingIOError:
+        except (BlockingIOError, ConnectionResetError):  # the latter: a request was not read
             return
         payload = packet[1:]
         match packet[0] if packet else None:
@@ -163,12 +177,31 @@ class OutputRelay:
                 self._log("the output relay died; restarting it; output may be lost")
             case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
                 self.partial_line = self.capture.add(self.partial_line + payload)
+            case lib.LOWSUPER_RELAY_REOPEN:
+                self._disconnect()
+                self._restart()
+            case lib.LOWSUPER_RELAY_DONE:
+                self._is_done = True
+            case _:
+                self._log_loss(packet[0], payload)
+
+    def _log_loss(self, kind: int, payload: bytes) -> None:
+        match kind:
             case lib.LOWSUPER_RELAY_FAILED:
                 self._log(f"cannot write log: {os.strerror(int(payload))}; dropping output")
             case lib.LOWSUPER_RELAY_LOST:
                 self._log(f"output lost: {int(payload)} bytes")
-            case lib.LOWSUPER_RELAY_DONE:
-                self._is_done = True
+            case lib.LOWSUPER_RELAY_LOST_LINES:
+                self._log(f"output lost: {int(payload)} lines were dropped")
+            case lib.LOWSUPER_RELAY_UNSENT:
+                err = int(payload)
+                self._log_unsent("the receiver is too slow" if err in _SLOW else os.strerror(err))
+            case lib.LOWSUPER_RELAY_REFUSED:
+                self._log_unsent(pathpolicy.describe_refusal(payload))
+
+    def _log_unsent(self, reason: str) -> None:
+        address = ":".join(filter(None, self.arguments[2:]))
+        self._log(f"cannot send output to {address}: {reason}; dropping lines")
 
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
@@ -232,14 +265,14 @@ class OutputRelays:
         self.stop_capture(plan.name)
         capture = LineCapture(run)
         fds = [source for source in plan.fds if source.target not in (1, 2)]
-        fds += self._open_pipes(plan, (1, 2), capture, opened)
+        fds += self._open_pipes(plan, {1: (), 2: ()}, capture, opened)
         self.captures[plan.name] = capture
         return plan.replace(fds=tuple(fds), log=None)
 
     def _open_pipes(
         self,
         plan: SpawnPlan,
-        targets: Collection[int],
+        targets: Mapping[int, RelayArguments],
         capture: LineCapture | None,
         opened: list[int],
     ) -> list[FdSource]:
@@ -252,13 +285,20 @@ class OutputRelays:
                 if source.fd >= 0:
                     status = os.fstat(source.fd)
                     key = status.st_dev, status.st_ino
+                arguments = targets[source.target]
+                key = key, arguments
                 if key not in pipes:
-                    pipes[key] = self._open(plan, source, capture, opened)
+                    pipes[key] = self._open(plan, source, capture, arguments, opened)
                 fds.append(FdSource(source.target, pipes[key]))
         return fds
 
     def _open(
-        self, plan: SpawnPlan, source: FdSource, capture: LineCapture | None, opened: list[int]
+        self,
+        plan: SpawnPlan,
+        source: FdSource,
+        capture: LineCapture | None,
+        arguments: RelayArguments,
+        opened: list[int],
     ) -> int:
         uid = os.geteuid() if plan.uid is None else plan.uid
         path = None
@@ -269,9 +309,11 @@ class OutputRelays:
             if path is None:
                 destination = move_high(_open_destination(plan, source, uid))
                 on_error.callback(os.close, destination)
+            read_fd = write_fd = -1
             if os.isatty(destination):  # programs buffer their output unless it is a terminal
-                read_fd, write_fd = open_terminal(destination, 0)
-            else:
+                with suppress(OSError):  # a jail may lack /dev/pts
+                    read_fd, write_fd = open_terminal(destination, 0)
+            if read_fd < 0:
                 read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
                 os.set_blocking(read_fd, False)
                 if path is not None and len(self.active) < MAX_LARGE_PIPES:
@@ -281,6 +323,7 @@ class OutputRelays:
         opened.append(write_fd)
         relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
         relay.file = None if path is None else (os.fsdecode(path), uid)
+        relay.arguments = arguments
         try:
             relay.start()
         except OSError:
@@ -306,6 +349,7 @@ class OutputRelays:
                     "name": each.name,
                     "fds": (InheritedFd(each.source), InheritedFd(each.destination)),
                     "file": each.file,
+                    "arguments": each.arguments,
                     "captured": each.capture is not None,
                     "channel": InheritedFd(each.channel),
                     "partial_line": each.partial_line.hex(),
@@ -322,6 +366,7 @@ class OutputRelays:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
             relay = OutputRelay(self, saved["name"], saved["fds"], capture)
             relay.channel, relay.file = saved["channel"], saved.get("file")
+            relay.arguments = tuple(saved.get("arguments", ()))
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 

@@ -20,9 +20,12 @@ if TYPE_CHECKING:
 def uses_logger(spec: DaemonSpec) -> bool:
     """Return whether a daemon's log is rotated or in memory, and so needs the logger."""
     output = spec.log
-    if output is None or output.kind not in ("file", "ring"):
-        return False
-    return output.kind == "ring" or is_rotated(spec)
+    return output is not None and (
+        bool(output.size) or (output.kind == "file" and is_rotated(spec))
+    )
+
+
+STDERR_SUFFIX = "~stderr"
 
 
 def stderr_spec(spec: DaemonSpec) -> DaemonSpec:
@@ -32,7 +35,7 @@ def stderr_spec(spec: DaemonSpec) -> DaemonSpec:
     """
     if spec.log_stderr in (None, spec.log):
         return spec
-    return spec.replace(name=f"{spec.name}~stderr", log=spec.log_stderr, log_stderr=None)
+    return spec.replace(name=f"{spec.name}{STDERR_SUFFIX}", log=spec.log_stderr, log_stderr=None)
 
 
 def logger_specs(spec: DaemonSpec) -> list[DaemonSpec]:
@@ -43,6 +46,8 @@ def logger_specs(spec: DaemonSpec) -> list[DaemonSpec]:
 
 def needs_logger(spec: MasterSpec) -> bool:
     """Return whether a configuration needs the logger process."""
+    if spec.jail is not None:
+        return False  # the tee keeps the recent output for syslog; see `log.tee`
     return is_rotated(spec) or any(map(logger_specs, spec.daemons))
 
 
@@ -71,7 +76,7 @@ def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
     """Return the log stream for a daemon. The log file will be owned by `uid`."""
     output = spec.log
     assert output is not None
-    if output.kind == "ring":
+    if output.size:
         return LogStream(spec.name, ring=output.size, uid=uid)
     return LogStream(
         spec.name,

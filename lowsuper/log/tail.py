@@ -100,10 +100,12 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
 
 def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[str, str]:
     output = spec.log
-    if output is None and rings is not None and rings.has(spec.name):
+    if (output is None or output.is_syslog) and rings is not None and rings.has(spec.name):
         return "ring", ""
     if output is None:
         destination = "the master's standard output and error"
+    elif output.is_syslog:
+        destination = output.address
     elif output.kind == "null":
         raise NoOutputError(f"{spec.name}: output is discarded (log = null)")
     elif output.kind in OUTPUT_NAMES:

@@ -8,6 +8,9 @@ writer exits.
 Smart daemons, which outlive the master, bypass the tee, as do daemons that share the master's
 standard input. All daemons bypass it if the output is the system console, or a socket that
 preserves message boundaries.
+
+A jail has no logger, so there the tee also keeps the recent output of daemons that log to syslog,
+without forwarding it.
 """
 
 from __future__ import annotations
@@ -71,6 +74,13 @@ def captured_daemons(spec: MasterSpec, fd_limit: int) -> list[str]:
         for daemon in spec.daemons
         if (daemon.log, daemon.pidfile, daemon.tty) == (None,) * 3 and not daemon.stdin
     ]
+
+
+def muted_daemons(spec: MasterSpec, fd_limit: int) -> list[str]:
+    """Return the names of the daemons whose output the tee keeps without forwarding it."""
+    if spec.jail is None or FDS_PER_DAEMON * len(spec.daemons) > fd_limit:
+        return []
+    return [each.name for each in spec.daemons if each.log is not None and each.log.is_syslog]
 
 
 def count_slots() -> int:
@@ -152,6 +162,7 @@ class TeeClient:
         self._log_line, self._null_fd = context.log_line, context.null_fd
         self._message = ffi.new("struct lowsuper_tee_msg *")
         self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
+        self._muted: Collection[str] = ()
         self._width = 0
         self._prefix_names: bool | None = None
         self._daemon_pipes: dict[str, OutputPipes] = {}
@@ -204,15 +215,23 @@ class TeeClient:
 
     # Daemons.
 
-    def configure(self, names: Collection[str], *, prefix_names: bool | None = None) -> None:
+    def configure(
+        self,
+        names: Collection[str],
+        *,
+        muted: Collection[str] = (),
+        prefix_names: bool | None = None,
+    ) -> None:
         """Set the daemons whose output is captured.
 
         The slots of other daemons are freed after their last writer exits. `prefix_names` prefixes
-        each line with the daemon's name; None does so only on a terminal.
+        each line with the daemon's name; None does so only on a terminal. The output of the
+        further daemons in `muted` is only kept in memory.
         """
         self._inspect_outputs()
         self._prefix_names = prefix_names
-        self._captured = {name: number for number, name in enumerate(names)}
+        was_muted, self._muted = self._muted, () if DIRECT in self._kinds else {*muted}
+        self._captured = {name: number for number, name in enumerate((*names, *self._muted))}
         self._width = min(max(map(len, names), default=0), MAX_NAME_WIDTH)
         self.send_pending()
         for name in self._daemon_pipes.keys() - self._captured.keys():
@@ -222,6 +241,9 @@ class TeeClient:
             daemon_pipes.close()
             self._closing_slots.add(daemon_pipes.slot)
             self._enqueue(lib.LOWSUPER_TEE_DROP, daemon_pipes.slot)
+        for name in self._daemon_pipes.keys() & ({*was_muted} ^ {*self._muted}):
+            slot = self._daemon_pipes[name].slot
+            self._enqueue(lib.LOWSUPER_TEE_MUTE, slot, value=name in self._muted)
         for fd in self._low_fds:
             os.dup2(self._null_fd, fd, inheritable=False)
         self._relabel()
@@ -283,6 +305,8 @@ class TeeClient:
         return daemon_pipes
 
     def _add(self, name: str, daemon_pipes: OutputPipes) -> None:
+        if name in self._muted:
+            self._queue.append((lib.LOWSUPER_TEE_MUTE, daemon_pipes.slot, 0, 1, b"", -1))
         for output, fd, _ in daemon_pipes.pipes:
             label, columns = self._make_label(name, output)
             if label:

@@ -290,7 +290,8 @@ class DaemonRunner:
         self.table.close()
         self.preparer.close()
         smart = None if self._smart is None else self._smart.manager
-        for component in (smart, self._context.monitor, self._context.logs.relays):
+        # The relays of the log can write to those of a probe, so they finish first.
+        for component in (smart, self._context.logs.relays, self._context.monitor):
             if component is not None:
                 component.close()
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from resource import RLIMIT_NOFILE, getrlimit
 
+from lowsuper.core.spec.model import has_processed_output
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.streams import needs_logger
-from lowsuper.log.tee import TeeClient, captured_daemons
+from lowsuper.log.streams import logger_specs, needs_logger
+from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ class LogManager:
         """Apply the log settings, starting the tee and the logger if they are needed."""
         self._has_user_namespace = spec.jail is not None and spec.jail.users is not None
         self._configure_tee(spec)
+        if self.relays is not None:
+            self.relays.reopen()
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
             if options == (None,) * 4 and all(
@@ -62,11 +65,12 @@ class LogManager:
         self.logger.configure(spec, self._users.identities)
 
     def _configure_tee(self, spec: MasterSpec) -> None:
-        buffered = captured_daemons(spec, getrlimit(RLIMIT_NOFILE)[0])
-        if self.tee is None and buffered:
+        fd_limit = getrlimit(RLIMIT_NOFILE)[0]
+        buffered, muted = captured_daemons(spec, fd_limit), muted_daemons(spec, fd_limit)
+        if self.tee is None and (buffered or muted):
             self._create_tee()
         if self.tee is not None:
-            self.tee.configure(buffered, prefix_names=spec.log_prefix)
+            self.tee.configure(buffered, muted=muted, prefix_names=spec.log_prefix)
 
     def _create_tee(self, saved: SavedTee | None = None) -> None:
         self.tee = TeeClient(self._runtime, saved)
@@ -93,7 +97,12 @@ class LogManager:
         return self.relays
 
     def select_relayed(self, spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
-        """Return the descriptors that a daemon can reopen only if they go through a relay."""
+        """Return the descriptors that need a relay, to be processed or to be reopened."""
+        if has_processed_output(spec) and spec.tty is None:
+            processed = self.get_relays().select_processed(spec)
+            from lowsuper.log.reopen import select_streams
+
+            return [*{*processed, *select_streams(spec, plan)}]
         is_unprivileged = plan.uid or self._has_user_namespace or os.geteuid()
         if spec.tty is not None or not (is_unprivileged or (spec.log and spec.log.piped)):
             return []
@@ -106,7 +115,18 @@ class LogManager:
     def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
         """Return a plan with the necessary relays. The caller closes the additions to `opened`."""
         targets = self.select_relayed(spec, plan)
-        return self.get_relays().add(plan, targets, opened) if targets else plan
+        return self.get_relays().add(spec, plan, targets, opened) if targets else plan
+
+    def reopen_moved(self, spec: DaemonSpec) -> None:
+        """Before a start, reopen the daemon's rotated logs if they were moved or deleted.
+
+        Raises:
+            KernelError: A log cannot be opened.
+        """
+        if self.logger is not None:
+            for each in logger_specs(spec):
+                if self.logger.has(each.name):
+                    self.logger.ensure_fifo(each.name)
 
     def flush_relays(self, name: str) -> None:
         """Wait briefly for the relayed output of a daemon that has exited."""
@@ -115,10 +135,12 @@ class LogManager:
 
     def find_rings(self, spec: DaemonSpec) -> RingBufferSource | None:
         """Return the process that buffers a daemon's recent output: tee, logger or None."""
-        return self.tee if spec.log is None else self.logger
+        return self.tee if spec.log is None or self.logger is None else self.logger
 
     def reopen(self, *, rotate: bool) -> None:
-        """Reopen or rotate the master's log file and the logger's files."""
+        """Reopen or rotate the master's log file and the files of the logger and the relays."""
+        if self.relays is not None:
+            self.relays.reopen()
         if (
             self.logger is not None
             and self.logger.reopen(rotate=rotate)

@@ -246,13 +246,14 @@ class StartPreparer:
         """Return standard output and error, and the path of a log that the helper opens."""
         output, log_path, tee = _INHERITED_OUTPUT, None, self._logs.tee
         null_fd, logger = self._context.null_fd, self._logs.logger
-        if spec.log is not None:
+        is_muted = spec.log and spec.log.is_syslog and tee is not None and tee.has(spec.name)
+        if spec.log is not None and not is_muted:
             from lowsuper.log.output import plan_output
 
             output, log_path = plan_output(spec, spec.log, null_fd, logger)
         elif tee is not None:
             output = tee.plan(spec.name, self._users.uid_of(spec))
-        if spec.log_stderr is not None:
+        if spec.log_stderr is not None and not (is_muted and spec.log_stderr == spec.log):
             from lowsuper.log.output import plan_stderr
 
             output = output[0], plan_stderr(spec, null_fd, logger)

@@ -1,5 +1,9 @@
-"""Give daemons output pipes that they can open as /dev/stdout and /dev/stderr.
+"""Put relay processes between daemons and their logs.
 
+A relay adds timestamps, and sends lines to syslog or the journal. It is started for each run, so
+these features do not depend on the tee or the logger, which may be from an earlier release.
+
+A relay also gives a daemon a pipe that it can open as /dev/stdout and /dev/stderr.
 Opening those paths checks the permissions of the log again, may truncate it, and fails for a
 socket. With a pipe and a relay process in between, the daemon needs no access to the log at all.
 `log.reopen` selects the streams.
@@ -7,10 +11,14 @@ socket. With a pipe and a relay process in between, the daemon needs no access t
 
 from __future__ import annotations
 
+import os
+from errno import EAGAIN
 from resource import RLIMIT_NOFILE, getrlimit
 from select import poll
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux.native import lib
 from lowsuper.log.relay import OutputRelays
 
 TYPE_CHECKING = False
@@ -18,33 +26,71 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.log.relay import RelayArguments
     from lowsuper.process.plan import SpawnPlan
 
 MAX_PER_DAEMON = 8  # relays of earlier runs accumulate while a log is stalled
+MAX_REQUIRED_PER_DAEMON = 64  # likewise, for relays without which a daemon cannot start
 FD_LIMIT_PER_RELAY = 12  # a relay takes three descriptors, and all relays a quarter of the limit
 EXIT_TIMEOUT_MS = 250
 STALL_INTERVAL: Ns = 5 * SECOND  # the minimum time between two expired waits
 
 
 class LogRelays(OutputRelays):
-    """Relays that only copy output, without capturing it for a probe."""
+    """Relays that do not capture output for a probe."""
 
     _stalled_until: Ns = 0
 
-    def add(self, plan: SpawnPlan, targets: Collection[int], opened: list[int]) -> SpawnPlan:
-        """Return a plan with pipes for `targets`, or the same plan if resources are scarce."""
+    def select_processed(self, spec: DaemonSpec) -> dict[int, RelayArguments]:
+        """Return the relay's arguments for each descriptor that needs timestamps or syslog."""
+        survives = lib.LOWSUPER_RELAY_SURVIVES if spec.pidfile is not None else 0
+        options = survives | (lib.LOWSUPER_RELAY_STAMPS if spec.log_timestamps else 0)
+        selected: dict[int, RelayArguments] = {}
+        for target, log in ((1, spec.log), (2, spec.log_stderr or spec.log)):
+            if log is not None and log.is_syslog:
+                journal = lib.LOWSUPER_RELAY_JOURNAL if log.kind == "journal" else 0
+                stderr = lib.LOWSUPER_RELAY_STDERR if target == 2 else 0
+                address, port = log.host or os.path.abspath(log.path), str(log.port or "")
+                selected[target] = str(options | journal | stderr), spec.name, address, port
+            elif spec.log_timestamps and (log is None or log.kind != "null"):
+                selected[target] = str(options), "", "", ""
+        return selected
+
+    def add(
+        self, spec: DaemonSpec, plan: SpawnPlan, targets: Collection[int], opened: list[int]
+    ) -> SpawnPlan:
+        """Return a plan with pipes for `targets`. Optional ones are omitted if resources are low.
+
+        Raises:
+            OSError: A relay for timestamps or syslog cannot be started.
+        """
         self.flush(plan.name)  # keeps the output of a preceding command first
-        if (
-            len(self.active) * FD_LIMIT_PER_RELAY >= getrlimit(RLIMIT_NOFILE)[0]
-            or sum(each.name == plan.name for each in self.active) >= MAX_PER_DAEMON
+        arguments: dict[int, RelayArguments] = dict.fromkeys(targets, ())
+        arguments |= self.select_processed(spec)
+        count = sum(each.name == plan.name for each in self.active)
+        if any(arguments.values()):
+            if count >= MAX_REQUIRED_PER_DAEMON:
+                advice = "the output of earlier runs is still waiting for the log"
+                raise KernelError("log", EAGAIN, plan.name, advice)
+            pipes = self._open_pipes(plan, arguments, None, opened)
+        elif (
+            count >= MAX_PER_DAEMON
+            or len(self.active) * FD_LIMIT_PER_RELAY >= getrlimit(RLIMIT_NOFILE)[0]
         ):
             return plan
-        try:
-            pipes = self._open_pipes(plan, targets, None, opened)
-        except OSError:
-            return plan
+        else:
+            try:
+                pipes = self._open_pipes(plan, arguments, None, opened)
+            except OSError:
+                return plan
         # Later entries take precedence. The earlier ones make an unusable log fail the start.
         return plan.replace(fds=(*plan.fds, *pipes))
+
+    def reopen(self) -> None:
+        """Make the relays reopen the log files that were moved or deleted."""
+        for relay in self.active:
+            relay.request_reopen()
 
     def flush(self, name: str) -> None:
         """Wait briefly until the output of a daemon's exited processes is in the log."""

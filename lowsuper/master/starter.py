@@ -11,6 +11,7 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     SpawnFailed,
 )
+from lowsuper.core.spec.model import has_processed_output
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import DaemonLauncher
@@ -94,6 +95,7 @@ class DaemonStarter:
             self._preparer.overlays.retire(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
+        self._context.logs.reopen_moved(spec)
         start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
         plan = self._preparer.started[spec.name] = start.plan
         if spec.credentials:
@@ -107,7 +109,7 @@ class DaemonStarter:
             if spec.ready.kind == "log":
                 daemons = self._context.spec.daemons
                 plan = probes.get_log_probes().add_relay(spec, run, plan, daemons, opened)
-        if self.early is None or not self.early.has(spec.name):
+        if self.early is None or not self.early.has(spec.name) or has_processed_output(spec):
             plan = self._context.logs.add_relays(spec, plan, opened)
         if spec.ready is not None and spec.ready.kind == "fd":
             write_fd, packed = self._context.get_monitor().open_pipe(spec, run, plan)

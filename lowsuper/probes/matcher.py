@@ -14,6 +14,7 @@ from select import select
 from time import monotonic
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.output_text import split_stamp
 from lowsuper.linux.fork import die_with
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.streams import read_ring
@@ -31,6 +32,9 @@ NOBODY = 65534
 BLOCK = 64 * 1024
 MAX_LINE = 4096  # characters of a line that are matched
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.25
+# What a terminal does not display: control sequences, operating system commands such as
+# hyperlinks, and the selection of a character set. See console_codes(4).
+INVISIBLE = r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\a\x1b]*(?:\a|\x1b\\)|[()].)"
 WATCH, LINES, FORGET = range(3)  # requests: (operation, job number, argument)
 FOUND, TIMED_OUT, DONE = b"+", b"-", b"."  # replies, each followed by the job number
 
@@ -58,16 +62,30 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
             return
         operation, number, argument = marshal.loads(data)  # noqa: S302  # from the master
         if operation == WATCH:
-            expression, source = argument
+            expression, has_stamps, source = argument
             fd = memoryview(ancillary[0][2]).cast("i")[0] if ancillary else -1
             log = None if source is None else LogReader(fd, *source)
-            jobs[number] = MatchJob(channel, number, re.compile(expression).search, log)
+            search = compile_search(expression, has_stamps=has_stamps)
+            jobs[number] = MatchJob(channel, number, search, log)
             interval, poll_at = 0, min(poll_at, monotonic() + MIN_POLL_INTERVAL)
         elif operation == LINES:
             jobs[number].match(argument)
         elif number in jobs:
             jobs.pop(number).close()
         channel.send(b"%s%d" % (DONE, number))
+
+
+def compile_search(expression: str, *, has_stamps: bool) -> Callable[[str], object]:
+    """Return a function that searches a line as the user sees it, and as the daemon wrote it."""
+    search = re.compile(expression).search
+
+    def search_line(line: str) -> object:
+        text = (split_stamp(line)[1] if has_stamps else line).rstrip("\r")
+        return search(text[:MAX_LINE]) or (
+            "\x1b" in text and search(re.sub(INVISIBLE, "", text).rstrip("\r")[:MAX_LINE])
+        )
+
+    return search_line
 
 
 def drop_to_nobody() -> None:
@@ -109,7 +127,7 @@ class MatchJob:
         """Match more output, and send a verdict if there is one."""
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[:BLOCK]
-        texts = [line.decode("utf-8", "replace").rstrip("\r")[:MAX_LINE] for line in lines]
+        texts = [line.decode("utf-8", "replace") for line in lines]
         try:
             _signal.setitimer(_signal.ITIMER_VIRTUAL, self._budget)
             verdict = FOUND if any(map(self._search, texts)) else b""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 GUARD = "lowsuper-guard"
-_HELPERS = ("child", "spare", "shim", "nsinit", "guard", "logger", "tee", "relay")
+_HELPERS = ("child", "spare", "shim", "nsinit", "guard", "logger", "tee", "relay", "hold")
 _WORKERS = ("legion", "worker", "http", "match")
 _NAMES = frozenset(f"lowsuper-{role}" for role in (*_HELPERS, *_WORKERS))
 _MODULES = ("lowsuper.legion.agent", "lowsuper.network.link_helper")

@@ -156,3 +156,13 @@ unpack_sshd() {
   fi
   unpack "$venv/sshd" openssh-server openssh-sftp-server libwrap0
 }
+
+# Extract rsyslogd for the syslog tests, for the same reason.
+unpack_rsyslog() {
+  [ ! -e "$venv/rsyslog" ] || return 0
+  if ! apt-cache show rsyslog >/dev/null 2>&1; then
+    inform 'rsyslog is not in the package lists; run apt-get update'
+    return
+  fi
+  unpack "$venv/rsyslog" rsyslog libestr0 libfastjson4
+}

@@ -20,6 +20,7 @@ set_up_tests() {
   install_editable test
   unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
+  unpack_rsyslog
   if [ -e "$venv/vm" ] && ! "$venv/bin/python" "$root/vagrant/appliance/target.py" arm64; then
     inform 'cannot prepare the arm64 packages; ARM appliances are unavailable'
   fi

@@ -49,8 +49,8 @@ static void reopen_all(const struct stat *moved)
 	for (int i = 0; i < STREAMS_MAX; i++) {
 		struct stat status;
 
-		if (!streams[i].config.op || streams[i].file_fd < 0 ||
-		    fstat(streams[i].file_fd, &status) || status.st_ino != moved->st_ino ||
+		if (!streams[i].config.op || streams[i].file.fd < 0 ||
+		    fstat(streams[i].file.fd, &status) || status.st_ino != moved->st_ino ||
 		    status.st_dev != moved->st_dev)
 			continue;
 		streams[i].due = DUE_REOPEN;
@@ -96,27 +96,26 @@ static void close_stream(struct stream *stream)
 		close(stream->fifo_fd);
 	if (stream->dir_fd >= 0)
 		close(stream->dir_fd);
-	if (stream->file_fd >= 0)
-		close(stream->file_fd);
+	if (stream->file.fd >= 0)
+		close(stream->file.fd);
 	if (stream->ring)
 		munmap(stream->ring, LOWSUPER_RING_HEAD + stream->config.ring_bytes);
-	*stream = (struct stream){ .fifo_fd = -1, .dir_fd = -1, .file_fd = -1 };
+	*stream = (struct stream){ .fifo_fd = -1, .dir_fd = -1, .file.fd = -1 };
 }
 
 /* Record dropped lines in the file or, if it still cannot be written, report them to the master. */
 static void report_loss(const struct logger *logger, struct stream *stream)
 {
-	if (stream->err && (stream->torn || !stream_resume(logger, stream)))
-		stream_notify(logger, LOWSUPER_LOG_LOST, stream, stream->err,
-			      stream->lost + (uint64_t)stream->torn);
+	if (stream->file.err && (stream->file.torn || !stream_resume(logger, stream)))
+		stream_notify(logger, LOWSUPER_LOG_LOST, stream, stream->file.err,
+			      stream->file.lost + (uint64_t)stream->file.torn);
 }
 
 static void free_if_done(const struct logger *logger, struct stream *stream)
 {
 	if (!stream->config.op || stream->wanted || !stream->at_eof)
 		return;
-	stream->lost += (uint64_t)stream->torn; /* the rest of that line will not come */
-	stream->torn = 0;
+	stream->file.lost = writer_take_lost(&stream->file);
 	report_loss(logger, stream);
 	unlink_files(logger, stream);
 	close_stream(stream);
@@ -137,7 +136,7 @@ static struct stream *alloc_stream(struct logger *logger)
 			if (i >= logger->count)
 				logger->count = i + 1;
 			streams[i] =
-				(struct stream){ .fifo_fd = -1, .dir_fd = -1, .file_fd = -1 };
+				(struct stream){ .fifo_fd = -1, .dir_fd = -1, .file.fd = -1 };
 			return &streams[i];
 		}
 	return NULL;
@@ -190,7 +189,7 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 {
 	struct stream *stream = find_stream(logger, message->name);
 	struct epoll_event event = { .events = EPOLLIN | EPOLLET };
-	struct stream before = { .err = 0 };
+	struct stream before = { .wanted = 0 };
 	int err = 0, passes = 0;
 
 	if (!stream)
@@ -233,10 +232,11 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 		err = stream_open(stream);
 		if (err)
 			stream_fail(logger, stream, err);
-		else if (before.lost || before.torn)
-			stream->err = before.err;
-		stream->lost = before.lost;
-		stream->torn = before.torn;
+		else if (before.file.lost || before.file.torn)
+			stream->file.err = before.file.err;
+		stream->due = before.due == DUE_ROTATE ? DUE_ROTATE : DUE_NOTHING;
+		stream->file.lost = before.file.lost;
+		stream->file.torn = before.file.torn;
 	}
 	event.data.u64 = (uint64_t)(stream - streams);
 	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, stream->fifo_fd, &event);
@@ -434,7 +434,7 @@ static int drain_ready(struct logger *logger)
 		}
 		if (ready[i])
 			timeout = 0;
-		else if (stream->err && !stream->torn && timeout < 0)
+		else if (stream->file.err && !stream->file.torn && timeout < 0)
 			timeout = RETRY_MS;
 	}
 	update_timer(logger);
@@ -444,7 +444,7 @@ static int drain_ready(struct logger *logger)
 static void retry_failed(const struct logger *logger)
 {
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].config.op && streams[i].err && !streams[i].torn)
+		if (streams[i].config.op && streams[i].file.err && !streams[i].file.torn)
 			stream_resume(logger, &streams[i]);
 }
 

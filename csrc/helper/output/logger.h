@@ -6,6 +6,7 @@
 #include <stdint.h>
 #include <sys/stat.h>
 
+#include "helper/output/writer.h"
 #include "protocol/logger_messages.h"
 #include "protocol/ring.h"
 
@@ -14,14 +15,11 @@ struct stream {
 	struct lowsuper_log_msg config;	/* the ADD message; op is 0 if this entry is free */
 	int wanted;			/* the connected master uses this stream */
 	int at_eof;			/* the FIFO has no writers */
-	int fifo_fd, dir_fd, file_fd;
+	int fifo_fd, dir_fd;
+	struct writer file;
 	enum due due;			/* action to take at the next line boundary */
 	uint64_t size, limit;		/* current file size, and size that triggers rotation */
-	uint64_t line;			/* length of the unterminated last line */
 	int64_t created_ns;		/* creation time of the file, CLOCK_REALTIME */
-	int err;			/* errno while lines are being dropped, otherwise 0 */
-	int torn;			/* the rest of the current line must be dropped */
-	uint64_t lost;			/* dropped lines not yet reported in the file */
 	struct lowsuper_ring *ring;
 	int is_followed;
 	int pipe_bytes;			/* capacity of the FIFO */

@@ -1,6 +1,7 @@
 /*
- * The relay copies one output pipe of a daemon to its log. With `ready = log:`, the master gets a
- * copy until the daemon is ready. The relay exits at end of file, even if the master is gone.
+ * The relay copies one output pipe of a daemon to its log. It can add timestamps, and send the
+ * lines to syslog or the journal as well. With `ready = log:`, the master gets a copy until the
+ * daemon is ready. The relay exits at end of file, even if the master is gone.
  *
  * A write of more than PIPE_BUF bytes is atomic only if the pipe does not fill up, and the reader
  * cannot tell the writers apart afterwards. A relay for a log file therefore runs ahead of the
@@ -8,38 +9,58 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <libgen.h>
 #include <limits.h>
+#include <linux/capability.h>
 #include <poll.h>
 #include <sched.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "common/logfile.h"
+#include "common/subtree.h"
 #include "helper/helper.h"
+#include "helper/output/stamp.h"
+#include "helper/output/syslog.h"
 #include "helper/output/text.h"
+#include "helper/output/writer.h"
 #include "protocol/constants.h"
 #include "protocol/relay_messages.h"
 
 #define BLOCK 65536		/* written between two reads, unless a line is longer */
 #define BACKLOG_MAX (64 << 20)
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
-
-struct relay {
-	int source, destination, channel;	/* `destination` is -errno if its open failed */
-	int is_capturing;
-	int64_t lost;		/* bytes that were dropped and not reported yet */
-};
+#define RESTART_DELAY_US 100000
 
 /* Output that has been read. Each read empties the pipe, so that no write of the daemon is split. */
 struct backlog {
 	char *bytes;
 	size_t capacity, start, end;
 	int has_long_lines;
+	int64_t since;		/* boot_ns() when the wait for the end of a line began, or 0 */
 };
+
+struct relay {
+	int source, channel;
+	int options;		/* enum lowsuper_relay_option */
+	const char *path;	/* of the log, if the relay has opened it */
+	struct writer log;	/* `fd` is -errno if its open failed */
+	struct backlog backlog;
+	char *stamped;		/* buffer for lines with timestamps, or NULL */
+	int is_mid_line;
+	struct syslog syslog;	/* unused if its `queue` is NULL */
+	int is_syslog_failing;	/* the master has been notified */
+	int is_capturing, takes_requests;
+	int at_eof, is_replaced;
+};
+
+/* Messages. */
 
 /* Send a number without blocking. Returns whether it was sent. */
 static int report(const struct relay *relay, enum lowsuper_relay_message type, int64_t number)
@@ -52,48 +73,29 @@ static int report(const struct relay *relay, enum lowsuper_relay_message type, i
 
 static void report_loss(struct relay *relay)
 {
-	if (relay->lost && report(relay, LOWSUPER_RELAY_LOST, relay->lost))
-		relay->lost = 0;
+	if (relay->log.lost && report(relay, LOWSUPER_RELAY_LOST_LINES, (int64_t)relay->log.lost))
+		relay->log.lost = 0;
 }
 
-static void wait_for_log(const struct relay *relay)
+static int report_unsent(const struct relay *relay)
 {
-	struct pollfd fds[] = { { relay->destination, POLLOUT, 0 }, { relay->channel, 0, 0 } };
+	const struct lowsuper_refusal *refusal = &relay->syslog.receiver.refusal;
+	char packet[1 + sizeof *refusal] = { LOWSUPER_RELAY_REFUSED };
 
-	poll(fds, 2, -1);
-	if (fds[1].revents && !poll(fds, 1, ORPHAN_TIMEOUT_MS))
-		_exit(1);
+	if (!refusal->reason)
+		return report(relay, LOWSUPER_RELAY_UNSENT, relay->syslog.err);
+	memcpy(packet + 1, refusal, sizeof *refusal);
+	return send(relay->channel, packet, sizeof packet, MSG_NOSIGNAL) > 0;
 }
 
-/* Overlapping runs share the log's pipe, and only a write of up to PIPE_BUF bytes is atomic. */
-static size_t atomic_size(const char *bytes, size_t size)
+static void report_syslog(struct relay *relay, uint64_t lost)
 {
-	const char *newline = size > PIPE_BUF ? memrchr(bytes, '\n', PIPE_BUF) : NULL;
-
-	if (size > PIPE_BUF && !newline)
-		newline = memchr(bytes, '\n', size);
-	return newline ? (size_t)(newline - bytes) + 1 : size;
-}
-
-static void write_log(struct relay *relay, const char *bytes, size_t size)
-{
-	while (size) {
-		const ssize_t written = write(relay->destination, bytes, atomic_size(bytes, size));
-
-		if (written >= 0) {
-			bytes += written;
-			size -= (size_t)written;
-		} else if (errno == EAGAIN || errno == EINTR) {
-			wait_for_log(relay);
-		} else {
-			if (!relay->lost)
-				report(relay, LOWSUPER_RELAY_FAILED,
-				       relay->destination < 0 ? -relay->destination : errno);
-			relay->lost += (int64_t)size;
-			return;
-		}
+	if ((lost || relay->syslog.lost) && !relay->is_syslog_failing)
+		relay->is_syslog_failing = report_unsent(relay);
+	if (lost) {
+		report(relay, LOWSUPER_RELAY_LOST_LINES, (int64_t)lost);
+		relay->is_syslog_failing = 0;
 	}
-	report_loss(relay);
 }
 
 /* This waits for the master, because any line can be the one that reports readiness. */
@@ -117,91 +119,288 @@ static void send_copy(struct relay *relay, const char *bytes, size_t size)
 	}
 }
 
-/* Return the size of the next whole lines. */
+/* Writing. */
+
+/* The timeout starts when the master exits or, for a smart daemon, when the daemon does. */
+static void wait_for_log(const struct relay *relay)
+{
+	const int owner = relay->options & LOWSUPER_RELAY_SURVIVES ? relay->source : relay->channel;
+	struct pollfd fds[] = { { relay->log.fd, POLLOUT, 0 }, { owner, 0, 0 } };
+
+	poll(fds, 2, -1);
+	if (fds[1].revents && !poll(fds, 1, ORPHAN_TIMEOUT_MS))
+		_exit(1);
+}
+
+static void serve_syslog(struct relay *relay)
+{
+	syslog_flush(&relay->syslog);
+	report_syslog(relay, syslog_recover(&relay->syslog));
+}
+
+static void deliver(struct relay *relay, const char *bytes, size_t size)
+{
+	const int was_failing = relay->log.err;
+
+	if (relay->syslog.queue) {
+		syslog_add(&relay->syslog, bytes, size);
+		serve_syslog(relay);
+	}
+	while (size) {
+		const size_t consumed = writer_put(&relay->log, bytes, size);
+
+		if (!consumed)
+			wait_for_log(relay);
+		bytes += consumed;
+		size -= consumed;
+	}
+	if (!relay->log.err)
+		report_loss(relay);
+	else if (!was_failing)
+		report(relay, LOWSUPER_RELAY_FAILED, relay->log.err);
+}
+
+static void deliver_stamped(struct relay *relay, const char *bytes, const char *end)
+{
+	while (bytes < end) {
+		const size_t size = stamp_lines(relay->stamped, &bytes, end, &relay->is_mid_line);
+
+		deliver(relay, relay->stamped, size);
+		if (size > 2 * STAMP_BATCH)
+			madvise(relay->stamped, size, MADV_DONTNEED);
+	}
+}
+
+static void write_next(struct relay *relay, size_t size)
+{
+	struct backlog *backlog = &relay->backlog;
+	const char *bytes = backlog->bytes + backlog->start;
+
+	if (relay->stamped)
+		deliver_stamped(relay, bytes, bytes + size);
+	else
+		deliver(relay, bytes, size);
+	send_copy(relay, bytes, size);
+	backlog->start += size;
+	backlog->since = 0;
+}
+
+/* Reading. */
+
+/* Return the size of the next whole lines, or 0. */
 static size_t next_lines(struct backlog *backlog)
 {
 	const char *bytes = backlog->bytes + backlog->start;
 	const size_t size = backlog->end - backlog->start;
-	const size_t lines = size > BLOCK ? after_last_line(bytes, BLOCK) : size;
 
-	if (atomic_size(bytes, size) > PIPE_BUF)
+	if (lines_within(bytes, size, PIPE_BUF) > PIPE_BUF)
 		backlog->has_long_lines = 1;
-	return lines ? lines : atomic_size(bytes, size);
+	return after_last_line(bytes, lines_within(bytes, size, BLOCK));
 }
 
-static void write_next(struct relay *relay, struct backlog *backlog)
+/* Move a partial line to the front, and release the memory that a burst has used. */
+static void compact(struct backlog *backlog)
 {
-	const size_t size = next_lines(backlog);
+	const size_t size = backlog->end - backlog->start, kept = (size / BLOCK + 1) * BLOCK;
 
-	write_log(relay, backlog->bytes + backlog->start, size);
-	send_copy(relay, backlog->bytes + backlog->start, size);
-	backlog->start += size;
-	if (backlog->start < backlog->end)
+	if (!backlog->start)
 		return;
-	if (backlog->end > BLOCK)
-		madvise(backlog->bytes + BLOCK, backlog->end - BLOCK, MADV_DONTNEED);
-	backlog->start = backlog->end = 0;
+	memmove(backlog->bytes, backlog->bytes + backlog->start, size);
+	if (backlog->end > kept)
+		madvise(backlog->bytes + kept, backlog->end - kept, MADV_DONTNEED);
+	backlog->start = 0;
+	backlog->end = size;
 }
+
+/* Read up to `size` bytes without blocking. Returns whether there were any. */
+static int read_source(struct relay *relay, size_t size)
+{
+	const ssize_t nread = read(relay->source, relay->backlog.bytes + relay->backlog.end, size);
+
+	if (nread > 0)
+		relay->backlog.end += (size_t)nread;
+	else if (!nread || (errno != EAGAIN && errno != EINTR))
+		relay->at_eof = 1; /* a pseudoterminal reports end of file as EIO */
+	return nread > 0;
+}
+
+/* If the directory is gone too, no new file can be created, so the old one remains in use. */
+static int needs_reopen(const struct relay *relay)
+{
+	char directory[PATH_MAX] = "";
+	struct stat named, opened;
+
+	if (!stat(relay->path, &named))
+		return fstat(relay->log.fd, &opened) || named.st_dev != opened.st_dev ||
+		       named.st_ino != opened.st_ino;
+	strncat(directory, relay->path, sizeof directory - 1);
+	return !stat(dirname(directory), &named) || errno != ENOENT;
+}
+
+/*
+ * Handle a request to reopen the log. This process lacks the privileges for that, so if the file
+ * has been moved, it stops reading at the end of a line and the master starts another relay.
+ */
+static void read_request(struct relay *relay)
+{
+	struct backlog *backlog = &relay->backlog;
+	char request;
+	const ssize_t size = recv(relay->channel, &request, 1, MSG_DONTWAIT);
+
+	relay->takes_requests = size != 0;
+	if (size <= 0 || !needs_reopen(relay))
+		return;
+	while (backlog->end && backlog->end < backlog->capacity &&
+	       backlog->bytes[backlog->end - 1] != '\n' && read_source(relay, 1))
+		;
+	relay->at_eof = relay->is_replaced = 1;
+}
+
+/* Wait for an event. Returns 0 if a partial line has waited long enough for its end. */
+static int wait_for_input(struct relay *relay)
+{
+	struct backlog *backlog = &relay->backlog;
+	struct pollfd fds[] = { { relay->source, POLLIN, 0 },
+				{ relay->takes_requests ? relay->channel : -1, POLLIN, 0 },
+				{ -1, 0, 0 } };
+	int timeout = -1;
+
+	if (relay->syslog.queue) { /* a record cannot be continued, so wait indefinitely */
+		serve_syslog(relay);
+		timeout = syslog_watch(&relay->syslog, &fds[2]);
+	} else if (backlog->end) {
+		const int64_t now = boot_ns();
+
+		backlog->since = backlog->since ? backlog->since : now;
+		if (now - backlog->since >= HOLD_NS)
+			return 0;
+		timeout = (int)((backlog->since + HOLD_NS - now) / 1000000) + 1;
+	}
+	poll(fds, 3, timeout);
+	return 1;
+}
+
+/* Read more of the backlog, which has no whole line. Returns 0 if it must be written as it is. */
+static int read_more(struct relay *relay)
+{
+	struct backlog *backlog = &relay->backlog;
+
+	compact(backlog);
+	if (relay->at_eof || backlog->end == backlog->capacity ||
+	    backlog->end >= (relay->syslog.queue ? SYSLOG_LINE_MAX : LINE_MAX_BYTES))
+		return 0;
+	if (relay->takes_requests)
+		read_request(relay);
+	return relay->at_eof || read_source(relay, backlog->capacity - backlog->end) ||
+	       relay->at_eof || wait_for_input(relay);
+}
+
+static void copy_until_eof(struct relay *relay)
+{
+	struct backlog *backlog = &relay->backlog;
+
+	while (!relay->at_eof || backlog->start < backlog->end) {
+		const size_t size = next_lines(backlog), room = backlog->capacity - backlog->end;
+
+		if (size && backlog->has_long_lines && room >= LOWSUPER_RELAY_PIPE_SIZE &&
+		    !relay->at_eof)
+			read_source(relay, room);
+		if (size)
+			write_next(relay, size);
+		else if (!read_more(relay))
+			write_next(relay, backlog->end);
+	}
+	/* Otherwise the next run's timestamp would be in the middle of a line. */
+	if ((relay->stamped || relay->syslog.queue) && (relay->log.line || relay->log.torn))
+		while (!writer_put(&relay->log, "\n", 1))
+			wait_for_log(relay);
+}
+
+/* Setup. */
 
 /* Enlarge the backlog and preempt the writers, as far as the limits and capabilities allow. */
 static void prepare_to_run_ahead(struct backlog *backlog)
 {
 	const struct sched_param lowest = { .sched_priority = 1 };
-	char *const bytes = mmap(NULL, BACKLOG_MAX, PROT_READ | PROT_WRITE,
-				 MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+	char *const bytes = map_buffer(BACKLOG_MAX);
 
-	if (bytes == MAP_FAILED)
+	if (!bytes)
 		return;
-	madvise(bytes, BACKLOG_MAX, MADV_NOHUGEPAGE);
 	*backlog = (struct backlog){ .bytes = bytes, .capacity = BACKLOG_MAX };
 	syscall(SYS_sched_setscheduler, 0, SCHED_FIFO, &lowest); /* musl's wrapper is a stub */
 }
 
-static void copy_until_eof(struct relay *relay, struct backlog backlog)
+/*
+ * A smart daemon must not get a broken pipe if its relay is killed after the master has exited.
+ * Return in a child process, and stay behind to hold the pipe and replace that child.
+ */
+static void fork_under_holder(void)
 {
-	struct pollfd source = { relay->source, POLLIN, 0 };
+	int status;
 
-	for (;;) {
-		const size_t room = backlog.capacity - backlog.end;
+	prctl(PR_SET_NAME, "lowsuper-hold", 0, 0, 0);
+	for (pid_t child; (child = fork()); usleep(RESTART_DELAY_US))
+		if (child > 0 && waitpid(child, &status, 0) == child && WIFEXITED(status))
+			_exit(0);
+}
 
-		if (!backlog.end || (backlog.has_long_lines && room >= LOWSUPER_RELAY_PIPE_SIZE)) {
-			const ssize_t size = read(relay->source, backlog.bytes + backlog.end, room);
-
-			if (size > 0)
-				backlog.end += (size_t)size;
-			else if (!backlog.end && size && (errno == EAGAIN || errno == EINTR))
-				poll(&source, 1, -1);
-			else if (!backlog.end)
-				return; /* a pseudoterminal reports end of file as EIO */
-		}
-		if (backlog.end)
-			write_next(relay, &backlog);
+static void set_up_options(struct task *task, struct relay *relay)
+{
+	if (relay->options & LOWSUPER_RELAY_STAMPS) {
+		relay->stamped = map_buffer(relay->backlog.capacity + STAMP_MARGIN);
+		if (!relay->stamped)
+			_exit(127);
 	}
+	if (!*task->programs[2])
+		return;
+	relay->syslog = (struct syslog){
+		.receiver = { task->programs[2], task->programs[3], .fd = -1, .lookup_fd = -1 },
+		.tag = task->programs[1],
+		.is_journal = relay->options & LOWSUPER_RELAY_JOURNAL,
+		.is_stderr = relay->options & LOWSUPER_RELAY_STDERR,
+	};
+	if (syslog_init(&relay->syslog))
+		_exit(127);
 }
 
 void relay_run(struct task *task)
 {
 	const int opens_log = task->plan->flags & LOWSUPER_HAS_LOG;
-	struct relay relay = { task->fds[0].fd, opens_log ? -1 : task->fds[1].fd,
-			       task->head.channel_fd, 1, 0 };
-	int fds[] = { relay.source, relay.channel, relay.destination };
+	int destination = opens_log ? -1 : task->fds[1].fd;
+	int fds[] = { task->fds[0].fd, task->head.channel_fd, destination };
 	char block[BLOCK];
-	struct backlog backlog = { .bytes = block, .capacity = sizeof block };
+	struct relay relay = { .source = fds[0], .channel = fds[1], .path = task->log,
+			       .log = { .fd = -1 },
+			       .backlog = { .bytes = block, .capacity = sizeof block },
+			       .is_capturing = !opens_log, .takes_requests = opens_log };
 	struct lowsuper_refusal refusal;
 
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	setsid();
 	if (chdir("/"))
 		errno = 0; /* the chdir only avoids keeping a file system busy */
-	close_fds_except(fds, opens_log ? 2 : 3);
-	if (opens_log) /* here, so that a hung mount cannot block the master */
-		relay.destination =
+	close_fds_except(fds, 3);
+	if (opens_log) { /* here, so that a hung mount cannot block the master */
+		destination =
 			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
-	if (opens_log)
-		prepare_to_run_ahead(&backlog);
-	drop_capabilities(0);
-	copy_until_eof(&relay, backlog);
+		prepare_to_run_ahead(&relay.backlog);
+	}
+	if (task->plan->programs == 4) {
+		relay.options = parse_decimal(task->programs[0]);
+		set_up_options(task, &relay);
+	}
+	/* The receiver's socket may belong to another user. */
+	drop_capabilities(relay.syslog.queue ? 1u << CAP_DAC_OVERRIDE : 0);
+	if (relay.options & LOWSUPER_RELAY_SURVIVES) {
+		fork_under_holder();
+		prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
+	}
+	writer_open(&relay.log, destination);
+	copy_until_eof(&relay);
+	if (relay.syslog.queue)
+		report_syslog(&relay, syslog_finish(&relay.syslog));
+	relay.log.lost = writer_take_lost(&relay.log);
 	report_loss(&relay);
-	report(&relay, LOWSUPER_RELAY_DONE, 0);
+	report(&relay, relay.is_replaced ? LOWSUPER_RELAY_REOPEN : LOWSUPER_RELAY_DONE, 0);
 	_exit(0);
 }

@@ -29,7 +29,6 @@
 #endif
 
 #define READ_SIZE 65536
-#define LINE_MAX_BYTES (1 << 20)	/* a longer line may be split by a rotation */
 #define BATCH_BYTES (1 << 20)		/* per stream and iteration, for fairness */
 #define UNLIMITED UINT64_MAX
 
@@ -62,21 +61,17 @@ static void refresh_size(struct stream *stream)
 {
 	struct stat status;
 
-	if (stream->file_fd >= 0 && !fstat(stream->file_fd, &status))
+	if (stream->file.fd >= 0 && !fstat(stream->file.fd, &status))
 		stream->size = (uint64_t)status.st_size;
 }
 
 /* Append to the file and update the stream's counters. Returns the bytes written, or -1. */
 static ssize_t append(struct stream *stream, const char *bytes, size_t size)
 {
-	const ssize_t written = write(stream->file_fd, bytes, size);
-	size_t end;
+	const ssize_t written = writer_write(&stream->file, bytes, size);
 
-	if (written <= 0)
-		return written;
-	stream->size += (uint64_t)written;
-	end = after_last_line(bytes, (size_t)written);
-	stream->line = (end ? 0 : stream->line) + ((size_t)written - end);
+	if (written > 0)
+		stream->size += (uint64_t)written;
 	return written;
 }
 
@@ -95,58 +90,25 @@ int stream_open(struct stream *stream)
 {
 	struct lowsuper_refusal refusal;
 	struct stat status;
-	char last;
 	int fd;
 
-	if (stream->file_fd >= 0)
-		close(stream->file_fd);
-	fd = stream->file_fd =
-		lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
-				  stream->config.uid, LOWSUPER_LOG_RDWR, &refusal);
+	writer_open(&stream->file, -1); /* frees a descriptor */
+	fd = lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
+			       stream->config.uid, LOWSUPER_LOG_RDWR, &refusal);
+	writer_open(&stream->file, fd);
 	if (fd < 0 || fstat(fd, &status))
 		return fd < 0 ? -fd : errno;
 	stream->size = (uint64_t)status.st_size;
 	stream->limit = stream->config.max_bytes ? stream->config.max_bytes : UNLIMITED;
 	stream->created_ns = creation_time(fd);
-	/* The file may end with a partial line that the daemon is about to complete. */
-	stream->line = stream->size && pread(fd, &last, 1, (off_t)(stream->size - 1)) == 1 &&
-		       last != '\n';
+	writer_adopt_line(&stream->file, status.st_size); /* the daemon may be about to end it */
 	return 0;
-}
-
-/* Remove a partially written line from the end of the file. */
-static void truncate_partial_line(struct stream *stream)
-{
-	static char tail[4096];
-	uint64_t end;
-
-	refresh_size(stream);
-	end = stream->size;
-	while (end && stream->size - end < LINE_MAX_BYTES) {
-		const size_t size = end < sizeof tail ? (size_t)end : sizeof tail;
-		size_t after;
-
-		if (pread(stream->file_fd, tail, size, (off_t)(end - size)) != (ssize_t)size)
-			return;
-		after = after_last_line(tail, size);
-		end = end - size + after;
-		if (after || !end) {
-			stream->torn = stream->torn || end < stream->size;
-			if (!ftruncate(stream->file_fd, (off_t)end)) {
-				stream->size = end;
-				stream->line = 0;
-			}
-			return;
-		}
-	}
 }
 
 void stream_fail(const struct logger *logger, struct stream *stream, int err)
 {
-	stream->err = err;
-	stream->torn = 0;
-	if (stream->file_fd >= 0 && stream->line)
-		truncate_partial_line(stream);
+	writer_fail(&stream->file, err);
+	refresh_size(stream);
 	stream_notify(logger, LOWSUPER_LOG_LOST, stream, err, 0);
 }
 
@@ -174,26 +136,26 @@ int stream_resume(const struct logger *logger, struct stream *stream)
 	ssize_t written;
 	size_t size;
 
-	if (stream->file_fd < 0 && stream_open(stream))
+	if (stream->file.fd < 0 && stream_open(stream))
 		return 0;
 	refresh_size(stream);
-	if (stream->lost) {
-		join_text(text, "lowsuper: lines dropped: ", error_text(stream->err), -1);
-		join_text(line, text, ": ", (int64_t)stream->lost);
+	if (stream->file.lost) {
+		join_text(text, "lowsuper: lines dropped: ", error_text(stream->file.err), -1);
+		join_text(line, text, ": ", (int64_t)stream->file.lost);
 		join_text(line, line, "\n", -1);
 		size = strlen(line);
-		written = write(stream->file_fd, line, size);
+		written = write(stream->file.fd, line, size);
 		if (written != (ssize_t)size) {
-			if (written > 0 && ftruncate(stream->file_fd, (off_t)stream->size))
+			if (written > 0 && ftruncate(stream->file.fd, (off_t)stream->size))
 				stream->size += (uint64_t)written;
 			return 0;
 		}
 		stream->size += size;
 	}
-	stream->line = 0;
-	stream_notify(logger, LOWSUPER_LOG_LOST, stream, 0, stream->lost);
-	stream->err = 0;
-	stream->lost = 0;
+	stream->file.line = 0;
+	stream_notify(logger, LOWSUPER_LOG_LOST, stream, 0, stream->file.lost);
+	stream->file.err = 0;
+	stream->file.lost = 0;
 	return 1;
 }
 
@@ -205,21 +167,16 @@ static void drop_lines(const struct logger *logger, struct stream *stream, const
 	const size_t rest = size - end;
 	ssize_t written;
 
-	stream->lost += count_lines(bytes, size);
-	if (!end) {
-		stream->torn = stream->torn || size;
-		return;
-	}
-	stream->torn = rest > 0;
-	if (!stream_resume(logger, stream))
+	writer_drop(&stream->file, bytes, size);
+	if (!end || !stream_resume(logger, stream))
 		return;
 	written = rest ? append(stream, bytes + end, rest) : 0;
 	if (written == (ssize_t)rest) {
-		stream->torn = 0;
+		stream->file.torn = 0;
 		return;
 	}
 	stream_fail(logger, stream, written < 0 ? errno : ENOSPC);
-	stream->torn = 1;
+	stream->file.torn = 1;
 }
 
 /* Rotation. */
@@ -303,14 +260,14 @@ static void rotate(const struct logger *logger, struct stream *stream)
 		stream_notify(logger, LOWSUPER_LOG_FAILED, stream, err, 0);
 		return;
 	}
-	if (!fstat(stream->file_fd, &before))
+	if (!fstat(stream->file.fd, &before))
 		logger->on_rotated(&before);
 	stream->due = DUE_NOTHING;
 	err = stream_open(stream);
 	if (err)
 		stream_fail(logger, stream, err);
 	else
-		fchmod(stream->file_fd, before.st_mode & 0777);
+		fchmod(stream->file.fd, before.st_mode & 0777);
 }
 
 static void rotate_or_reopen(const struct logger *logger, struct stream *stream)
@@ -339,7 +296,7 @@ static size_t bytes_that_fit(const struct stream *stream, const char *bytes, siz
 	if (size <= space)
 		return size;
 	end = after_last_line(bytes, (size_t)space);
-	if (end || (stream->size && !stream->line))
+	if (end || (stream->size && !stream->file.line))
 		return end;
 	return first_line(bytes, size);
 }
@@ -358,7 +315,7 @@ static void write_buffer(const struct logger *logger, struct stream *stream, siz
 				rotate_or_reopen(logger, stream);
 			else
 				rotate(logger, stream);
-			if (stream->err)
+			if (stream->file.err)
 				break;
 			part = bytes_that_fit(stream, buffer + pos, size - pos);
 		}
@@ -380,7 +337,7 @@ static ssize_t copy_to_file(const struct logger *logger, struct stream *stream)
 	ssize_t nread;
 
 	if ((stream->due || stream->size >= stream->limit) &&
-	    (!stream->line || stream->line >= LINE_MAX_BYTES)) {
+	    (!stream->file.line || stream->file.line >= LINE_MAX_BYTES)) {
 		rotate_or_reopen(logger, stream);
 		return 1;
 	}
@@ -431,12 +388,12 @@ int stream_drain(const struct logger *logger, struct stream *stream)
 	if (!stream->size)
 		stream->created_ns = stream_now(); /* an empty file does not age */
 	/* Finish the current line, so that another stream to the same file cannot split it. */
-	while (done < BATCH_BYTES || (stream->line && stream->line < LINE_MAX_BYTES)) {
+	while (done < BATCH_BYTES || (stream->file.line && stream->file.line < LINE_MAX_BYTES)) {
 		ssize_t moved;
 
 		if (stream->ring)
 			moved = copy_to_ring(logger, stream);
-		else if (stream->err)
+		else if (stream->file.err)
 			moved = read_and_drop(logger, stream);
 		else
 			moved = copy_to_file(logger, stream);

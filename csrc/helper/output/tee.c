@@ -48,6 +48,9 @@ static void handle_message(const struct lowsuper_tee_msg *message, int fd)
 	case LOWSUPER_TEE_RELABEL:
 		set_label(message);
 		break;
+	case LOWSUPER_TEE_MUTE:
+		self.is_muted[message->place] = message->value != 0;
+		break;
 	case LOWSUPER_TEE_EXITED:
 		source->exit_sync_id = message->value;
 		break;
@@ -122,9 +125,9 @@ static void set_up(struct task *task)
 		task_fail(task, LOWSUPER_STEP_PLAN, errno, 0);
 	self.pipes_left = pipe_budget();
 	for (int i = 0; i < 2; i++) {
-		self.outputs[i].fd = -1;
+		self.outputs[i].writer.fd = -1;
 		set_output(i, fcntl(fds[2 + i], F_DUPFD_CLOEXEC, 3));
-		fds[2 + i] = self.outputs[i].fd;
+		fds[2 + i] = self.outputs[i].writer.fd;
 	}
 	self.control_fd = fds[0];
 	self.memory_fd = fds[1];

@@ -6,6 +6,7 @@
 #include <sys/ioctl.h>
 
 #include "common/channel.h"
+#include "helper/output/writer.h"
 #include "protocol/constants.h"
 #include "protocol/ring.h"
 #include "protocol/tee_messages.h"
@@ -14,8 +15,6 @@
 #define RING_SIZE ((uint64_t)LOWSUPER_TEE_BYTES)
 #define SLOT_SIZE ((uint64_t)LOWSUPER_RING_HEAD + RING_SIZE)
 #define PIPE_SIZE_MAX 65536
-#define HOLD_NS 50000000		/* delay before a partial line is forwarded */
-#define HOLD_MS 50
 /* timeout for a stalled output after the master has exited */
 #define DRAIN_NS 30000000000
 #define STALLED_MS 1000			/* interval between checks of that timeout */
@@ -24,12 +23,11 @@
 enum event_source { EVENT_CONTROL = 2 * SOURCES_MAX, EVENT_OUTPUT };
 
 struct output {
-	int fd;				/* -1 if closed */
+	struct writer writer;
 	int is_terminal;
 	int is_labelled;		/* has line labels and is not a terminal */
 	struct winsize size;		/* window size of the terminal */
 	int is_blocked;			/* waiting for EPOLLOUT */
-	int is_file;
 	int may_block;			/* it could not be reopened with O_NONBLOCK */
 	int next;			/* index in `active` of the source to serve first */
 	int partial_slot;		/* slot whose labelled line is unterminated, or 0 */
@@ -58,6 +56,7 @@ struct tee {
 	int64_t pipes_left;		/* remaining pipe capacity budget, in bytes */
 	struct output outputs[2];
 	struct source sources[SOURCES_MAX];
+	char is_muted[SOURCES_MAX];	/* by slot; set before the source is added */
 	int active[SOURCES_MAX];	/* slots with unsent bytes, in order of arrival */
 	int active_count, used;
 	int count;			/* highest slot ever used, plus one */

@@ -2,7 +2,6 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <poll.h>
 #include <string.h>
 #include <sys/epoll.h>
@@ -53,7 +52,7 @@ static void refresh_window_size(int index)
 	struct output *output = &self.outputs[index];
 	struct winsize size;
 
-	if (!output->is_terminal || ioctl(output->fd, TIOCGWINSZ, &size) ||
+	if (!output->is_terminal || ioctl(output->writer.fd, TIOCGWINSZ, &size) ||
 	    (size.ws_col == output->size.ws_col && size.ws_row == output->size.ws_row))
 		return;
 	output->size = size;
@@ -65,52 +64,42 @@ void set_output(int index, int fd)
 {
 	struct output *output = &self.outputs[index];
 	struct termios modes;
-	struct stat status;
 
-	if (output->fd >= 0) {
-		epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, output->fd, NULL);
-		close(output->fd);
-	}
-	output->fd = open_output(fd);
-	output->is_terminal = !ioctl(output->fd, TCGETS, &modes);
+	if (output->writer.fd >= 0)
+		epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, output->writer.fd, NULL);
+	writer_open(&output->writer, open_output(fd));
+	output->is_terminal = !ioctl(output->writer.fd, TCGETS, &modes);
 	output->is_labelled = output->is_blocked = output->partial_slot = 0;
-	output->is_file = !fstat(output->fd, &status) && S_ISREG(status.st_mode);
-	output->may_block = !output->is_file && output->fd == fd;
+	output->may_block = !output->writer.is_file && output->writer.fd == fd;
 	output->staged = ring_at(index);
 	output->loss = (void *)(output->staged + 1);
 	refresh_window_size(index);
 }
 
-/* Other processes write to the same pipe. Only writes of up to PIPE_BUF bytes are atomic. */
-static ssize_t write_lines(const struct output *output)
+/* Move the writer's losses to the shared memory, and notify the master of a new error. */
+static void record_loss(int index)
 {
-	struct pollfd writable = { .fd = output->fd, .events = POLLOUT };
-	const char *bytes = bytes_of(output->staged) + output->staged->sent;
-	size_t size = (size_t)(output->staged->total - output->staged->sent);
+	struct output *output = &self.outputs[index];
 
-	if (!output->is_file && size > PIPE_BUF) {
-		const size_t end = after_last_line(bytes, PIPE_BUF);
-
-		size = end ? end : first_line(bytes, size);
-	}
-	if (output->may_block && !poll(&writable, 1, 0)) {
-		errno = EAGAIN;
-		return -1;
-	}
-	return write(output->fd, bytes, size);
+	output->loss->lines += output->writer.lost;
+	output->writer.lost = 0;
+	if (!output->writer.err)
+		return;
+	if (!output->loss->err)
+		notify_master(LOWSUPER_TEE_FAILING, index, (uint64_t)output->writer.err);
+	output->loss->err = (uint64_t)output->writer.err;
 }
 
-/* Remove a partly written line from the end of a file, so that the next line does not join it. */
-static void remove_fragment(const struct output *output)
+/* Write or drop some of the staged bytes. Returns their number, or 0 if the output would block. */
+static size_t put_staged(struct output *output)
 {
-	const size_t sent = (size_t)output->staged->sent;
-	const off_t size = (off_t)(sent - after_last_line(bytes_of(output->staged), sent));
-	struct stat status;
+	struct pollfd writable = { .fd = output->writer.fd, .events = POLLOUT };
+	struct lowsuper_ring *staged = output->staged;
 
-	if (size && output->is_file && !fstat(output->fd, &status) &&
-	    status.st_size == lseek(output->fd, 0, SEEK_CUR) &&
-	    !ftruncate(output->fd, status.st_size - size))
-		lseek(output->fd, 0, SEEK_END);
+	if (output->may_block && !poll(&writable, 1, 0))
+		return 0;
+	return writer_put(&output->writer, bytes_of(staged) + staged->sent,
+			  (size_t)(staged->total - staged->sent));
 }
 
 /* Discard and count the staged lines, which cannot be written because of `err`. */
@@ -119,13 +108,11 @@ void drop_staged(int index, int err)
 	struct output *output = &self.outputs[index];
 	struct lowsuper_ring *staged = output->staged;
 
-	remove_fragment(output);
-	output->loss->lines += count_lines(bytes_of(staged) + staged->sent,
-					   (size_t)(staged->total - staged->sent));
+	writer_fail(&output->writer, err);
+	writer_drop(&output->writer, bytes_of(staged) + staged->sent,
+		    (size_t)(staged->total - staged->sent));
 	staged->sent = staged->total = 0;
-	if (!output->loss->err)
-		notify_master(LOWSUPER_TEE_FAILING, index, (uint64_t)err);
-	output->loss->err = (uint64_t)err;
+	record_loss(index);
 }
 
 /* Report the lines that an output has lost: to the master, or else on standard error. */
@@ -133,7 +120,7 @@ void report_loss(int index)
 {
 	struct lowsuper_tee_loss *loss = self.outputs[index].loss;
 	const int64_t lines = loss->lines ? (int64_t)loss->lines : 1; /* 0: part of a line */
-	struct pollfd log = { .fd = self.outputs[1].fd, .events = POLLOUT };
+	struct pollfd log = { .fd = self.outputs[1].writer.fd, .events = POLLOUT };
 	char text[256];
 
 	if (!loss->err)
@@ -160,23 +147,21 @@ int flush(int index)
 	if (staged->total)
 		refresh_window_size(index);
 	while (staged->sent < staged->total) {
-		const ssize_t written = write_lines(output);
+		const size_t consumed = put_staged(output);
 		struct epoll_event event = { .events = EPOLLOUT | EPOLLONESHOT,
 					     .data.u64 = EVENT_OUTPUT + (uint64_t)index };
 
-		if (written > 0) {
-			staged->sent += (uint64_t)written;
-			self.has_written = 1;
-		} else if (written < 0 && errno == EAGAIN) {
-			if (epoll_ctl(self.epoll_fd, EPOLL_CTL_MOD, output->fd, &event))
-				epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, output->fd, &event);
+		if (!consumed) {
+			if (epoll_ctl(self.epoll_fd, EPOLL_CTL_MOD, output->writer.fd, &event))
+				epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, output->writer.fd, &event);
 			output->is_blocked = 1;
 			return 0;
-		} else if (!written || errno != EINTR) {
-			drop_staged(index, written ? errno : ENOSPC);
 		}
+		staged->sent += consumed;
+		self.has_written |= !output->writer.err;
+		record_loss(index);
 	}
-	if (staged->total)
+	if (staged->total && !output->writer.err)
 		report_loss(index);
 	staged->sent = staged->total = 0;
 	output->is_blocked = 0;

@@ -39,7 +39,7 @@ void free_if_done(int slot)
 	}
 	if (self.control_fd >= 0) /* otherwise the slot is never reused */
 		madvise(source->ring, SLOT_SIZE, MADV_REMOVE);
-	source->is_used = 0;
+	source->is_used = self.is_muted[slot] = 0;
 	self.used--;
 	notify_master(LOWSUPER_TEE_FREE, slot, 0);
 }
@@ -121,6 +121,8 @@ void read_source(int slot, int stream, int64_t now)
 			source->since = now;
 			break;
 		}
+	if (self.is_muted[slot])
+		ring->sent = ring->total;
 	source->output = stream;
 	if (nread >= source->pipe_bytes[stream] && source->pipe_bytes[stream])
 		grow_pipe(source, stream);

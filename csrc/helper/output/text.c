@@ -1,4 +1,6 @@
-/* String and line functions shared by the logger and the tee. */
+/* String and line functions shared by the tee, the logger and the relay. */
+#include <string.h>
+
 #include "helper/output/text.h"
 
 void join_text(char *to, const char *first, const char *second, int64_t number)
@@ -39,10 +41,22 @@ uint64_t count_lines(const char *bytes, size_t size)
 
 size_t first_line(const char *bytes, size_t size)
 {
-	size_t end = 0;
+	const char *newline = memchr(bytes, '\n', size);
 
-	while (end < size)
-		if (bytes[end++] == '\n')
-			break;
-	return end;
+	return newline ? (size_t)(newline - bytes) + 1 : size;
+}
+
+size_t lines_within(const char *bytes, size_t size, size_t limit)
+{
+	const size_t end = size > limit ? after_last_line(bytes, limit) : size;
+
+	return end ? end : first_line(bytes, size);
+}
+
+char *put_digits(char *to, int number, int width, char suffix)
+{
+	for (int i = width; i-- > 0; number /= 10)
+		to[i] = (char)('0' + number % 10);
+	to[width] = suffix;
+	return to + width + 1;
 }

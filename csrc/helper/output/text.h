@@ -1,4 +1,4 @@
-/* String and line functions shared by the logger and the tee. */
+/* String and line functions shared by the tee, the logger and the relay. */
 #ifndef LOWSUPER_TEXT_H
 #define LOWSUPER_TEXT_H
 
@@ -13,6 +13,12 @@ size_t first_line(const char *bytes, size_t size);
 
 /* Return the offset after the last newline, or 0 if there is none. */
 size_t after_last_line(const char *bytes, size_t size);
+
+/* Return the size of the lines that fit in `limit` bytes, or of the first line if it is longer. */
+size_t lines_within(const char *bytes, size_t size, size_t limit);
+
+/* Write `number` with `width` digits, and then `suffix`. Returns the end of the text. */
+char *put_digits(char *to, int number, int width, char suffix);
 
 /* Return the number of newlines. */
 uint64_t count_lines(const char *bytes, size_t size);

@@ -406,11 +406,20 @@ KEYS = (
         "BOOLEAN|read-only|tmpfs",
     ),
     KeyDefinition(
-        ("log",), _parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]", path="log"
+        ("log",),
+        _parse_output,
+        "log",
+        "PATH|stdout|stderr|null|ring[:SIZE]|syslog[:ADDRESS]|journal",
+        path="log",
     ),
     KeyDefinition(
-        ("log_stderr",), _parse_output, "log_stderr", "PATH|stdout|stderr|null", path="log"
+        ("log_stderr",),
+        _parse_output,
+        "log_stderr",
+        "PATH|stdout|stderr|null|syslog[:ADDRESS]|journal",
+        path="log",
     ),
+    KeyDefinition(("log_timestamps",), units.parse_bool, "log_timestamps", values.BOOLEAN),
     KeyDefinition(("log_maxsize",), lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
     KeyDefinition(

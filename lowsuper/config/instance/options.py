@@ -192,7 +192,14 @@ OPTIONS = (
     _row("logger", str, "logger", "file:PATH", COMPAT, path="master-log"),
     _row("logfile-chmod", parse_mode, "chmod", values.MODE, COMPAT),
     _row("logfile-chown", parse_bool, "chown", values.BOOLEAN, COMPAT),
-    _row("log", str, "", "PATH|stdout|stderr|null|ring[:SIZE]", DEFAULT_LOG, path="log"),
+    _row(
+        "log",
+        str,
+        "",
+        "PATH|stdout|stderr|null|ring[:SIZE]|syslog[:ADDRESS]|journal",
+        DEFAULT_LOG,
+        path="log",
+    ),
     _row("log-maxsize", lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     _row("log-max-age", parse_timeout, "log_max_age", values.TIME),
     _row("log-backups", lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER),
@@ -212,6 +219,7 @@ OPTIONS = (
     ),
     _row("log-reopen", parse_bool, "", values.BOOLEAN),
     _row("log-date logdate", parse_log_date, "log_date", "BOOLEAN|FORMAT"),
+    _row("log-timestamps", parse_bool, "log_timestamps", values.BOOLEAN),
     _row("log-prefix", parse_log_prefix, "log_prefix", values.BOOLEAN),
     _row(
         "touch-reload fs-reload fs-brutal-reload",

@@ -100,6 +100,7 @@ class DaemonSpec(Record):
     quick_restart: bool | None = None  # keep a spare process; None: see `core.daemon.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error
     log_stderr: OutputTarget | None = None  # None: standard error follows `log`
+    log_timestamps: bool | None = None  # start each line with the time; None: no
     log_maxsize: int | None = None  # rotate the log file at this size in bytes
     log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
     log_backups: int | None = None  # number of rotated files to keep; None: 5
@@ -198,6 +199,7 @@ class MasterSpec(Record):
     log_date: str | None = None  # strftime format; None: lines carry no date
     log_format: str = "text"  # format of the master's log: text or json
     log_prefix: bool | None = None  # prefix daemon output with its name; None: on a terminal
+    log_timestamps: bool = False  # the default for the daemons' key of that name
     log_maxsize: int | None = None  # bytes at which the log file is rotated
     log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
     log_backups: int | None = None  # rotated files to keep, PATH.1 first; None: see log_backupname
@@ -301,6 +303,15 @@ def is_rotated(spec: MasterSpec | DaemonSpec) -> bool:
     if isinstance(spec, MasterSpec) and spec.log_backupname is not None:
         return True
     return (spec.log_maxsize, spec.log_max_age, spec.log_backups) != (None, None, None)
+
+
+def has_processed_output(spec: DaemonSpec) -> bool:
+    """Return whether a daemon's output needs timestamps, or is sent to syslog or the journal."""
+    return bool(
+        spec.log_timestamps
+        or (spec.log and spec.log.is_syslog)
+        or (spec.log_stderr and spec.log_stderr.is_syslog)
+    )
 
 
 def master_log_use(spec: MasterSpec) -> PathUse:

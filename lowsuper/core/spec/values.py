@@ -112,11 +112,24 @@ class OutputTarget(Record):
 
     wire_name = "Output"
 
-    kind: str  # stdout, stderr (the master's), null, file or ring; internally also open
-    path: str = ""  # for "file": as configured, relative to the master's working directory
-    size: int = 0  # for "ring": the buffer size in bytes
+    kind: str  # stdout, stderr (the master's), null, file, ring, syslog, journal; internally open
+    path: str = ""  # of the file or socket: as configured, relative to the master's directory
+    size: int = 0  # the size of the ring buffer in bytes; syslog and journal have one too
     fd: int = -1  # for "open": a file whose path the spawning process cannot access
     piped: bool = False  # always write through a relay, so that `>/dev/stderr` cannot truncate
+    host: str = ""  # for "syslog" over UDP, instead of `path`
+    port: int = 0
+
+    @property
+    def is_syslog(self) -> bool:
+        """Whether lines are sent as records, to a syslog daemon or to the journal."""
+        return self.kind in ("syslog", "journal")
+
+    @property
+    def address(self) -> str:
+        """The path, or HOST:PORT."""
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{host}:{self.port}" if host else self.path
 
 
 class Credential(Record):

@@ -104,6 +104,7 @@ FEATURES: dict[str, dict[str, str]] = {
         "log_backups": "99",
     },
     "log-stderr": {"log_stderr": "{base}/logs/{name}-errors"},
+    "log-timestamps": {"log_timestamps": "true"},
     "log-ring": {"log": "ring"},
     "log-stdout": {"log": "stdout"},
 }
@@ -136,6 +137,7 @@ _REJECTED = (
     (TIMERS, {"manual", "control"}),
     ({"at"}, {"every", "frequent"}),
     ({"tty"}, {"stdin", "log-file", "log-rotated", "log-ring", "log-stdout", "log-stderr"}),
+    ({"tty"}, {"log-timestamps"}),
     ({"manual"}, {*SMART, "control"}),
     ({*ON_DEMAND, "overlap"}, {*SMART, "legion", "stdin", "tty", "control"}),
     ({"overlap"}, {"oneshot"}),

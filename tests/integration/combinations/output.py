@@ -13,7 +13,9 @@ from pathlib import Path
 from tests.integration.combinations.subject import Run, Subject
 from tests.integration.combinations.testbed import Testbed, ViolationError
 
-_LINE = re.compile(r"(?:\S+ *\| )?<(\S+) (\d+) (\d+) abcdefghijklmnopqrstuvwxyz>")
+_LINE = re.compile(
+    r"(?:\S+ *\| )?(?:[-\d]+T[\d:.]+Z )?<(\S+) (\d+) (\d+) abcdefghijklmnopqrstuvwxyz>"
+)
 # dash prints a message in several writes, which other output can separate.
 _SHELL_WARNING = re.compile(
     r"^(?:(?:/bin/)?sh: \d+: |getcwd\(\) failed: No such file or directory)+"

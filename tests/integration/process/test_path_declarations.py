@@ -61,7 +61,11 @@ KEY_EXAMPLES = {
         Example("mounts = PATH:PLACE", "directory"),
         Example("mounts = PLACE:PATH", "directory"),
     ],
-    "log": [Example("log = PATH"), Example("log = PATH\nlog_maxsize = 1M")],
+    "log": [
+        Example("log = PATH"),
+        Example("log = PATH\nlog_maxsize = 1M"),
+        Example("log = syslog:PATH\npre_start = echo line"),
+    ],
     "log_stderr": [Example("log_stderr = PATH")],
     "seccomp": [Example("seccomp = PATH", starts=False)],
 }

@@ -56,6 +56,10 @@ def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, tmp_path_
             visitor.connect(f"{tmp_path}/net.socket")
     master.signal(signal.SIGHUP)
     master.wait_event("ReloadCompleted")
+    # The tee of the earlier release is still running, and knows nothing of timestamps.
+    masters.write(f"log-timestamps = true{CONFIG}".replace("echo hello", "echo stamped"))
+    master.signal(signal.SIGHUP)
+    master.wait_output(r"^\d{4}-\S+Z stamped$")
     assert master.stop() == 0, master.text
     assert not (tmp_path / "net.socket").exists()
     master.expect_silence("Traceback|Error")

@@ -33,7 +33,7 @@ def test_output(text, output):
     ("text", "reason"),
     [
         ("", "must not be empty"),
-        ("sdtout", "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash"),
+        ("sdtout", "journal or a path containing a slash"),
         ("/var/log/", "a directory"),
         ("/var/log/..", "a directory"),
         ("/a\0b", "NUL"),
@@ -42,7 +42,7 @@ def test_output(text, output):
         ("ring:1G", "between 4k and 64M"),
         (
             "rings:64k",
-            "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash",
+            "journal or a path containing a slash",
         ),
     ],
 )
@@ -71,6 +71,4 @@ def test_log_placeholder_remains_a_placeholder():
 
 def test_invalid_log_is_ignored():
     (warning,) = warnings_of("log = verbose", "attach-daemon = web")
-    assert "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash" in str(
-        warning
-    )
+    assert "journal or a path containing a slash" in str(warning)

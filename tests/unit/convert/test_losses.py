@@ -29,6 +29,10 @@ def convert(tmp_path):
 @pytest.mark.parametrize(
     ("name", "lines", "expected"),
     [
+        ("a.service", "StandardOutput=journal", "log = journal"),
+        ("a.service", "StandardError=syslog", "log_stderr = syslog"),
+        ("a.conf", "stdout_logfile=syslog", "log = syslog"),
+        ("a.conf", "stderr_syslog=true", "log_stderr = syslog"),
         ("a.service", "ExecStartPre=-+/bin/b", "pre_start = +-/bin/b"),
         ("a.service", "PermissionsStartOnly=1\nExecStopPost=/bin/b", "post_stop = +/bin/b"),
         ("a.service", "ExecStop=/bin/b", "stop_command = /bin/b"),

@@ -1,0 +1,242 @@
+"""The `logs` subcommand: print or follow the output of daemons, merged by time."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from datetime import UTC, datetime, time, timedelta
+from select import POLLIN, poll
+from time import monotonic
+
+from lowsuper.client import ClientError, WaitTimeoutError
+from lowsuper.commands import screen
+from lowsuper.commands.subcommands import UsageError, print_error
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.output_text import split_stamp
+from lowsuper.core.base.units import parse_duration
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from typing import Any
+
+    from lowsuper.client import Client
+    from lowsuper.commands.subcommands import Invocation
+
+    Line = tuple[str, str]
+    """The timestamp by which a line is sorted, or "", and the line."""
+
+COLORS = ("36", "33", "35", "32", "34")
+MAX_LINES = 10_000  # in one response; see lowsuper-control(7)
+GATHER_TIMEOUT = 1.0  # seconds for the recent output of all daemons, so that it can be merged
+
+
+def show(call: Invocation) -> int:
+    """Print the daemons' recent output and, with --follow, new output as it arrives."""
+    count = call.options.get("lines")
+    if count is not None and not (count.isascii() and count.isdigit()):
+        raise UsageError(f"--lines {count}: must be a non-negative integer")
+    printer = LogPrinter(call)
+    fields: dict[str, Any] = {
+        "lines": int(count) if count is not None else MAX_LINES if printer.since else None,
+        "stderr": call.has("stderr") or None,
+    }
+    with call.connect() as master:
+        names = list(master.status(call.names))
+        is_single = len(call.names) == len(names) == 1 and "*" not in call.names[0]
+        if is_single:
+            _show_one(call, master, printer, {**fields, "name": call.names[0]})
+        elif call.has("follow"):
+            _follow_many(call, master, printer, names, fields)
+        else:
+            _show_many(master, printer, names, fields)
+    return printer.status
+
+
+def parse_since(text: str, now: datetime) -> str:
+    """Return the timestamp for a duration before `now`, a date and time, or a time of today."""
+    with suppress(ValueError, OverflowError):
+        if "-" in text[:5]:
+            moment = datetime.fromisoformat(text.upper())
+        elif ":" in text:
+            moment = datetime.combine(now.date(), time.fromisoformat(text))
+        else:
+            moment = now - timedelta(microseconds=parse_duration(text) // 1000)
+        return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    raise UsageError(f"--since {text}: expected a duration such as 10m, or [YYYY-MM-DD] HH:MM[:SS]")
+
+
+class Log:
+    """The output of one daemon, or a file that several daemons share."""
+
+    def __init__(self, name: str) -> None:
+        self.names = [name]
+        self.label = name
+        self.lines: list[Line] = []  # not printed yet
+        self.stamp = ""  # the latest one; it also applies to the following lines that have none
+        self.has_responded = False
+
+
+class LogPrinter:
+    """Filters, merges and prints responses to `logs` requests."""
+
+    def __init__(self, call: Invocation) -> None:
+        since = call.options.get("since")
+        self.since = "" if since is None else parse_since(since, datetime.now().astimezone())
+        self.status = 0
+        self._is_json, self._is_terminal = call.has("json"), screen.is_terminal()
+        self._is_colored = screen.wants_color(call.options.get("color", "auto"))
+        self._files: dict[str, Log] = {}
+
+    def add(self, log: Log, response: dict[str, Any]) -> bool:
+        """Store a response; return False if it is from a file that another log shows already."""
+        is_first, log.has_responded = not log.has_responded, True
+        if "file" in response and not self._is_json:
+            owner = self._files.setdefault(response["file"], log)
+            if owner is not log:
+                owner.names += log.names
+                owner.label = response["file"].rpartition("/")[2]
+                return False
+        lines = []
+        for text in response.get("lines", [response["line"]] if "line" in response else ()):
+            log.stamp = split_stamp(text)[0] or log.stamp
+            lines.append((log.stamp, text))
+        if self.since and lines:
+            self._check_since(log, lines, is_first=is_first)
+            lines = [each for each in lines if each[0] >= self.since]
+        if not self._is_json:
+            log.lines += lines
+            return True
+        if "lines" in response:
+            response = {**response, "lines": [text for _, text in lines]}
+        screen.write(f"{jsonline.encode(response)}\n")
+        return True
+
+    def _check_since(self, log: Log, lines: list[Line], *, is_first: bool) -> None:
+        if is_first and not log.stamp:
+            print_error(f"{log.label}: the output has no timestamps; set log_timestamps = true")
+            self.status = 1
+        elif len(lines) == MAX_LINES and lines[0][0] >= self.since:
+            print_error(f"{log.label}: showing only the last {MAX_LINES} lines")
+
+    def print_heading(self, names: Iterable[str]) -> None:
+        """Print the names of the daemons whose output follows."""
+        if not self._is_json:
+            screen.write(f"==> {screen.escape(', '.join(names))} <==\n")
+
+    def print_plain(self, log: Log) -> None:
+        """Print a log's pending lines without a label."""
+        self._write(self._sanitize(text) for _, text in log.lines)
+        log.lines.clear()
+
+    def print_merged(self, logs: Sequence[Log]) -> None:
+        """Print the pending lines of several logs in time order, each after its label."""
+        width = max((len(log.label) for log in logs), default=0)
+        merged: list[Line] = []
+        for number, log in enumerate(logs):
+            color = COLORS[number % len(COLORS)] if self._is_colored else ""
+            label = screen.colorize(f"{screen.escape(log.label):{width}} |", color)
+            latest = ""
+            for stamp, text in log.lines:
+                latest = max(latest, stamp)  # keeps a log's order if the clock was set back
+                merged.append((latest, f"{label} {self._sanitize(text)}"))
+            log.lines.clear()
+        self._write(text for _, text in sorted(merged, key=lambda line: line[0]))
+
+    def _sanitize(self, text: str) -> str:
+        """Escape control characters only on a terminal; pipes get the output unchanged."""
+        return screen.escape_line(text, color=self._is_colored) if self._is_terminal else text
+
+    def _write(self, lines: Iterable[str]) -> None:
+        screen.write("".join(f"{line}\n" for line in lines))
+
+
+def _show_one(
+    call: Invocation, master: Client, printer: LogPrinter, fields: dict[str, Any]
+) -> None:
+    log = Log(fields["name"])
+    responses: Iterable[str]
+    if call.has("follow"):
+        responses = master.stream_lines("logs", end=call.deadline, follow=True, **fields)
+    else:
+        responses = [master.request_line("logs", **fields)]
+    for line in responses:
+        printer.add(log, master.parse(line))
+        printer.print_plain(log)
+
+
+def _show_many(
+    master: Client, printer: LogPrinter, names: list[str], fields: dict[str, Any]
+) -> None:
+    logs = []
+    for log in map(Log, names):
+        line = master.request_line("logs", name=log.label, **fields)
+        try:
+            if printer.add(log, master.parse(line)):
+                logs.append(log)
+        except ClientError as error:
+            print_error(str(error))  # continue with the other daemons
+            logs.append(log)
+    stamped = [log for log in logs if log.stamp]
+    unstamped = [log for log in logs if not log.stamp and (log.lines or not stamped)]
+    for log in unstamped:
+        printer.print_heading(log.names)
+        printer.print_plain(log)
+    if stamped and unstamped:
+        printer.print_heading([name for log in stamped for name in log.names])
+    printer.print_merged(stamped)
+
+
+def _follow_many(
+    call: Invocation, master: Client, printer: LogPrinter, names: list[str], fields: dict[str, Any]
+) -> None:
+    """Print output until the master exits. Each daemon uses a separate connection."""
+    logs, deadline = list(map(Log, names)), call.deadline
+    streams: dict[int, tuple[Client, Log]] = {}
+    poller = poll()
+    with ExitStack() as stack:
+        for log in logs:
+            stream = stack.enter_context(master.open_another())
+            stream.stream_lines("logs", name=log.label, follow=True, **fields)
+            streams[stream.fileno()] = stream, log
+            poller.register(stream, POLLIN)
+        gather_until = monotonic() + GATHER_TIMEOUT
+        gather_until = min(gather_until, deadline or gather_until)
+        is_gathering = True
+        while streams:
+            wait_ms = max(0, gather_until - monotonic()) * 1000
+            for fd, _ in poller.poll(wait_ms if is_gathering else _poll_timeout(deadline)):
+                if not _receive(printer, *streams[fd]):
+                    poller.unregister(fd)
+                    stream, log = streams.pop(fd)
+                    stream.close()
+                    if not log.lines:
+                        logs.remove(log)
+            is_gathering = monotonic() < gather_until and not all(
+                log.has_responded for _, log in streams.values()
+            )
+            if not is_gathering:
+                printer.print_merged(logs)
+
+
+def _poll_timeout(deadline: float | None) -> float | None:
+    """Return the milliseconds left until the deadline, or None if there is no deadline.
+
+    Raises:
+        WaitTimeoutError: The deadline has passed.
+    """
+    if deadline is None:
+        return None
+    if monotonic() >= deadline:
+        raise WaitTimeoutError("timeout", "timed out")
+    return (deadline - monotonic()) * 1000 + 1
+
+
+def _receive(printer: LogPrinter, stream: Client, log: Log) -> bool:
+    """Store the available lines of a log stream; return whether to keep following it."""
+    received = stream.take_lines()
+    try:
+        return received is not None and all(printer.add(log, stream.parse(x)) for x in received)
+    except ClientError as error:
+        print_error(str(error))  # keep following the other daemons
+        return False

@@ -1,0 +1,205 @@
+"""Output to syslog and the journal. Every receiver has a private socket or private mounts."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.jails import BUSYBOX, make_root
+from tests.support.masters import DEADLINE, free_port, need, needs_root, wait_file, wait_text
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+RSYSLOG = Path(sys.prefix) / "rsyslog"  # unpacked by vagrant/provision.sh
+JOURNALD = "/lib/systemd/systemd-journald"
+BOTH = "echo out; echo err >&2; exec sleep 1000"
+FORGERY = b"a\0<0>b: c\r<0>d\nPRIORITY=0\n"
+HEADER = r"<(\d+)>\w{3} [ \d]\d \d\d:\d\d:\d\d (?:\S+ )?web: "
+
+
+def config(command, log, keys=""):
+    daemon = f"[daemon:web]\ncommand = {command}\nlog = {log}\n{keys}\n"
+    return f"[lowsuper]\nstate-dir = {{T}}/state\n{daemon}"
+
+
+@contextmanager
+def listen(path):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.settimeout(DEADLINE)
+        receiver.bind(str(path))
+        yield receiver
+    path.unlink()
+
+
+def receive(receiver):
+    return re.fullmatch(f"{HEADER}(.*)", receiver.recv(65536).decode()).groups()
+
+
+def wait_recent(masters, expected, **fields):
+    with Client(socket_of(masters)) as client:
+        wait_until(
+            lambda: sorted(client.done("logs", name="web", **fields)["lines"]) == expected,
+            "the recent output",
+        )
+
+
+@contextmanager
+def run(*command, **keywords):
+    with subprocess.Popen(command, **keywords) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def with_mounts(script):
+    return "unshare", "--mount", "sh", "-ec", f'{script}; exec "$@"', "sh"
+
+
+@pytest.mark.parametrize("keys", ["", "ready = log:^err$"])
+def test_streams_have_a_tag_and_priorities_and_stay_readable(masters, tmp_path, keys):
+    with listen(tmp_path / "log") as receiver:
+        masters.start(config(BOTH, "syslog:{T}/log", keys))
+        assert {receive(receiver), receive(receiver)} == {("30", "out"), ("27", "err")}
+    wait_recent(masters, ["err", "out"])
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        assert sorted(client.done("why", name="web")["lines"]) == ["err", "out"]
+
+
+def test_standard_error_alone(masters, tmp_path):
+    with listen(tmp_path / "log") as receiver:
+        masters.start(config(BOTH, "ring", "log_stderr = syslog:{T}/log"))
+        assert receive(receiver) == ("27", "err")
+    wait_recent(masters, ["out"])
+    wait_recent(masters, ["err"], stderr=True)
+
+
+def test_in_a_jail(masters, tmp_path):
+    root = make_root(tmp_path / "root")
+    with listen(root / "log") as receiver:
+        text = (
+            f"[lowsuper]\nnamespace = {root}\n[daemon:web]\ncommand = {BOTH}\nlog = syslog:/log\n"
+        )
+        master = masters.start(text)
+        assert {receive(receiver), receive(receiver)} == {("30", "out"), ("27", "err")}
+    wait_recent(masters, ["err", "out"])
+    assert master.stop() == 0
+    assert "out" not in master.text.splitlines()
+
+
+def test_stream_socket_gets_one_record_for_each_line(masters, tmp_path):
+    (tmp_path / "text").write_bytes(FORGERY + b"x" * 20000 + b"\nend")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.settimeout(DEADLINE)
+        listener.bind(f"{tmp_path}/log")
+        listener.listen()
+        masters.start(config("cat {T}/text", "syslog:{T}/log", "type = oneshot"))
+        with listener.accept()[0] as connection, connection.makefile(newline="\n") as file:
+            texts = [re.fullmatch(f"{HEADER}(.*)\n", line)[2] for line in file]
+    assert texts[:2] == ["a#000<0>b: c#015<0>d", "PRIORITY=0"]
+    assert "".join(texts[2:]) == "x" * 20000 + "end"
+
+
+def test_missing_and_restarted_receiver(masters, tmp_path):
+    os.mkfifo(tmp_path / "input")
+    with open(tmp_path / "input", "r+b", buffering=0) as lines:
+        master = masters.start(config("cat {T}/input", "syslog:{T}/log"))
+        lines.write(b"1\n2\n3\n")
+        master.wait_line("dropping lines")
+        with listen(tmp_path / "log") as receiver:
+            lines.write(b"4\n")
+            assert receive(receiver) == ("30", "4")
+            assert receive(receiver) == ("28", "lowsuper: lines dropped: 3")
+        master.wait_line("output lost: 3 lines")
+        with listen(tmp_path / "log") as receiver:
+            lines.write(b"5\n")
+            assert receive(receiver) == ("30", "5")
+
+
+def test_burst_waits_for_a_slow_receiver(masters, tmp_path):
+    with listen(tmp_path / "log") as receiver:
+        masters.start(config("seq 20000; touch {T}/done; exec sleep 1000", "syslog:{T}/log"))
+        wait_file(tmp_path / "done")
+        assert [int(receive(receiver)[1]) for _ in range(20000)] == [*range(1, 20001)]
+
+
+def test_stalled_receiver_blocks_nothing_and_every_line_is_counted(masters, tmp_path):
+    count = 2_000_000
+    with listen(tmp_path / "log") as receiver:
+        master = masters.start(config(f"seq {count}", "syslog:{T}/log", "type = oneshot"))
+        lost = int(master.wait_line(r"output lost: (\d+) lines")[1])
+        receiver.setblocking(False)
+        for number in range(1, count - lost + 1):
+            assert receive(receiver) == ("30", str(number))
+        with pytest.raises(BlockingIOError):
+            receiver.recv(1)
+
+
+@pytest.mark.parametrize("host", ["", "127.0.0.1", "localhost"])
+def test_rsyslog(masters, tmp_path, host):
+    need(RSYSLOG.exists(), "rsyslog")
+    [libraries], port = RSYSLOG.glob("usr/lib/*-linux-*"), free_port()
+    (tmp_path / "rsyslog.conf").write_text(f"""
+        module(load="imudp")
+        module(load="imuxsock" SysSock.Use="off")
+        input(type="imudp" address="127.0.0.1" port="{port}")
+        input(type="imuxsock" Socket="{tmp_path}/log")
+        template(name="t" type="string" string="%programname% %pri-text%%msg%\\n")
+        action(type="omfile" file="{tmp_path}/messages" template="t")
+    """)
+    command = RSYSLOG / "usr/sbin/rsyslogd", "-n", "-iNONE", "-f", tmp_path / "rsyslog.conf"
+    with run(*command, "-M", libraries / "rsyslog", env={"LD_LIBRARY_PATH": libraries}):
+        wait_file(tmp_path / "log")  # the inputs are opened in order
+        masters.start(config(BOTH, f"syslog:{host}:{port}" if host else "syslog:{T}/log"))
+        wait_text(tmp_path / "messages", "(?m)^web daemon.info out$")
+        wait_text(tmp_path / "messages", "(?m)^web daemon.err err$")
+
+
+def test_busybox_syslogd(masters, tmp_path):
+    need(os.path.exists(BUSYBOX), "busybox-static")
+    (tmp_path / "dev").mkdir()
+    private = with_mounts(f"mount --bind {tmp_path}/dev /dev")
+    with run(*private, BUSYBOX, "syslogd", "-n", "-O", tmp_path / "messages"):
+        wait_text(tmp_path / "messages", "started")
+        masters.start(config(BOTH, "syslog:{T}/dev/log"))
+        wait_text(tmp_path / "messages", "(?m) daemon.info web: out$")
+        wait_text(tmp_path / "messages", "(?m) daemon.err web: err$")
+
+
+def test_journald(masters, tmp_path):
+    need(os.path.exists(JOURNALD), "systemd")
+    settings = tmp_path / "run/systemd/journald.conf.d/test.conf"
+    settings.parent.mkdir(parents=True)
+    settings.write_text("[Journal]\nStorage=volatile\nReadKMsg=no\nAudit=\nForwardToWall=no\n")
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/machine-id").write_text("1" * 32 + "\n")
+    (tmp_path / "text").write_bytes(FORGERY)
+    mounts = f"mount --bind {tmp_path}/run /run"
+    hidden = f"mount -t tmpfs x /dev; mount -t tmpfs x /var/log; mount --bind {tmp_path}/etc /etc"
+
+    def read():
+        command = "journalctl", "-D", tmp_path / "run/log/journal", "-o", "json", "-t", "web"
+        lines = subprocess.run(command, capture_output=True, check=False).stdout.splitlines()
+        return {(each["PRIORITY"], each["MESSAGE"]) for each in map(json.loads, lines)}
+
+    with run("unshare", "--net", *with_mounts(f"{mounts}; {hidden}"), JOURNALD):
+        wait_until(lambda: any(tmp_path.glob("run/log/journal/*/*.journal")), "the journal")
+        masters.start(config(f"cat {{T}}/text; {BOTH}", "journal"), prefix=with_mounts(mounts))
+        wait_until(lambda: len(read()) == 4, "four records")
+    assert read() == {
+        ("6", "a#000<0>b: c#015<0>d"),
+        ("6", "PRIORITY=0"),
+        ("6", "out"),
+        ("3", "err"),
+    }

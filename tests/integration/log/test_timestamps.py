@@ -1,0 +1,193 @@
+"""Timestamps, the `logs` subcommand, colors, and logs that are moved or cannot be written."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import time
+from datetime import datetime
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.jails import make_root
+from tests.support.masters import Master, children_of, name_of, needs_root, wait_gone, wait_text
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+STAMP = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z "
+TICKS = "while :; do echo tick; sleep 0.02; done"
+
+
+def daemon(command, keys="", name="web"):
+    return f"[daemon:{name}]\ncommand = {command}\n{keys}\n"
+
+
+def stamped(text):
+    return f"[lowsuper]\nlog-timestamps = true\nstate-dir = {{T}}/state\n{text}"
+
+
+def logs(masters, *arguments):
+    command = [*Master.program, "logs", *arguments]
+    environment = {**os.environ, "LOWSUPER_SOCKET": socket_of(masters)}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    "keys", ["", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 1M", "uid = nobody"]
+)
+@pytest.mark.parametrize("probe", ["", "ready = log:^b$"])
+def test_each_line_starts_with_the_time(open_masters, keys, probe):
+    began = time.time()
+    command = "printf a; sleep 0.2; echo z; echo; echo b >&2; exec sleep 1000"
+    open_masters.start(stamped(daemon(command, f"{keys}\n{probe}")))
+    with Client(socket_of(open_masters)) as client:
+        client.wait("ready", "web")
+        wait_until(lambda: len(client.done("logs", name="web")["lines"]) == 3, "three lines")
+        lines = client.done("logs", name="web")["lines"]
+    assert [re.fullmatch(f"{STAMP}(.*)", line)[1] for line in lines] == ["az", "", "b"]
+    assert began - 0.001 <= datetime.fromisoformat(lines[0].split()[0]).timestamp() <= time.time()
+
+
+def test_key_overrides_the_option_and_an_unterminated_line_is_ended(masters, tmp_path):
+    text = daemon("printf a", "type = oneshot\nlog = {T}/a", "a")
+    masters.start(
+        stamped(text + daemon("echo b", "type = oneshot\nlog = {T}/b\nlog_timestamps = no"))
+    )
+    wait_text(tmp_path / "a", rf"\A{STAMP}a\n\Z")
+    wait_text(tmp_path / "b", r"\Ab\n\Z")
+
+
+def test_flood_from_replicas_keeps_its_lines_whole(masters, tmp_path):
+    keys = "type = oneshot\nreplicas = 2\nlog = {T}/log"
+    master = masters.start(stamped(daemon("seq 100000", keys)))
+    with Client(socket_of(masters)) as client:
+        client.wait("stopped", "web")
+    assert master.stop() == 0
+    numbers = re.sub(f"(?m)^{STAMP}", "", (tmp_path / "log").read_text()).split()
+    assert sorted(map(int, numbers)) == sorted([*range(1, 100001)] * 2)
+
+
+def test_timestamps_in_a_jail(masters, tmp_path):
+    root = make_root(tmp_path / "root")
+    text = daemon("echo a; exec sleep 1000", "log = /tmp/log\nlog_timestamps = true")
+    masters.launch(str(masters.write(f"[lowsuper]\nnamespace = {root}\n{text}")))
+    wait_text(root / "tmp/log", rf"\A{STAMP}a\n\Z")
+
+
+def test_smart_daemon_survives_its_master_and_its_relay(masters, tmp_path):
+    masters.allow_survivors()
+    keys = "pidfile = {T}/pid\ndaemonize = true\nlog = {T}/log\nready = log:^tick"
+    master, log = masters.start(stamped(daemon(TICKS, keys))), tmp_path / "log"
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+    [holder] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-hold")
+    assert master.stop() == 0
+    [relay] = children_of(holder)
+    os.kill(relay, signal.SIGKILL)
+    wait_gone(relay)
+    os.truncate(log, 0)
+    wait_text(log, rf"\A({STAMP}tick\n){{5}}")
+
+
+def test_restarted_relay_keeps_its_settings_after_a_reexec(masters, tmp_path):
+    master, log = masters.start(stamped(daemon(TICKS, "log = {T}/log"))), tmp_path / "log"
+    wait_text(log, "tick")
+    with Client(socket_of(masters)) as client:
+        client.done("reexec")
+    [relay] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-relay")
+    os.kill(relay, signal.SIGKILL)
+    wait_gone(relay)
+    os.truncate(log, 0)
+    wait_text(log, rf"\A{STAMP}tick\n")
+
+
+def test_logs_merges_by_time_and_filters(masters, tmp_path):
+    for name, seconds in (("a", (1, 3)), ("b", (2, 4))):
+        lines = (f"2020-01-01T00:00:0{each}.000Z {each}\n" for each in seconds)
+        (tmp_path / name).write_text("".join(lines))
+    (tmp_path / "c").write_text("no stamp\n")
+    masters.start("".join(daemon("sleep 1000", f"log = {{T}}/{x}", x) for x in "abc"))
+
+    def shown(*arguments):
+        return " ".join(x[0] + x[-1] for x in logs(masters, *arguments).stdout.splitlines())
+
+    since = ("--since", "2020-01-01T01:00:03+01:00")
+    assert shown("a", "b") == shown("-f", "--timeout", "2", "a", "b") == "a1 b2 a3 b4"
+    assert shown(*since, "a", "b") == "a3 b4"
+    assert len(json.loads(logs(masters, *since, "--json", "a").stdout)["lines"]) == 1
+    assert shown("--since", "10m", "a") == ""
+    assert "no stamp" in logs(masters).stdout
+    assert logs(masters, *since, "c").returncode == 1
+    assert logs(masters, "--since", "soon", "a").returncode == 2
+
+
+@pytest.mark.parametrize("options", [(), ("-f", "--timeout", "2")])
+def test_shared_file_is_shown_once(masters, tmp_path, options):
+    masters.start(daemon("echo job; exec sleep 1000", "replicas = 3\nlog = {T}/log"))
+    wait_text(tmp_path / "log", r"(job\n){3}")
+    assert logs(masters, *options, "web").stdout.count("job") == 3
+
+
+@pytest.mark.parametrize("expression", ["^on http://x$", r"\x1b\[1mhttp"])
+def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression):
+    (tmp_path / "text").write_text("\x1b[2Kon \x1b[1mhttp://x\x1b(B\x1b[m\r\n")
+    masters.start(daemon("tail -f {T}/text", f"ready = log:{expression}"))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+
+
+@pytest.mark.parametrize("keys", ["log_maxsize = 1M", "uid = nobody", "log_timestamps = true"])
+@pytest.mark.parametrize("verb", ["restart", "reload", "apply"])
+def test_deleted_log_is_reopened(open_masters, keys, verb):
+    log = open_masters.directory / "logs/log"
+    log.parent.mkdir()
+    text = daemon(TICKS, f"log = {log}\n{keys}")
+    open_masters.start(text)
+    wait_text(log, "tick")
+    shutil.rmtree(log.parent)
+    log.parent.mkdir()
+    open_masters.write(text + daemon("sleep 1000", name="added"))
+    with Client(socket_of(open_masters)) as client:
+        pid = client.daemon("web")["pid"]
+        client.done(verb, *(["web"] if verb == "restart" else []))
+        wait_text(log, "tick")
+        assert (client.daemon("web")["pid"] == pid) == (verb == "apply")
+
+
+def test_relay_keeps_its_file_if_the_directory_has_moved(masters, tmp_path):
+    (tmp_path / "logs").mkdir()
+    text = stamped(daemon(TICKS, "log = {T}/logs/log"))
+    masters.start(text)
+    wait_text(tmp_path / "logs/log", "tick")
+    (tmp_path / "logs").rename(tmp_path / "old")
+    masters.write(text + daemon("sleep 1000", name="added"))
+    with Client(socket_of(masters)) as client:
+        client.done("apply")
+    os.truncate(tmp_path / "old/log", 0)
+    wait_text(tmp_path / "old/log", r"(.*tick\n){5}")
+
+
+@pytest.mark.parametrize("keys", ["uid = nobody", "log_timestamps = true"])
+def test_relay_leaves_no_half_line_on_a_full_disk(open_masters, keys):
+    disk = open_masters.directory / "disk"
+    disk.mkdir()
+    mount = f'mount -t tmpfs -o size=16k,mode=755 x {disk} && touch {disk}/log && exec "$@"'
+    command = f"while :; do echo L{'x' * 150}E; sleep 0.005; done"
+    master = open_masters.start(
+        daemon(command, f"log = {disk}/log\n{keys}"),
+        prefix=("unshare", "--mount", "sh", "-c", mount, "sh"),
+    )
+    master.wait_line("No space")
+    enter = ("nsenter", "--mount", "--target", str(master.pid))
+    subprocess.run(
+        [*enter, "mount", "--options-mode=ignore", "-o", "remount,size=1m", disk], check=True
+    )
+    master.wait_line(r"output lost: \d+ lines")
+    text = subprocess.run([*enter, "cat", disk / "log"], capture_output=True, text=True, check=True)
+    assert re.fullmatch(f"(({STAMP})?Lx{{150}}E\n)+", text.stdout)
