@@ -23,6 +23,7 @@ from lowsuper.commands.table import (
     COLORS,
     UNREADY,
     display_state,
+    format_legion_state,
     format_seconds,
     format_table,
     format_uptime,
@@ -100,6 +101,9 @@ def why(call: Invocation) -> int:
     if not sections:
         count = len(daemons)
         screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
+    if not call.names:
+        for legion in status.get("legions", ()):
+            screen.write(f"legion {format_legion_state(legion)}")
     return 0
 
 

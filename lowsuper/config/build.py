@@ -152,7 +152,9 @@ class SpecBuilder:
             spec = add_images(spec, self._draft.daemons.find_origin, self._draft.problems)
         if self._draft.cgroup:
             spec = self._add_cgroup(spec)
-        if self._draft.legions is not None or any(each.legion is not None for each in spec.daemons):
+        if self._draft.legions is not None or any(
+            each.legion is not None or each.on_give_up == "resign" for each in spec.daemons
+        ):
             spec = self._draft.get_legions().finish(spec)
         return spec
 

@@ -333,7 +333,9 @@ KEYS = (
     KeyDefinition(
         ("max_restarts",), lazy("daemon.restart.parse_max_restarts"), "max_restarts", "COUNT[/TIME]"
     ),
-    KeyDefinition(("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit"),
+    KeyDefinition(
+        ("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit|resign"
+    ),
     KeyDefinition(
         ("success_codes",), lazy("daemon.restart.parse_codes"), "success_codes", "CODE,..."
     ),

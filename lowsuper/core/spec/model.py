@@ -95,7 +95,7 @@ class DaemonSpec(Record):
     restart: str = "always"  # "on-failure", "never"
     backoff: tuple[Ns, Ns] | None = None  # initial and maximum restart delay; None: as in uWSGI
     max_restarts: tuple[int, Ns] | None = None  # restart limit as (count, interval)
-    on_give_up: str = "stop"  # "exit": a permanent failure shuts the master down
+    on_give_up: str = "stop"  # after a permanent failure; also "exit" or "resign"
     success_codes: tuple[int, ...] = (0,)
     quick_restart: bool | None = None  # keep a spare process; None: see `core.daemon.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error

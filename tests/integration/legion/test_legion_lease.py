@@ -64,9 +64,9 @@ def wait_valor(legion, number, valor):
             break
 
 
-def run_client(legion, *arguments):
+def run_client(legion, *arguments, node="node1"):
     environment = {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
-    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", "node1"]
+    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", node]
     return subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
@@ -163,6 +163,10 @@ def test_why_reports_that_a_failed_daemon_runs_nowhere(legion):
     begin(legion, job("restart = never", "false"), job(""))
     legion.nodes[1].wait_event("DaemonFailed", name="job")
     assert "lord of legion l" in ask(legion, 1, "why", name="job")["decision"]
+    for _ in attempts("node 2 knows no lord"):
+        if lord := read_legion(legion, 2).get("lord"):
+            break
+    assert f"{lord} is the lord" in run_client(legion, "why", node="node2").communicate()[0]
 
 
 def test_resigned_nodes_vote_and_return_after_a_reset(either, tmp_path):

@@ -33,7 +33,7 @@ def test_lines_may_come_in_any_order():
 def test_only_a_legion_daemon_can_resign():
     daemon = ("[daemon:a]", "command = a", "on_give_up = resign")
     assert load_lines(*THREE, *daemon, "legion = l").daemons[0].on_give_up == "resign"
-    assert len(errors_of(*THREE, *daemon)) == 1
+    assert len(errors_of(*THREE, *daemon)) == len(errors_of(*daemon)) == 1
 
 
 def test_times_default_to_those_of_uwsgi():
