@@ -27,6 +27,7 @@ NEW_FEATURES = {
     "image",
     "control-commands",
     "log-stderr",
+    "log-timestamps",
     "min-uptime",
     "replicas",
     "requires-device",
