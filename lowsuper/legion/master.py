@@ -86,6 +86,8 @@ class LegionManager:
         """Initialize the manager without starting an agent."""
         self._context, self._loop, self._owner = context, context.loop, owner
         self._legions: dict[str, LegionSpec] = {}
+        # The legions of the current agent, which leaves them as they were when it joined them.
+        self._joined: dict[str, LegionSpec] = {}
         self._stop_timeouts: dict[str, Ns] = {}
         self._spec: MasterSpec | None = None
         self._leases: dict[str, messages.Lease] = {}
@@ -194,12 +196,14 @@ class LegionManager:
         """
         snapshot, agent = load_snapshot(saved["standing"]), saved["agent"]
         self._spec, self._legions = spec, {legion.name: legion for legion in spec.legions}
+        self._joined = self._legions
         self._stop_timeouts = {name: max_stop_timeout(spec, name) for name in self._legions}
         self._leases = {lease.legion: lease for lease in snapshot.leases}
         self._lord, self._hook_failed = {*snapshot.lord}, {*snapshot.refused}
         self._received_expiry, self._busy = dict(snapshot.read), dict(snapshot.busy)
         self._statuses = {view.legion: view for view in snapshot.views}
-        self._lord_nodes, self._unlord_pending = dict(snapshot.titles), {*snapshot.owed}
+        self._lord_nodes = dict(snapshot.titles)
+        self._unlord_pending = self._joined.keys() & snapshot.owed
         self._started, self._restart_delay = snapshot.started, snapshot.pause
         self._resigned, self._can_rejoin = frozenset(snapshot.resigned), snapshot.can_rejoin
         self._deadlines = dict(snapshot.deadlines)
@@ -232,7 +236,7 @@ class LegionManager:
     def on_daemon_changed(self, legion: str) -> None:
         """Handle a state change of one of a legion's daemons."""
         busy = self._is_busy(legion)
-        if legion in self._legions and self._busy.get(legion) != busy:
+        if legion in self._joined and self._busy.get(legion) != busy:
             self._report_busy(legion, busy)
         if legion in self._unlord_pending and not busy:
             self._on_legion_event(legion, "unlord", self._lord_nodes[legion])
@@ -279,7 +283,7 @@ class LegionManager:
             timed_out = True
 
         self._loop.set_timer(_SHUTDOWN_TIMER, Ns(monotonic_ns() + SHUTDOWN_TIMEOUT), give_up)
-        for name in self._legions:
+        for name in self._joined:
             self.on_daemon_changed(name)
         while not timed_out and (
             self._agent.is_running or self._queue or self._running is not None
@@ -290,6 +294,8 @@ class LegionManager:
             self._context.log_line(f"{NAME}: stop timed out; sending SIGKILL")
             self._agent.kill()
         if self._running is not None:
+            origin = self._running.hook.origin
+            self._context.log_line(f"{origin.key}: {origin.value}: timed out; sending SIGKILL")
             self._hooks.kill()
         self._agent.close_channel()
 
@@ -299,7 +305,8 @@ class LegionManager:
         """Start the agent; on failure, log the error and schedule a retry."""
         assert self._spec is not None
         self._quitting, self._can_rejoin = False, True
-        self._started = monotonic_ns()
+        self._started, self._joined = monotonic_ns(), self._legions
+        self._unlord_pending &= self._joined.keys()
         legions = (each.replace(valor=self._valor(each.name)) for each in self._spec.legions)
         spec = self._spec.replace(legions=tuple(legions))
         stop_timeouts = {
@@ -333,7 +340,7 @@ class LegionManager:
 
     def _on_agent_exit(self, status: int) -> None:
         """Handle the agent's exit, and restart it if it is still needed."""
-        self._unlord_pending = self._lord_nodes.keys() & self._legions.keys()
+        self._unlord_pending = self._lord_nodes.keys() & self._joined.keys()
         for name in tuple(self._unlord_pending):
             self.on_daemon_changed(name)
         if self._restart_pending:
@@ -365,7 +372,7 @@ class LegionManager:
             self._agent.send(messages.Quit(reason))
 
     def _on_message(self, message: Record) -> None:
-        if getattr(message, "legion", None) not in (None, *self._legions):
+        if getattr(message, "legion", None) not in (None, *self._joined):
             return
         match message:
             case messages.Lease():
@@ -376,7 +383,7 @@ class LegionManager:
                 self._on_legion_event(legion, event, node)
             case messages.LogMessage(legion=legion, text=text):
                 self._context.log_event(LegionLogLine(legion, printable(text)))
-            case messages.LegionStatus(legion=legion):
+            case messages.LegionStatus(legion=legion) if legion in self._legions:
                 self._statuses[legion] = message
             case _:
                 pass  # AgentExiting needs no action; the pidfd reports the exit
@@ -463,7 +470,7 @@ class LegionManager:
     # Hooks.
 
     def _on_legion_event(self, name: str, event: str, node: messages.NodeInfo) -> None:
-        legion = self._legions[name]
+        legion = self._joined[name]
         if event == "lord":
             self._unlord_pending.discard(name)
         if event in ("setup", "lord") and name in self._lord:

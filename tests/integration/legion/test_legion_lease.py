@@ -198,3 +198,18 @@ def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, v
     ask(legion, 2, verb)
     wait_lord(legion, 2)
     legion.journal.check()
+
+
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, is_removed):
+    path = tmp_path / "released"
+    begin(legion, f"legion-unlord = l cmd:echo old >> {path}")
+    text = legion.configure(1, valor=30, more=f"legion-unlord = l cmd:echo new >> {path}")
+    if is_removed:
+        text = "[daemon:other]\ncommand = sleep 600\n"
+    (legion.masters.directory / "node1.ini").write_text(text)
+    ask(legion, 1, verb)
+    wait_text(path, "^old$")
+    wait_lord(legion, 2 if is_removed else 1)
+    legion.journal.check()
