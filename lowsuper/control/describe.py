@@ -259,14 +259,6 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         has_resigned: This node has resigned from the daemon's legion.
         next_run: The formatted time of the next scheduled run, or "".
     """
-    if missing and not (held or standby_reason) and isinstance(state, Down | Backoff):
-        names = " and ".join(name for name, _ in missing)
-        reason = "; ".join(f"{name}: {description}" for name, description in missing)
-        return f"starts when {names} {'are' if len(missing) > 1 else 'is'} ready ({reason})"
-    if next_run and not (held or standby_reason) and isinstance(state, Down | Finished):
-        return f"next run at {next_run}; use lowsuper start to run it now"
-    if standby_reason and isinstance(state, Down | Finished) and (has_resigned or not held):
-        return standby_reason
     legion_note = ""
     if standby_reason:
         legion_note = f"; it then {standby_reason}"
@@ -275,6 +267,15 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
             f"; this node remains the lord of legion {spec.legion}, "
             "so no other node runs the daemon"
         )
+    if missing and not (held or standby_reason) and isinstance(state, Down | Backoff):
+        names = " and ".join(name for name, _ in missing)
+        reason = "; ".join(f"{name}: {description}" for name, description in missing)
+        verb = "are" if len(missing) > 1 else "is"
+        return f"starts when {names} {verb} ready ({reason}){legion_note}"
+    if next_run and not (held or standby_reason) and isinstance(state, Down | Finished):
+        return f"next run at {next_run}; use lowsuper start to run it now"
+    if standby_reason and isinstance(state, Down | Finished) and (has_resigned or not held):
+        return standby_reason
     match state:
         case Backoff(until=until, spawns=spawns):
             delay = format_duration(max(0, until - now))

@@ -227,14 +227,18 @@ class LegionManager:
             self._owner.fence(name, until)
 
     def on_master_phase(self, phase: str) -> None:
-        """Stop the agent when the master begins to shut down."""
-        if phase in ("stopping", "ended") and not self._stopping:
-            self._stopping, self._restart_pending = True, False
-            self._loop.cancel_timer(_RETRY_TIMER)
+        """Stop the agent in a shutdown. A lord keeps its lease until its daemons have stopped."""
+        if phase not in ("stopping", "ended"):
+            return
+        self._stopping, self._restart_pending = True, False
+        self._loop.cancel_timer(_RETRY_TIMER)
+        if phase == "ended" or not any(map(self._owner.is_busy, self._leases)):
             self._quit("the master is stopping")
 
     def on_daemon_changed(self, legion: str) -> None:
         """Handle a state change of one of a legion's daemons."""
+        if self._stopping:
+            self.on_master_phase("stopping")
         busy = self._is_busy(legion)
         if legion in self._joined and self._busy.get(legion) != busy:
             self._report_busy(legion, busy)
@@ -404,7 +408,9 @@ class LegionManager:
 
     def _accepts(self, lease: messages.Lease) -> bool:
         name = lease.legion
-        if self._stopping or self._restart_pending or name in self._resigned:
+        if self._quitting or self._restart_pending or name in self._resigned:
+            return False
+        if self._stopping and name not in self._lord:
             return False
         # After an expiry, the stop of the killed daemons must complete before they start again.
         has_lapsed = name in self._deadlines and _has_expired(self._deadlines[name])

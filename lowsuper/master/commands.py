@@ -251,16 +251,17 @@ class LifecycleCommands:
             job.error = _current_error(job)
             if is_late and job.error:
                 job.error += " (the legion's lease has expired)"
-            self._advance(job, is_set_up=failure is None or failure.step == "execve")
+            is_set_up = failure is None or failure.step == "execve"
+            self._advance(job, is_set_up=is_set_up, is_late=is_late)
 
-    def _advance(self, job: CommandJob, *, is_set_up: bool) -> None:
+    def _advance(self, job: CommandJob, *, is_set_up: bool, is_late: bool = False) -> None:
         """Start the next command now that the current one is over, or finish the batch.
 
         `is_set_up` is false if the command failed in a step before execve(2).
         """
         batch, job.process = job.batch, None
         self._running_alerts.discard(job)
-        rest, error = commands.advance(batch, job.error)
+        rest, error = commands.advance(batch, job.error, is_late=is_late)
         if batch.key == ON_FAILURE and not is_set_up and not batch.is_fallback:
             rest, error = batch.replace(is_fallback=True), ""
         if job.error and not error:

@@ -78,11 +78,17 @@ def check_lease(batch: CommandBatch, *, is_held: bool) -> CommandBatch | None:
     return batch.replace(variables=(variable,), is_after_lease=not is_held)
 
 
-def advance(batch: CommandBatch, error: str) -> tuple[CommandBatch | None, str]:
-    """Return the rest of a batch after its current command, or None and the batch's error."""
-    if error and not parse_lifecycle_command(batch.commands[0]).may_fail:
-        return None, error
+def advance(
+    batch: CommandBatch, error: str, *, is_late: bool = False
+) -> tuple[CommandBatch | None, str]:
+    """Return the rest of a batch after its current command, or None and the batch's error.
+
+    `is_late` says that the lease expired during the command. That does not end `post_stop`.
+    """
     rest = batch.commands[1:]
+    is_excused = is_late and batch.key == POST_STOP and bool(rest)
+    if error and not (is_excused or parse_lifecycle_command(batch.commands[0]).may_fail):
+        return None, error
     return batch.replace(commands=rest) if rest else None, ""
 
 

@@ -213,3 +213,36 @@ def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, 
     wait_text(path, "^old$")
     wait_lord(legion, 2 if is_removed else 1)
     legion.journal.check()
+
+
+def test_lord_keeps_its_lease_during_a_long_shutdown(either, tmp_path):
+    """Each command ends within its timeout, but together they outlast a lease."""
+    path, script = tmp_path / "order", tmp_path / "post"
+    script.write_text(f"sleep 0.3; echo $LOWSUPER_LEGION_LEASE >> {path}\n")
+    count = int(TOLERANCE / 0.3) + 2
+    chain = "".join(
+        f"[daemon:d{n}]\nlegion = l\ncommand = sleep 600\npost_stop = sh {script}\n"
+        f"requires = {f'd{n - 1}' if n else 'job'}\n"
+        for n in range(count)
+    )
+    begin(either, job("") + chain, job(f"pre_start = sh -c 'echo next >> {path}'"))
+    either.nodes[1].wait_started(f"d{count - 1}")
+    assert either.nodes[1].stop() == 0
+    either.nodes[2].wait_started("job")
+    assert path.read_text().split() == ["held"] * count + ["next"]
+
+
+def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_path):
+    path, script, pid = tmp_path / "lease", tmp_path / "post", tmp_path / "pid"
+    script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}\n")
+    command = hanging(tmp_path / "main")
+    begin(legion, job(f"post_stop = {hanging(pid)}\npost_stop = sh {script}", command))
+    wait_text(tmp_path / "main", r"\d+")
+    legion.wire.cut((1, 2), (1, 3))
+    assert wait_text(path, r"\w+", TAKEOVER)[0] == "lost"
+
+
+def test_why_reports_that_a_daemon_with_a_failed_dependency_runs_nowhere(legion):
+    local = "[daemon:local]\ncommand = false\ntype = oneshot\nrestart = never"
+    begin(legion, job(f"requires = local\n{local}"))
+    assert "lord of legion l" in ask(legion, 1, "why", name="job")["decision"]
