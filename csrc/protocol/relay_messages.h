@@ -1,7 +1,11 @@
 /*
  * Messages from a relay to the master. Each is one packet: a type byte, followed by its payload.
- * The master shuts down its side for writing when it needs no more output. A relay that opens its
- * own log sends no output, and the master sends it only REOPEN.
+ * The master shuts down its side for writing when it needs no more output. To a relay that opens
+ * its own log, it sends STOP_CAPTURE instead, so that it can still send REOPEN.
+ *
+ * A relay lacks the privileges to open its log again. If the file may have moved, it answers REOPEN
+ * with REOPEN, and the master starts an opener. That process gets the master's side of the channel,
+ * and sends the relay NEW_LOG, or an error that the relay passes on to the master.
  *
  * The plan's programs are empty, or else the options in decimal, the syslog tag, the receiver's
  * path or host ("" for none) and its UDP port ("" for a path).
@@ -22,14 +26,20 @@ enum lowsuper_relay_message {
 	LOWSUPER_RELAY_LOST_LINES,	/* the number of dropped lines in decimal */
 	LOWSUPER_RELAY_UNSENT,		/* like FAILED, for syslog or the journal */
 	LOWSUPER_RELAY_REFUSED,		/* like UNSENT; a lowsuper_refusal of the socket's path */
-	LOWSUPER_RELAY_REOPEN		/* the log has moved; start another relay */
+	LOWSUPER_RELAY_REOPEN,		/* the log may have moved */
+	LOWSUPER_RELAY_NEW_LOG,		/* to the relay; a descriptor is attached */
+	LOWSUPER_RELAY_OPEN_FAILED,	/* the log was not reopened; the errno in decimal */
+	LOWSUPER_RELAY_OPEN_REFUSED,	/* like OPEN_FAILED; a lowsuper_refusal */
+	LOWSUPER_RELAY_STOP_CAPTURE	/* to the relay: send no more OUTPUT */
 };
 
 enum lowsuper_relay_option {
 	LOWSUPER_RELAY_STAMPS = 1,
 	LOWSUPER_RELAY_JOURNAL = 2,	/* the receiver expects the journal's native protocol */
 	LOWSUPER_RELAY_STDERR = 4,	/* send with the priority of standard error */
-	LOWSUPER_RELAY_SURVIVES = 8	/* the daemon outlives the master */
+	LOWSUPER_RELAY_SURVIVES = 8,	/* the daemon outlives the master */
+	LOWSUPER_RELAY_CAPTURES = 16,	/* send OUTPUT although the relay opens its own log */
+	LOWSUPER_RELAY_OPENER = 32	/* only open the log for another relay */
 };
 
 /* cffi:end */

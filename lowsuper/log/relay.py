@@ -109,18 +109,25 @@ class OutputRelay:
     def start(self) -> None:
         """Start the relay process, or raise OSError."""
         self._started_at = self._owner.loop.now()
-        fds = (FdSource(0, self.source), FdSource(0, self.destination))
-        programs = tuple(map(os.fsencode, self.arguments))
+        arguments = self.arguments
+        if self.capture is not None and self.file is not None:
+            arguments = _only_option(lib.LOWSUPER_RELAY_CAPTURES)
+        self.channel = self._spawn(self.source, arguments)
+        if self.capture is None and self.file is None:
+            self.stop_capture()
+        self.update()
+
+    def _spawn(self, source: int, arguments: RelayArguments) -> int:
+        """Start a relay process or an opener, and return its channel."""
+        fds = (FdSource(0, source), FdSource(0, self.destination))
+        programs = tuple(map(os.fsencode, arguments))
         plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=(), fds=fds)
         if self.file is not None:
             plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
         os.close(child.error_fd)
         os.close(child.pidfd)  # end of file on the channel reports the exit
-        self.channel = child.channel_fd
-        if self.capture is None and self.file is None:
-            self.stop_capture()
-        self.update()
+        return child.channel_fd
 
     def _restart(self) -> None:
         try:
@@ -131,7 +138,9 @@ class OutputRelay:
     def stop_capture(self) -> None:
         """Tell the relay process to send no more output."""
         self.capture = None
-        if self.channel >= 0:
+        if self.file is not None:
+            self._send(lib.LOWSUPER_RELAY_STOP_CAPTURE)
+        elif self.channel >= 0:
             channel = _socket.socket(fileno=self.channel)
             try:
                 channel.shutdown(_socket.SHUT_WR)
@@ -139,11 +148,20 @@ class OutputRelay:
                 channel.detach()
 
     def request_reopen(self) -> None:
-        """Ask the relay process to exit if its log file has moved; it is then started again."""
-        if self.file is not None and self.channel >= 0:
-            # This fails for a relay of an earlier release, which keeps its file.
-            with suppress(OSError):
-                os.write(self.channel, bytes([lib.LOWSUPER_RELAY_REOPEN]))
+        """Ask the relay process whether its log file has moved; see `relay_messages.h`."""
+        if self.file is not None:
+            self._send(lib.LOWSUPER_RELAY_REOPEN)
+
+    def _send(self, request: int) -> None:
+        # This fails for a relay of an earlier release, which keeps its file.
+        with suppress(OSError):
+            os.write(self.channel, bytes([request]))
+
+    def _start_opener(self) -> None:
+        try:
+            os.close(self._spawn(self.channel, _only_option(lib.LOWSUPER_RELAY_OPENER)))
+        except OSError as error:
+            self._log_not_reopened(os.strerror(error.errno or 0))
 
     def update(self) -> None:
         """Read messages unless the capture is full, or schedule the start of a missing process."""
@@ -178,8 +196,11 @@ class OutputRelay:
             case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
                 self.partial_line = self.capture.add(self.partial_line + payload)
             case lib.LOWSUPER_RELAY_REOPEN:
-                self._disconnect()
-                self._restart()
+                self._start_opener()
+            case lib.LOWSUPER_RELAY_OPEN_FAILED:
+                self._log_not_reopened(os.strerror(int(payload)))
+            case lib.LOWSUPER_RELAY_OPEN_REFUSED:
+                self._log_not_reopened(pathpolicy.describe_refusal(payload))
             case lib.LOWSUPER_RELAY_DONE:
                 self._is_done = True
             case _:
@@ -202,6 +223,10 @@ class OutputRelay:
     def _log_unsent(self, reason: str) -> None:
         address = ":".join(filter(None, self.arguments[2:]))
         self._log(f"cannot send output to {address}: {reason}; dropping lines")
+
+    def _log_not_reopened(self, reason: str) -> None:
+        assert self.file is not None
+        self._log(f"cannot reopen log {self.file[0]}: {reason}; continuing with the previous file")
 
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
@@ -302,13 +327,18 @@ class OutputRelays:
     ) -> int:
         uid = os.geteuid() if plan.uid is None else plan.uid
         path = None
-        if capture is None and (source.fd == LOG_FD or source.flags == OPEN_AS_LOG):
+        if source.fd == LOG_FD or source.flags == OPEN_AS_LOG:
             path = source.path or plan.log
         with ExitStack() as on_error:
             destination = -1
-            if path is None:
+            if path is None or capture is not None:  # with a capture, nothing else tests the log
                 destination = move_high(_open_destination(plan, source, uid))
-                on_error.callback(os.close, destination)
+                if path is not None and S_ISREG(os.fstat(destination).st_mode):
+                    os.close(destination)  # the relay opens the file, so that it can be reopened
+                    destination = -1
+                else:
+                    path = None
+                    on_error.callback(os.close, destination)
             read_fd = write_fd = -1
             if os.isatty(destination):  # programs buffer their output unless it is a terminal
                 with suppress(OSError):  # a jail may lack /dev/pts
@@ -316,7 +346,7 @@ class OutputRelays:
             if read_fd < 0:
                 read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
                 os.set_blocking(read_fd, False)
-                if path is not None and len(self.active) < MAX_LARGE_PIPES:
+                if path is not None and capture is None and len(self.active) < MAX_LARGE_PIPES:
                     with suppress(OSError):  # a full pipe mixes long lines; see relay.c
                         fcntl(read_fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
             on_error.pop_all()
@@ -337,6 +367,12 @@ class OutputRelays:
         """Stop capturing a daemon's lines, if they are being captured."""
         if capture := self.captures.pop(name, None):
             capture.stop()
+
+    def reopen(self) -> bool:
+        """Reopen the log files that were moved or deleted. Return whether any relay has a file."""
+        for relay in self.active:
+            relay.request_reopen()
+        return any(relay.file is not None for relay in self.active)
 
     def save_state(self) -> SavedRelays:
         """Return the state for `resume`."""
@@ -378,6 +414,10 @@ class OutputRelays:
         for relay in tuple(self.active):
             if not relay.finish(timeout_ms):
                 timeout_ms //= 2  # many relays can share one stalled log
+
+
+def _only_option(option: int) -> RelayArguments:
+    return str(option), "", "", ""
 
 
 def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.legion.master import LegionManager
     from lowsuper.log.master import MasterLog
+    from lowsuper.log.relay import OutputRelays
     from lowsuper.pidfile.smart_run import ExitStatusSource
     from lowsuper.probes.readiness import ReadinessMonitor
     from lowsuper.process.activation import SocketActivation
@@ -86,7 +87,7 @@ class MasterContext(ProcessRuntime):
             limits=limits,
         )
         self.users = DaemonUsers(supervisor)
-        self.logs = LogManager(self, self.users)
+        self.logs = LogManager(self, self.users, self._find_probe_relays)
         self.domains = self._create_domains()
         self.wake_guard = self.domains.wake_guard
 
@@ -109,6 +110,10 @@ class MasterContext(ProcessRuntime):
     def runtime_directory(self) -> str:
         """The directory of the instance lock, or "" if there is none."""
         return "" if self.instance_lock is None else self.instance_lock.directory
+
+    def _find_probe_relays(self) -> OutputRelays | None:
+        log_probes = None if self.monitor is None else self.monitor.probes.log_probes
+        return None if log_probes is None else log_probes.relays
 
     def get_monitor(self) -> ReadinessMonitor:
         """Return the readiness monitor, importing and creating it on first use."""

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.logger import LoggerClient
+    from lowsuper.log.relay import OutputRelays
     from lowsuper.log.tail import LogFollower, RingBufferSource
     from lowsuper.master.relays import LogRelays
     from lowsuper.master.runtime import ProcessRuntime
@@ -35,7 +36,13 @@ class LogManager:
     relays: LogRelays | None = None
     _has_user_namespace = False
 
-    def __init__(self, runtime: ProcessRuntime, users: DaemonUsers) -> None:
+    def __init__(
+        self,
+        runtime: ProcessRuntime,
+        users: DaemonUsers,
+        find_probe_relays: Callable[[], OutputRelays | None],
+    ) -> None:
+        self._find_probe_relays = find_probe_relays
         self._runtime, self._log, self._users = runtime, runtime.log, users
         self._drain: DrainTimeout | None = None
 
@@ -48,8 +55,7 @@ class LogManager:
         """Apply the log settings, starting the tee and the logger if they are needed."""
         self._has_user_namespace = spec.jail is not None and spec.jail.users is not None
         self._configure_tee(spec)
-        if self.relays is not None:
-            self.relays.reopen()
+        self._reopen_relayed()
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
             if options == (None,) * 4 and all(
@@ -139,15 +145,18 @@ class LogManager:
 
     def reopen(self, *, rotate: bool) -> None:
         """Reopen or rotate the master's log file and the files of the logger and the relays."""
-        if self.relays is not None:
-            self.relays.reopen()
-        if (
-            self.logger is not None
-            and self.logger.reopen(rotate=rotate)
-            and (self._log.uses_logger or self._log.path is None)
-        ):
+        has_relayed = self._reopen_relayed()
+        has_rotated = self.logger is not None and self.logger.reopen(rotate=rotate)
+        if has_rotated and (self._log.uses_logger or self._log.path is None):
             return
-        self._log.reopen(rotate)
+        if self._log.path is not None or rotate or not has_relayed:
+            self._log.reopen(rotate)
+
+    def _reopen_relayed(self) -> bool:
+        """Reopen the moved files of all relays, and return whether any relay has a file."""
+        groups = (self.relays, self._find_probe_relays())
+        results = [each.reopen() for each in groups if each is not None]
+        return any(results)
 
     def tail(self, spec: DaemonSpec, lines: int) -> bytes:
         """Return the last lines of a daemon's output.

@@ -87,11 +87,6 @@ class LogRelays(OutputRelays):
         # Later entries take precedence. The earlier ones make an unusable log fail the start.
         return plan.replace(fds=(*plan.fds, *pipes))
 
-    def reopen(self) -> None:
-        """Make the relays reopen the log files that were moved or deleted."""
-        for relay in self.active:
-            relay.request_reopen()
-
     def flush(self, name: str) -> None:
         """Wait briefly until the output of a daemon's exited processes is in the log."""
         for relay in self.active:

@@ -9,11 +9,11 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
-#include <libgen.h>
 #include <limits.h>
 #include <linux/capability.h>
 #include <poll.h>
 #include <sched.h>
+#include <signal.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
@@ -23,6 +23,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "common/channel.h"
 #include "common/logfile.h"
 #include "common/subtree.h"
 #include "helper/helper.h"
@@ -37,6 +38,7 @@
 #define BACKLOG_MAX (64 << 20)
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
 #define RESTART_DELAY_US 100000
+#define STACK_SIZE (1 << 20)
 
 /* Output that has been read. Each read empties the pipe, so that no write of the daemon is split. */
 struct backlog {
@@ -51,13 +53,14 @@ struct relay {
 	int options;		/* enum lowsuper_relay_option */
 	const char *path;	/* of the log, if the relay has opened it */
 	struct writer log;	/* `fd` is -errno if its open failed */
+	int new_log;		/* replaces `log` at the end of a line, or -1 */
 	struct backlog backlog;
 	char *stamped;		/* buffer for lines with timestamps, or NULL */
 	int is_mid_line;
 	struct syslog syslog;	/* unused if its `queue` is NULL */
 	int is_syslog_failing;	/* the master has been notified */
 	int is_capturing, takes_requests;
-	int at_eof, is_replaced;
+	int at_eof;
 };
 
 /* Messages. */
@@ -77,15 +80,21 @@ static void report_loss(struct relay *relay)
 		relay->log.lost = 0;
 }
 
+static int report_refusal(const struct relay *relay, enum lowsuper_relay_message type,
+			  const struct lowsuper_refusal *refusal)
+{
+	char packet[1 + sizeof *refusal] = { (char)type };
+
+	memcpy(packet + 1, refusal, sizeof *refusal);
+	return send(relay->channel, packet, sizeof packet, MSG_NOSIGNAL) > 0;
+}
+
 static int report_unsent(const struct relay *relay)
 {
 	const struct lowsuper_refusal *refusal = &relay->syslog.receiver.refusal;
-	char packet[1 + sizeof *refusal] = { LOWSUPER_RELAY_REFUSED };
 
-	if (!refusal->reason)
-		return report(relay, LOWSUPER_RELAY_UNSENT, relay->syslog.err);
-	memcpy(packet + 1, refusal, sizeof *refusal);
-	return send(relay->channel, packet, sizeof packet, MSG_NOSIGNAL) > 0;
+	return refusal->reason ? report_refusal(relay, LOWSUPER_RELAY_REFUSED, refusal) :
+				 report(relay, LOWSUPER_RELAY_UNSENT, relay->syslog.err);
 }
 
 static void report_syslog(struct relay *relay, uint64_t lost)
@@ -98,6 +107,54 @@ static void report_syslog(struct relay *relay, uint64_t lost)
 	}
 }
 
+static int is_current_log(const struct relay *relay, const struct stat *other)
+{
+	struct stat current;
+
+	return !fstat(relay->log.fd, &current) && current.st_dev == other->st_dev &&
+	       current.st_ino == other->st_ino;
+}
+
+static void accept_log(struct relay *relay, int fd)
+{
+	struct stat status;
+
+	if (relay->new_log >= 0)
+		close(relay->new_log);
+	relay->new_log = fstat(fd, &status) || is_current_log(relay, &status) ? -1 : fd;
+	if (relay->new_log < 0)
+		close(fd);
+}
+
+/* Handle a message from the master or an opener, if there is one. */
+static void read_request(struct relay *relay)
+{
+	char packet[1 + sizeof(struct lowsuper_refusal)];
+	struct stat named;
+	int32_t fd;
+	const int size = lowsuper_receive(relay->channel, packet, sizeof packet, &fd);
+
+	relay->takes_requests = size != 0;
+	if (size <= 0)
+		return;
+	switch (packet[0]) {
+	case LOWSUPER_RELAY_REOPEN:
+		if (stat(relay->path, &named) || !is_current_log(relay, &named))
+			report(relay, LOWSUPER_RELAY_REOPEN, 0);
+		break;
+	case LOWSUPER_RELAY_NEW_LOG:
+		accept_log(relay, fd);
+		break;
+	case LOWSUPER_RELAY_OPEN_FAILED:
+	case LOWSUPER_RELAY_OPEN_REFUSED:
+		send(relay->channel, packet, (size_t)size, MSG_NOSIGNAL);
+		break;
+	case LOWSUPER_RELAY_STOP_CAPTURE:
+		relay->is_capturing = 0;
+		break;
+	}
+}
+
 /* This waits for the master, because any line can be the one that reports readiness. */
 static void send_copy(struct relay *relay, const char *bytes, size_t size)
 {
@@ -105,13 +162,15 @@ static void send_copy(struct relay *relay, const char *bytes, size_t size)
 
 	packet[0] = LOWSUPER_RELAY_OUTPUT;
 	while (size && relay->is_capturing) {
-		struct pollfd channel = { relay->channel, POLLOUT | POLLRDHUP, 0 };
+		struct pollfd channel = { relay->channel, POLLIN | POLLOUT | POLLRDHUP, 0 };
 		const size_t part = size < sizeof packet ? size : sizeof packet - 1;
 
 		memcpy(packet + 1, bytes, part);
 		poll(&channel, 1, -1);
-		if (channel.revents & ~POLLOUT) {
+		if (channel.revents & ~(POLLIN | POLLOUT)) {
 			relay->is_capturing = 0;
+		} else if (channel.revents & POLLIN) {
+			read_request(relay);
 		} else if (send(relay->channel, packet, part + 1, MSG_NOSIGNAL) > 0) {
 			bytes += part;
 			size -= part;
@@ -138,6 +197,22 @@ static void serve_syslog(struct relay *relay)
 	report_syslog(relay, syslog_recover(&relay->syslog));
 }
 
+/* Change to the new log, unless a line is unfinished. A holder needs the same descriptor number. */
+static void switch_log(struct relay *relay)
+{
+	int fd = relay->new_log;
+
+	if (fd < 0 || (relay->log.line && relay->log.line < LINE_MAX_BYTES))
+		return;
+	if (relay->log.fd >= 0 && dup2(fd, relay->log.fd) >= 0) {
+		close(fd);
+		fd = relay->log.fd;
+		relay->log.fd = -1;
+	}
+	writer_open(&relay->log, fd);
+	relay->new_log = -1;
+}
+
 static void deliver(struct relay *relay, const char *bytes, size_t size)
 {
 	const int was_failing = relay->log.err;
@@ -147,8 +222,11 @@ static void deliver(struct relay *relay, const char *bytes, size_t size)
 		serve_syslog(relay);
 	}
 	while (size) {
-		const size_t consumed = writer_put(&relay->log, bytes, size);
+		size_t consumed;
 
+		switch_log(relay);
+		consumed = writer_put(&relay->log, bytes,
+				      relay->new_log < 0 ? size : first_line(bytes, size));
 		if (!consumed)
 			wait_for_log(relay);
 		bytes += consumed;
@@ -224,38 +302,6 @@ static int read_source(struct relay *relay, size_t size)
 	return nread > 0;
 }
 
-/* If the directory is gone too, no new file can be created, so the old one remains in use. */
-static int needs_reopen(const struct relay *relay)
-{
-	char directory[PATH_MAX] = "";
-	struct stat named, opened;
-
-	if (!stat(relay->path, &named))
-		return fstat(relay->log.fd, &opened) || named.st_dev != opened.st_dev ||
-		       named.st_ino != opened.st_ino;
-	strncat(directory, relay->path, sizeof directory - 1);
-	return !stat(dirname(directory), &named) || errno != ENOENT;
-}
-
-/*
- * Handle a request to reopen the log. This process lacks the privileges for that, so if the file
- * has been moved, it stops reading at the end of a line and the master starts another relay.
- */
-static void read_request(struct relay *relay)
-{
-	struct backlog *backlog = &relay->backlog;
-	char request;
-	const ssize_t size = recv(relay->channel, &request, 1, MSG_DONTWAIT);
-
-	relay->takes_requests = size != 0;
-	if (size <= 0 || !needs_reopen(relay))
-		return;
-	while (backlog->end && backlog->end < backlog->capacity &&
-	       backlog->bytes[backlog->end - 1] != '\n' && read_source(relay, 1))
-		;
-	relay->at_eof = relay->is_replaced = 1;
-}
-
 /* Wait for an event. Returns 0 if a partial line has waited long enough for its end. */
 static int wait_for_input(struct relay *relay)
 {
@@ -291,8 +337,9 @@ static int read_more(struct relay *relay)
 		return 0;
 	if (relay->takes_requests)
 		read_request(relay);
-	return relay->at_eof || read_source(relay, backlog->capacity - backlog->end) ||
-	       relay->at_eof || wait_for_input(relay);
+	switch_log(relay);
+	return read_source(relay, backlog->capacity - backlog->end) || relay->at_eof ||
+	       wait_for_input(relay);
 }
 
 static void copy_until_eof(struct relay *relay)
@@ -316,32 +363,71 @@ static void copy_until_eof(struct relay *relay)
 			wait_for_log(relay);
 }
 
+/* Copy the output and exit. The signature is that of a function for clone(2). */
+static int serve(void *argument)
+{
+	struct relay *relay = argument;
+
+	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
+	copy_until_eof(relay);
+	if (relay->syslog.queue)
+		report_syslog(relay, syslog_finish(&relay->syslog));
+	relay->log.lost = writer_take_lost(&relay->log);
+	report_loss(relay);
+	report(relay, LOWSUPER_RELAY_DONE, 0);
+	_exit(0);
+}
+
 /* Setup. */
 
-/* Enlarge the backlog and preempt the writers, as far as the limits and capabilities allow. */
-static void prepare_to_run_ahead(struct backlog *backlog)
+/* Enlarge the buffers and preempt the writers, as far as the limits and capabilities allow. */
+static void prepare_to_run_ahead(struct relay *relay)
 {
 	const struct sched_param lowest = { .sched_priority = 1 };
-	char *const bytes = map_buffer(BACKLOG_MAX);
+	char *const bytes = map_buffer(BACKLOG_MAX + (relay->stamped ? BACKLOG_MAX + STAMP_MARGIN : 0));
 
 	if (!bytes)
 		return;
-	*backlog = (struct backlog){ .bytes = bytes, .capacity = BACKLOG_MAX };
+	relay->backlog = (struct backlog){ .bytes = bytes, .capacity = BACKLOG_MAX };
+	if (relay->stamped)
+		relay->stamped = bytes + BACKLOG_MAX;
 	syscall(SYS_sched_setscheduler, 0, SCHED_FIFO, &lowest); /* musl's wrapper is a stub */
 }
 
 /*
  * A smart daemon must not get a broken pipe if its relay is killed after the master has exited.
- * Return in a child process, and stay behind to hold the pipe and replace that child.
+ * Copy in a child process, and stay behind to hold the pipe and replace that child. The two share
+ * their descriptors, so that a replacement gets a log that has been reopened.
  */
-static void fork_under_holder(void)
+static _Noreturn void hold(struct relay *relay, char *stack)
 {
-	int status;
+	int fds[] = { relay->source, relay->channel, relay->log.fd }, status;
 
 	prctl(PR_SET_NAME, "lowsuper-hold", 0, 0, 0);
-	for (pid_t child; (child = fork()); usleep(RESTART_DELAY_US))
+	for (;; usleep(RESTART_DELAY_US)) {
+		const pid_t child = clone(serve, stack + STACK_SIZE, CLONE_FILES | SIGCHLD, relay);
+
 		if (child > 0 && waitpid(child, &status, 0) == child && WIFEXITED(status))
 			_exit(0);
+		close_fds_except(fds, 3);
+	}
+}
+
+/* An opener's first descriptor is the channel to the relay that needs the log. */
+static _Noreturn void send_log(const struct task *task)
+{
+	const struct relay peer = { .channel = task->fds[0].fd };
+	const char type = LOWSUPER_RELAY_NEW_LOG;
+	struct lowsuper_refusal refusal;
+	const int fd = lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
+
+	if (fd >= 0)
+		lowsuper_send(peer.channel, &type, 1, fd);
+	else if (refusal.reason)
+		report_refusal(&peer, LOWSUPER_RELAY_OPEN_REFUSED, &refusal);
+	else
+		report(&peer, LOWSUPER_RELAY_OPEN_FAILED, -fd);
+	_exit(0);
 }
 
 static void set_up_options(struct task *task, struct relay *relay)
@@ -370,37 +456,35 @@ void relay_run(struct task *task)
 	int fds[] = { task->fds[0].fd, task->head.channel_fd, destination };
 	char block[BLOCK];
 	struct relay relay = { .source = fds[0], .channel = fds[1], .path = task->log,
-			       .log = { .fd = -1 },
+			       .log = { .fd = -1 }, .new_log = -1,
 			       .backlog = { .bytes = block, .capacity = sizeof block },
-			       .is_capturing = !opens_log, .takes_requests = opens_log };
+			       .takes_requests = opens_log };
 	struct lowsuper_refusal refusal;
+	char *stack = NULL;
 
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	setsid();
 	if (chdir("/"))
 		errno = 0; /* the chdir only avoids keeping a file system busy */
 	close_fds_except(fds, 3);
-	if (opens_log) { /* here, so that a hung mount cannot block the master */
-		destination =
-			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
-		prepare_to_run_ahead(&relay.backlog);
-	}
 	if (task->plan->programs == 4) {
 		relay.options = parse_decimal(task->programs[0]);
 		set_up_options(task, &relay);
 	}
+	if (relay.options & LOWSUPER_RELAY_OPENER)
+		send_log(task);
+	if (relay.options & LOWSUPER_RELAY_SURVIVES && !(stack = map_buffer(STACK_SIZE)))
+		_exit(127);
+	relay.is_capturing = !opens_log || relay.options & LOWSUPER_RELAY_CAPTURES;
+	if (opens_log) /* here, so that a hung mount cannot block the master */
+		destination =
+			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
+	if (!relay.is_capturing)
+		prepare_to_run_ahead(&relay);
 	/* The receiver's socket may belong to another user. */
 	drop_capabilities(relay.syslog.queue ? 1u << CAP_DAC_OVERRIDE : 0);
-	if (relay.options & LOWSUPER_RELAY_SURVIVES) {
-		fork_under_holder();
-		prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
-	}
 	writer_open(&relay.log, destination);
-	copy_until_eof(&relay);
-	if (relay.syslog.queue)
-		report_syslog(&relay, syslog_finish(&relay.syslog));
-	relay.log.lost = writer_take_lost(&relay.log);
-	report_loss(&relay);
-	report(&relay, relay.is_replaced ? LOWSUPER_RELAY_REOPEN : LOWSUPER_RELAY_DONE, 0);
-	_exit(0);
+	if (stack)
+		hold(&relay, stack);
+	_exit(serve(&relay));
 }

@@ -142,7 +142,15 @@ def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression
         client.wait("ready", "web")
 
 
-@pytest.mark.parametrize("keys", ["log_maxsize = 1M", "uid = nobody", "log_timestamps = true"])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "log_maxsize = 1M",
+        "uid = nobody",
+        "log_timestamps = true",
+        "log_stderr = null\nready = log:tick",
+    ],
+)
 @pytest.mark.parametrize("verb", ["restart", "reload", "apply"])
 def test_deleted_log_is_reopened(open_masters, keys, verb):
     log = open_masters.directory / "logs/log"
@@ -171,6 +179,76 @@ def test_relay_keeps_its_file_if_the_directory_has_moved(masters, tmp_path):
         client.done("apply")
     os.truncate(tmp_path / "old/log", 0)
     wait_text(tmp_path / "old/log", r"(.*tick\n){5}")
+
+
+def apply(masters):
+    with Client(socket_of(masters)) as client:
+        client.done("apply")
+
+
+def make_private_log(masters):
+    """Return a log path in a directory that a relay cannot search."""
+    directory = masters.directory / "logs"
+    directory.mkdir(0o700)
+    shutil.chown(directory, "nobody")
+    return directory / "log"
+
+
+def test_relay_keeps_its_file_until_the_new_one_can_be_opened(open_masters):
+    log = make_private_log(open_masters)
+    master = open_masters.start(daemon(TICKS, f"log = {log}\nuid = nobody"))
+    wait_text(log, "tick")
+    old = log.rename(log.with_name("old"))
+    log.touch()
+    os.chown(log, 1, 1)
+    apply(open_masters)
+    master.wait_line("cannot reopen log")
+    os.truncate(old, 0)
+    wait_text(old, r"(tick\n){5}")
+    shutil.chown(log, "nobody")
+    apply(open_masters)
+    wait_text(log, "tick")
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_reopening_does_not_split_a_line(open_masters, is_moved):
+    log = old = make_private_log(open_masters)
+    command = f"printf a; until [ -e {{T}}/go ]; do sleep 0.02; done; echo z; {TICKS}"
+    open_masters.start(stamped(daemon(command, f"log = {log}\nuid = nobody")))
+    wait_text(log, "a")
+    if is_moved:
+        old = log.rename(log.with_name("old"))
+    apply(open_masters)
+    wait_until(log.exists, "the new file")
+    (open_masters.directory / "go").touch()
+    wait_text(log, "tick")
+    assert re.match(f"{STAMP}az\n", old.read_text())
+
+
+def test_smart_daemon_keeps_its_relay_and_the_reopened_log(masters, tmp_path):
+    masters.allow_survivors()
+    keys = "pidfile = {T}/pid\ndaemonize = true\nlog = {T}/log"
+    master, log = masters.start(stamped(daemon(TICKS, keys))), tmp_path / "log"
+    wait_text(log, "tick")
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+    [holder] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-hold")
+    [relay] = children_of(holder)
+    log.unlink()
+    apply(masters)
+    wait_text(log, "tick")
+    assert master.stop() == 0
+    assert list(children_of(holder)) == [relay]
+    os.kill(relay, signal.SIGKILL)
+    wait_gone(relay)
+    os.truncate(log, 0)
+    wait_text(log, rf"\A({STAMP}tick\n){{5}}")
+
+
+def test_timestamps_with_little_address_space(masters, tmp_path):
+    text = stamped(daemon(TICKS, "log = {T}/log"))
+    masters.start(text, prefix=("prlimit", f"--as={120 << 20}"))
+    wait_text(tmp_path / "log", rf"\A{STAMP}tick\n")
 
 
 @pytest.mark.parametrize("keys", ["uid = nobody", "log_timestamps = true"])
