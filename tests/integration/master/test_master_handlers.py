@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from tests.support.masters import (
     send,
     wait_text,
 )
+from tests.support.polling import attempts
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 PRIVATE_MOUNTS = ("unshare", "--mount", "--propagation", "private")
@@ -164,12 +166,14 @@ def test_action_inherits_no_descriptors(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n" + ONE)
     master.wait_event("HookStarted", option="hook-as-root")
-    while not (children := children_of(master.pid)):
-        pass
-    place = Path(f"/proc/{children[0]}/fd")
-    while len(found := {path.name for path in place.iterdir()}) > 4:
-        assert is_alive(children[0])
-    assert found == {"0", "1", "2", "3"}
+    own = masters.directory, masters.directory / "fifo"  # opened when the action resolves the path
+    for _ in attempts("the action has not opened the FIFO"):
+        with suppress(FileNotFoundError):
+            paths = [Path(f"/proc/{pid}/fd") for pid in children_of(master.pid)]
+            found = {fd.name: fd.readlink() for path in paths for fd in path.iterdir()}
+            if own[1] in found.values():
+                break
+    assert {fd for fd, target in found.items() if target not in own} == {"0", "1", "2", "3"}
     assert master.stop() == 0
 
 
