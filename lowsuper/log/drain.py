@@ -25,7 +25,7 @@ class DrainTimeout:
 
     def __init__(self, stop_requests: int, timeout: float = TIMEOUT) -> None:
         """Start the timeout; `stop_requests` is how many the master has received so far."""
-        self._stop_requests, self._timeout = stop_requests, timeout
+        self.stop_requests, self._timeout = stop_requests, timeout
         self._deadline = monotonic() + (GRACE if self._is_forced else timeout)
         self._sleep = MIN_SLEEP
         self._position: object = None
@@ -33,7 +33,7 @@ class DrainTimeout:
 
     @property
     def _is_forced(self) -> bool:
-        return self._stop_requests > 1
+        return self.stop_requests > 1
 
     @property
     def is_stalled(self) -> bool:
@@ -61,7 +61,7 @@ class DrainTimeout:
         if self._has_expired:
             return False
         if _signal.sigtimedwait(STOP_SIGNALS, self._sleep) is not None:
-            self._stop_requests += 1
+            self.stop_requests += 1
             if self._is_forced:
                 self._deadline = min(self._deadline, monotonic() + GRACE)
         self._sleep = min(2 * self._sleep, MAX_SLEEP)

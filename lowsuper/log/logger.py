@@ -113,8 +113,9 @@ class LoggerClient:
         for name in previous.keys() - self._streams.keys():
             self._drop(name)
         for name, stream in self._streams.items():
-            if previous.get(name) != stream or self._has_moved(stream):
+            if previous.get(name) != stream:
                 self._added.discard(name)
+            self.reopen_if_moved(name)
         # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
         if self._streams:
@@ -122,9 +123,16 @@ class LoggerClient:
         else:
             self._hang_up(SHORT_TIMEOUT_MS)
 
-    def _has_moved(self, stream: LogStream) -> bool:
-        """Return whether a log was moved or deleted. After a rotation, the result is also true."""
-        return bool(stream.path) and _identify(stream.path) != self._files.get(stream.name)
+    def reopen_if_moved(self, name: str) -> None:
+        """Register a log again if it was moved, deleted or rotated. On failure, keep its file."""
+        if name not in self._added:
+            return
+        stream = self._streams[name]
+        if stream.path and _identify(stream.path) != self._files.get(name):
+            try:
+                self._register(stream)
+            except OSError as error:
+                self._log_line(f"{name.lstrip('.')}: {error}; continuing with the previous file")
 
     def _sync_streams(self, report_for: Container[str] = ()) -> bool:
         """Connect to the logger and register every log; return False if a log was not added.
@@ -187,13 +195,11 @@ class LoggerClient:
         return name in self._streams
 
     def ensure_fifo(self, name: str) -> str:
-        """Register a daemon's log if it is new or has moved, and return the path of its FIFO.
+        """Register a daemon's log if necessary and return the path of its FIFO.
 
         Raises:
             KernelError: The log cannot be opened.
         """
-        if self._has_moved(self._streams[name]):
-            self._added.discard(name)
         if name not in self._added:
             self._connect()
             try:
@@ -373,9 +379,12 @@ class LoggerClient:
         Raises:
             KernelError: The log cannot be opened or sent to the logger.
         """
-        if stream.name in self._added:
-            return
+        if stream.name not in self._added:
+            self._register(stream)
+
+    def _register(self, stream: LogStream) -> None:
         fds: list[int] = []
+        identity = None
         try:
             fds.append(self._open_fifo(stream))
             message = ffi.new("struct lowsuper_log_msg *")
@@ -391,13 +400,14 @@ class LoggerClient:
                 fds.append(directory_fd)
                 message.file, message.shared = file, shared
                 message.backup = backup_name(stream)
-                self._files[stream.name] = _identify(stream.path)
+                identity = _identify(stream.path)
             self._hold_fifo(stream)
             self._send_packet(bytes(ffi.buffer(message)), fds)
         finally:
             for fd in fds:
                 os.close(fd)
         self._added.add(stream.name)
+        self._files[stream.name] = identity
 
     def _hold_fifo(self, stream: LogStream) -> None:
         """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.

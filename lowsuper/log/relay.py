@@ -231,6 +231,11 @@ class OutputRelay:
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
 
+    def is_running(self) -> bool:
+        """Handle the pending messages, and return whether the relay process is still copying."""
+        self._drain(0)
+        return self.channel >= 0 and not self._is_done
+
     def finish(self, timeout_ms: int = FINAL_TIMEOUT_MS) -> bool:
         """Wait for the remaining output, close, and return whether all was written."""
         self._drain(0)

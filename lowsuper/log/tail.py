@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 BLOCK_SIZE = 64 * 1024
 MAX_TAIL_BYTES = 4 << 20
 """The maximum number of bytes that `tail` returns."""
-MAX_BACKUPS = 9  # rotated files that `tail` reads
+MAX_BACKUPS = 999  # the limit of `log_backups`
 IN_MODIFY, IN_ATTRIB = 0x2, 0x4
 RETRY_DELAY: Ns = SECOND // 10  # while the log file is missing, as during rotation
 OUTPUT_NAMES = {"stdout": "the master's standard output", "stderr": "the master's standard error"}
@@ -81,7 +81,8 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
     if kind == "open":
         assert spec.log is not None, "an open log requires a log setting"
         return _last_lines(_read_end(spec.log.fd, lines), lines)
-    data = b""
+    parts: list[bytes] = []
+    newlines = size = 0
     for number in range((MAX_BACKUPS if uses_logger(spec) else 0) + 1):
         try:
             fd = open_file(f"{path}.{number}" if number else path, uid)
@@ -90,12 +91,14 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
                 break  # no older file exists, or nothing was logged yet
             raise
         try:
-            data = _read_end(fd, lines - data.count(b"\n")) + data
+            parts.append(_read_end(fd, lines - newlines))
         finally:
             os.close(fd)
-        if data.count(b"\n") >= lines or len(data) >= MAX_TAIL_BYTES:
+        newlines += parts[-1].count(b"\n")
+        size += len(parts[-1])
+        if newlines >= lines or size >= MAX_TAIL_BYTES:
             break
-    return _last_lines(data, lines)
+    return _last_lines(b"".join(reversed(parts)), lines)
 
 
 def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[str, str]:
@@ -294,15 +297,20 @@ class LogFollower:
             if size < self._position:
                 self.skipped += self._position - size
                 self._position = 0  # the file was truncated
-            chunk = os.pread(self._fd, limit - len(data), self._position)
-            self._position += len(chunk)
-            data += chunk
-            if not chunk and not self._follow_rotation():
+            fd, room = self._fd, limit - len(data)
+            chunk = os.pread(fd, room, self._position)
+            # Leave a partial last line, because the writer removes it if the disk is full.
+            taken = chunk if len(chunk) == room else chunk[: chunk.rfind(b"\n") + 1]
+            self._position += len(taken)
+            data += taken
+            if not taken and not self._follow_rotation(self._position + len(chunk)):
                 break
+            if self._fd != fd:
+                data += chunk
         return data
 
-    def _follow_rotation(self) -> bool:
-        """Switch to the new file after a rotation; return whether there may be more to read."""
+    def _follow_rotation(self, end: int) -> bool:
+        """Switch to a new file if the old one ends at `end`; return whether to read again."""
         try:
             fd = open_file(self._path, self._uid)
         except KernelError:
@@ -312,7 +320,7 @@ class LogFollower:
             os.close(fd)
             return False
         # Race: the old file may have grown since it was read to the end.
-        if os.fstat(self._fd).st_size > self._position:
+        if os.fstat(self._fd).st_size > end:
             os.close(fd)
             return True
         self._close_file()

@@ -35,6 +35,7 @@ class LogManager:
     tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
     relays: LogRelays | None = None
     _has_user_namespace = False
+    _late_stop_requests = 0  # received during `wait_for_syslog`
 
     def __init__(
         self,
@@ -124,15 +125,10 @@ class LogManager:
         return self.get_relays().add(spec, plan, targets, opened) if targets else plan
 
     def reopen_moved(self, spec: DaemonSpec) -> None:
-        """Before a start, reopen the daemon's rotated logs if they were moved or deleted.
-
-        Raises:
-            KernelError: A log cannot be opened.
-        """
+        """Before a start, reopen the daemon's rotated logs if they were moved or deleted."""
         if self.logger is not None:
             for each in logger_specs(spec):
-                if self.logger.has(each.name):
-                    self.logger.ensure_fifo(each.name)
+                self.logger.reopen_if_moved(each.name)
 
     def flush_relays(self, name: str) -> None:
         """Wait briefly for the relayed output of a daemon that has exited."""
@@ -188,6 +184,11 @@ class LogManager:
         uid, rings = self._users.uid_of(spec), self.find_rings(spec)
         return LogFollower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 
+    def wait_for_syslog(self, stop_requests: int) -> None:
+        """Let the relays of the exited daemons send their queued lines; see `stop_tee`."""
+        if self.relays is not None:
+            self._late_stop_requests = self.relays.wait_for_syslog(stop_requests) - stop_requests
+
     def stop_tee(self, stop_requests: int) -> None:
         """Write the remaining output of the exited daemons, and stop the tee.
 
@@ -195,7 +196,7 @@ class LogManager:
             stop_requests: The number received so far. A second request ends the wait for a slow
                 reader.
         """
-        self._drain = DrainTimeout(stop_requests)
+        self._drain = DrainTimeout(stop_requests + self._late_stop_requests)
         if self.tee is not None:
             self._log.on_redirect = None
             self.tee.close(self._drain)

@@ -122,12 +122,14 @@ class MainLoop:
         attempt(self._context.watcher.prepare_close)
         if self._master.reexec is not None:
             attempt(self._master.reexec.close)
+        state = self._supervisor.master
+        stop_requests = state.stop_requested + state.forced_stop
+        attempt(lambda: self._master.logs.wait_for_syslog(stop_requests))
         attempt(self._master.runs.close)
         self._master.interfaces.remove_files()
         self._master.subsystems.close_stats()
-        state = self._supervisor.master
         # Stop the tee first, because it runs in a cgroup that is removed next.
-        attempt(lambda: self._master.logs.stop_tee(state.stop_requested + state.forced_stop))
+        attempt(lambda: self._master.logs.stop_tee(stop_requests))
         attempt(self._context.domains.close)
         if self._context.jail_channel is not None:
             self._context.jail_channel.server = None

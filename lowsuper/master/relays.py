@@ -19,6 +19,7 @@ from select import poll
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux.native import lib
+from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.relay import OutputRelays
 
 TYPE_CHECKING = False
@@ -34,6 +35,7 @@ MAX_PER_DAEMON = 8  # relays of earlier runs accumulate while a log is stalled
 MAX_REQUIRED_PER_DAEMON = 64  # likewise, for relays without which a daemon cannot start
 FD_LIMIT_PER_RELAY = 12  # a relay takes three descriptors, and all relays a quarter of the limit
 EXIT_TIMEOUT_MS = 250
+SYSLOG_TIMEOUT = 32.0  # seconds; a relay gives up earlier, see `syslog_finish`
 STALL_INTERVAL: Ns = 5 * SECOND  # the minimum time between two expired waits
 
 
@@ -98,6 +100,18 @@ class LogRelays(OutputRelays):
                 and not _wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
             ):
                 self._stalled_until = self.loop.now() + STALL_INTERVAL
+
+    def wait_for_syslog(self, stop_requests: int) -> int:
+        """Wait while the relays of exited daemons send to a receiver; they may die with the master.
+
+        Return the number of stop requests, including those that arrived during the wait.
+        """
+        drain = DrainTimeout(stop_requests, SYSLOG_TIMEOUT)
+        for relay in self.active:
+            if any(relay.arguments[2:]) and _wait_for_hangup(relay.source, 0):
+                while relay.is_running() and drain.wait(None):
+                    pass
+        return drain.stop_requests
 
     def close(self) -> None:
         """Deliver the remaining output. A relay that still has a writer keeps running."""

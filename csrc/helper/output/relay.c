@@ -37,6 +37,7 @@
 #define BLOCK 65536		/* written between two reads, unless a line is longer */
 #define BACKLOG_MAX (64 << 20)
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
+#define COPY_TIMEOUT_MS 1000	/* for the copy of a smart daemon's syslog output */
 #define RESTART_DELAY_US 100000
 #define STACK_SIZE (1 << 20)
 
@@ -59,6 +60,7 @@ struct relay {
 	int is_mid_line;
 	struct syslog syslog;	/* unused if its `queue` is NULL */
 	int is_syslog_failing;	/* the master has been notified */
+	int is_copy_stalled;	/* COPY_TIMEOUT_MS has expired */
 	int is_capturing, takes_requests;
 	int at_eof;
 };
@@ -180,15 +182,26 @@ static void send_copy(struct relay *relay, const char *bytes, size_t size)
 
 /* Writing. */
 
-/* The timeout starts when the master exits or, for a smart daemon, when the daemon does. */
-static void wait_for_log(const struct relay *relay)
+/*
+ * Wait until the log takes more. Returns 0 if the output should be skipped instead: with syslog,
+ * the log is only a copy, and a smart daemon may have no master to replace a logger that has died.
+ *
+ * Otherwise, a timeout starts when the master exits or, for a smart daemon, when the daemon does.
+ */
+static int wait_for_log(struct relay *relay)
 {
-	const int owner = relay->options & LOWSUPER_RELAY_SURVIVES ? relay->source : relay->channel;
-	struct pollfd fds[] = { { relay->log.fd, POLLOUT, 0 }, { owner, 0, 0 } };
+	const int survives = relay->options & LOWSUPER_RELAY_SURVIVES;
+	struct pollfd fds[] = { { relay->log.fd, POLLOUT, 0 },
+				{ survives ? relay->source : relay->channel, 0, 0 } };
 
+	if (survives && relay->syslog.queue) {
+		relay->is_copy_stalled = relay->is_copy_stalled || !poll(fds, 1, COPY_TIMEOUT_MS);
+		return !relay->is_copy_stalled;
+	}
 	poll(fds, 2, -1);
 	if (fds[1].revents && !poll(fds, 1, ORPHAN_TIMEOUT_MS))
 		_exit(1);
+	return 1;
 }
 
 static void serve_syslog(struct relay *relay)
@@ -213,22 +226,20 @@ static void switch_log(struct relay *relay)
 	relay->new_log = -1;
 }
 
-static void deliver(struct relay *relay, const char *bytes, size_t size)
+static void write_log(struct relay *relay, const char *bytes, size_t size)
 {
 	const int was_failing = relay->log.err;
 
-	if (relay->syslog.queue) {
-		syslog_add(&relay->syslog, bytes, size);
-		serve_syslog(relay);
-	}
 	while (size) {
 		size_t consumed;
 
 		switch_log(relay);
 		consumed = writer_put(&relay->log, bytes,
 				      relay->new_log < 0 ? size : first_line(bytes, size));
-		if (!consumed)
-			wait_for_log(relay);
+		if (consumed)
+			relay->is_copy_stalled = 0;
+		else if (!wait_for_log(relay))
+			break;
 		bytes += consumed;
 		size -= consumed;
 	}
@@ -236,6 +247,16 @@ static void deliver(struct relay *relay, const char *bytes, size_t size)
 		report_loss(relay);
 	else if (!was_failing)
 		report(relay, LOWSUPER_RELAY_FAILED, relay->log.err);
+}
+
+/* The log comes first: during a slow send, the relay of the other stream would overtake this one. */
+static void deliver(struct relay *relay, const char *bytes, size_t size)
+{
+	write_log(relay, bytes, size);
+	if (relay->syslog.queue) {
+		syslog_add(&relay->syslog, bytes, size);
+		serve_syslog(relay);
+	}
 }
 
 static void deliver_stamped(struct relay *relay, const char *bytes, const char *end)
@@ -359,8 +380,8 @@ static void copy_until_eof(struct relay *relay)
 	}
 	/* Otherwise the next run's timestamp would be in the middle of a line. */
 	if ((relay->stamped || relay->syslog.queue) && (relay->log.line || relay->log.torn))
-		while (!writer_put(&relay->log, "\n", 1))
-			wait_for_log(relay);
+		while (!writer_put(&relay->log, "\n", 1) && wait_for_log(relay))
+			;
 }
 
 /* Copy the output and exit. The signature is that of a function for clone(2). */

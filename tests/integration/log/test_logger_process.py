@@ -483,6 +483,24 @@ def test_file_is_followed_through_rotations(bench, place):
     follower.close()
 
 
+def test_follower_does_not_read_a_partial_line_that_is_removed(bench, place):
+    path = place / "web.log"
+    path.touch()
+    spec = daemon("web", file(path))
+    follower = LogFollower(spec, int, loop=bench.loop, watcher=bench.watcher, rings=None, uid=0)
+    path.write_bytes(b"one\ntw")
+    got = follower.read()
+    os.truncate(path, 4)
+    got += follower.read()
+    path.write_bytes(b"one\nthree\nfo")
+    got += follower.read()
+    path.rename(place / "old")
+    path.write_bytes(b"ur\n")
+    got += follower.read()
+    follower.close()
+    assert (got, follower.skipped) == (b"one\nthree\nfour\n", 0)
+
+
 def test_many_logs_are_written_by_one_process(bench, place):
     names = [f"d{number}" for number in range(60)]
     bench.use(*(daemon(name, file(place / f"{name}.log"), log_backups=1) for name in names))

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,7 +17,16 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.jails import BUSYBOX, make_root
-from tests.support.masters import DEADLINE, free_port, need, needs_root, wait_file, wait_text
+from tests.support.masters import (
+    DEADLINE,
+    children_of,
+    free_port,
+    name_of,
+    need,
+    needs_root,
+    wait_file,
+    wait_text,
+)
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -132,6 +143,32 @@ def test_burst_waits_for_a_slow_receiver(masters, tmp_path):
         masters.start(config("seq 20000; touch {T}/done; exec sleep 1000", "syslog:{T}/log"))
         wait_file(tmp_path / "done")
         assert [int(receive(receiver)[1]) for _ in range(20000)] == [*range(1, 20001)]
+
+
+def test_shutdown_of_a_jail_waits_for_a_slow_receiver(masters, tmp_path):
+    root = make_root(tmp_path / "root")
+    daemon = "[daemon:web]\ncommand = seq 700; exec sleep 1000\nlog = syslog:/log\n"
+    with listen(root / "log") as receiver:
+        master = masters.start(f"[lowsuper]\nnamespace = {root}\n{daemon}")
+        wait_recent(masters, ["700"], lines=1)
+        os.kill(master.pid, signal.SIGTERM)
+        for number in range(1, 701):
+            assert receive(receiver) == ("30", str(number))
+            time.sleep(0.01)
+
+
+def test_smart_daemon_is_not_blocked_without_a_logger(masters, tmp_path):
+    masters.allow_survivors()
+    flood = "seq 500000; touch {T}/done"
+    command = f"until [ -e {{T}}/go ]; do sleep 0.02; done; {flood}; exec sleep 1000"
+    master = masters.start(config(command, "syslog:{T}/log", "pidfile = {T}/pid\ndaemonize = true"))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+    [logger] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-logger")
+    assert master.stop() == 0
+    os.kill(logger, signal.SIGKILL)
+    (tmp_path / "go").touch()
+    wait_file(tmp_path / "done")
 
 
 def test_stalled_receiver_blocks_nothing_and_every_line_is_counted(masters, tmp_path):

@@ -210,6 +210,26 @@ def test_relay_keeps_its_file_until_the_new_one_can_be_opened(open_masters):
     wait_text(log, "tick")
 
 
+def test_daemon_restarts_if_its_rotated_log_cannot_be_reopened(masters, tmp_path):
+    (tmp_path / "logs").mkdir()
+    master = masters.start(daemon(TICKS, "log = {T}/logs/log\nlog_maxsize = 1M"))
+    wait_text(tmp_path / "logs/log", "tick")
+    (tmp_path / "logs").rename(tmp_path / "old")
+    apply(masters)
+    with Client(socket_of(masters)) as client:
+        os.kill(client.daemon("web")["pid"], signal.SIGKILL)
+    master.wait_started("web")
+    os.truncate(tmp_path / "old/log", 0)
+    wait_text(tmp_path / "old/log", r"(tick\n){5}")
+
+
+def test_since_reads_every_backup(masters, tmp_path):
+    keys = "type = oneshot\nlog = {T}/log\nlog_maxsize = 4k\nlog_backups = 50"
+    masters.start(stamped(daemon("seq 3000", keys)))
+    wait_text(tmp_path / "log", " 3000\n")
+    assert len(logs(masters, "--since", "1h", "web").stdout.splitlines()) == 3000
+
+
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_reopening_does_not_split_a_line(open_masters, is_moved):
     log = old = make_private_log(open_masters)
