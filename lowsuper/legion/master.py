@@ -477,6 +477,8 @@ class LegionManager:
 
     def _on_legion_event(self, name: str, event: str, node: messages.NodeInfo) -> None:
         legion = self._joined[name]
+        if event == "lord" and name in self._unlord_pending and name not in self._lord:
+            self._on_legion_event(name, "unlord", self._lord_nodes[name])  # the two alternate
         if event == "lord":
             self._unlord_pending.discard(name)
         if event in ("setup", "lord") and name in self._lord:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
-from lowsuper.core.events import (
-    Terminate,
-)
+from lowsuper.core.events import ControlCommand, Terminate
 from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
@@ -90,7 +88,10 @@ class RunSignaller:
                 # and the next renewal repeats the check.
                 self._context.log_line(f"{name}: cannot verify the legion deadline: {error}")
                 is_fenced = error.errno in TRANSIENT_ERRORS
-            if not is_fenced:
-                self._context.post_daemon(
-                    name, Terminate("the legion deadline could not be enforced if the master died")
-                )
+            if is_fenced:
+                continue
+            reason = "the legion deadline could not be enforced if the master died"
+            if isinstance(daemon_run, DaemonRun) or not daemon_run.is_adopted:
+                self._context.post_daemon(name, Terminate(reason))
+            else:  # it can be enforced for a process that we start
+                self._context.supervisor.post(ControlCommand("try-restart", (name,), reason))

@@ -211,6 +211,11 @@ class SmartDaemonRun:
         return self._launch is None or spawn.send_survive(self._launch.channel_fd)
 
     @property
+    def is_adopted(self) -> bool:
+        """Whether the daemon was found running instead of being launched."""
+        return self._launch is None
+
+    @property
     def launched_pid(self) -> int:
         """The pid of the launched program while it runs; 0 if there is none."""
         return self._launch.main_pid if self._launch is not None else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 
@@ -246,3 +247,30 @@ def test_why_reports_that_a_daemon_with_a_failed_dependency_runs_nowhere(legion)
     local = "[daemon:local]\ncommand = false\ntype = oneshot\nrestart = never"
     begin(legion, job(f"requires = local\n{local}"))
     assert "lord of legion l" in ask(legion, 1, "why", name="job")["decision"]
+
+
+def test_smart_daemon_that_was_started_by_hand_is_replaced(legion, tmp_path):
+    path = tmp_path / "job.pid"
+    begin(legion, job(f"pidfile = {path}\ndaemonize = true"))
+    ask(legion, 1, "wait", "job", **{"for": "ready"})
+    ask(legion, 1, "stop", "job")
+    with subprocess.Popen(["sleep", "600"]) as stranger:
+        try:
+            path.write_text(f"{stranger.pid}\n")
+            run_client(legion, "start", "job").communicate()
+            stranger.wait(TAKEOVER)
+        finally:
+            stranger.kill()
+    wait_text(path, rf"^(?!{stranger.pid}$)\d+$")
+    ask(legion, 1, "wait", "job", **{"for": "ready"})
+    assert legion.nodes[1].stop() == 0
+
+
+def test_lord_and_unlord_hooks_alternate_after_an_agent_crash(legion, tmp_path):
+    path = tmp_path / "hooks"
+    hooks = "\n".join(f"legion-{each} = l cmd:echo {each} >> {path}" for each in ("lord", "unlord"))
+    begin(legion, job("post_stop = sleep 1", hanging(tmp_path / "main"), hooks))
+    wait_text(tmp_path / "main", r"\d+")
+    os.kill(legion.agent_of(1), signal.SIGKILL)
+    wait_text(path, r"^lord$(?s:.*)^lord$", TAKEOVER)
+    assert path.read_text().split()[:3] == ["lord", "unlord", "lord"]
