@@ -145,14 +145,15 @@ def test_burst_waits_for_a_slow_receiver(masters, tmp_path):
         assert [int(receive(receiver)[1]) for _ in range(20000)] == [*range(1, 20001)]
 
 
+@pytest.mark.timing
 def test_shutdown_of_a_jail_waits_for_a_slow_receiver(masters, tmp_path):
     root = make_root(tmp_path / "root")
-    daemon = "[daemon:web]\ncommand = seq 700; exec sleep 1000\nlog = syslog:/log\n"
+    daemon = "[daemon:web]\ncommand = seq 1500; exec sleep 1000\nlog = syslog:/log\n"
     with listen(root / "log") as receiver:
         master = masters.start(f"[lowsuper]\nnamespace = {root}\n{daemon}")
-        wait_recent(masters, ["700"], lines=1)
+        wait_recent(masters, ["1500"], lines=1)
         os.kill(master.pid, signal.SIGTERM)
-        for number in range(1, 701):
+        for number in range(1, 1501):
             assert receive(receiver) == ("30", str(number))
             time.sleep(0.01)
 
