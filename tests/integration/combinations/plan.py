@@ -20,6 +20,7 @@ BLOCK = 500
 TARGETS = 7
 MAX_FEATURES = 10
 STEPS = 3
+CATCH_UP_AFTER = 4  # scenarios of an operation; then the features that it has not met come first
 
 NEW_FEATURES = {
     "protected",
@@ -119,11 +120,10 @@ class _Planner:
         return Scenario(seed=seed, options=options, daemons=daemons, operations=operations)
 
     def daemon(self, operation: str, state: str, available: set[str]) -> Daemon:
-        first = next(
-            ways
-            for name in self.rarest(available, "in", state)
-            if (ways := minimal_features(state, {name}))
-        )
+        names = self.rarest(available, "in", state)
+        if self.counts["first", operation] > CATCH_UP_AFTER:
+            names.sort(key=lambda name: self.counts["during", operation, name] > 0)
+        first = next(ways for name in names if (ways := minimal_features(state, {name})))
         features = self.random.choice(first)
 
         def novelty(name: str) -> float:
