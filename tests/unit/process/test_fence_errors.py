@@ -12,7 +12,7 @@ from lowsuper.master.signaller import RunSignaller
 
 @pytest.mark.parametrize(("errno", "stopped"), [(EMFILE, []), (EACCES, ["first"])])
 def test_remaining_deadlines_are_renewed(errno, stopped):
-    first, second, post = Mock(over=False), Mock(over=False), Mock()
+    first, second, post = Mock(over=False, is_adopted=False), Mock(over=False), Mock()
     first.fence.side_effect = OSError(errno, "open")
     table = Mock(current={"first": first, "second": second})
     RunSignaller(Mock(post_daemon=post), table).fence(lambda _name: True, 5)
