@@ -458,6 +458,10 @@ class ConfigApplied(Record):
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
 
 
+class ConfigRestored(Record):
+    """The configuration that preceded a failed reload is active again."""
+
+
 class ConfigRejected(Record):
     """The new configuration is invalid. The errors were logged and nothing has changed."""
 
@@ -523,6 +527,7 @@ MasterEvent = (
     | TimerExpired
     | ConfigReloaded
     | ConfigApplied
+    | ConfigRestored
     | ConfigRejected
     | HookFinished
     | HookFileTouched
@@ -583,6 +588,12 @@ class CancelLoad(Record):
     """Cancel the pending LoadConfig; no response follows."""
 
 
+class RestoreConfig(Record):
+    """Return to the configuration that the current reload replaced. ConfigRestored follows."""
+
+    reason: str
+
+
 class WritePidfiles(Record):
     """Write the master's pidfiles that are due before or after dropping privileges."""
 
@@ -629,6 +640,7 @@ MasterAction = (
     | KillHook
     | LoadConfig
     | CancelLoad
+    | RestoreConfig
     | WritePidfiles
     | DropPrivileges
     | ReopenLogs

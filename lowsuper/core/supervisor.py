@@ -22,6 +22,7 @@ from lowsuper.core.events import (
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ControlDaemonExited,
     DaemonDown,
     DaemonFinished,
@@ -46,6 +47,7 @@ from lowsuper.core.events import (
     RemoveDaemonPidfile,
     RenameOldInstance,
     ReopenLogs,
+    RestoreConfig,
     RunCommands,
     RunHook,
     ScheduleHealthCheck,
@@ -195,6 +197,9 @@ if TYPE_CHECKING:
             The returned iterator performs the work in short steps.
             """
 
+        def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
+            """Undo the last `activate_config`, fail the reload command and raise an alert."""
+
         def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
             """Write the master's pidfiles that are due before or after dropping privileges."""
 
@@ -258,6 +263,7 @@ class Supervisor:
         self._shutdown_queued = False  # a shutdown request has been queued
         self._skipped_starts: list[str] = []  # starts skipped because of that request
         self._chdir_changed = False
+        self._previous = spec  # the configuration to which a failed reload returns
         self._state_change_queued = False  # a DaemonStateChanged event is queued
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
@@ -571,6 +577,7 @@ class Supervisor:
         self,
         action: LoadConfig
         | CancelLoad
+        | RestoreConfig
         | WritePidfiles
         | DropPrivileges
         | ReopenLogs
@@ -585,6 +592,8 @@ class Supervisor:
                 effects.load_config(incremental=incremental)
             case CancelLoad():
                 effects.cancel_load()
+            case RestoreConfig(reason=reason):
+                self._activation = self._restore(reason)
             case WritePidfiles(dropped=dropped):
                 effects.write_pidfiles(self.spec, dropped)
             case DropPrivileges():
@@ -614,6 +623,7 @@ class Supervisor:
         yield
         yield from self._effects.activate_config(spec, diff)
         self._chdir_changed = spec.chdir != self.spec.chdir  # affects relative pidfile paths
+        self._previous = self.spec
         self._install_spec(spec)
         yield
         loaded = ConfigApplied(
@@ -622,6 +632,12 @@ class Supervisor:
         changed = tuple(self._configured) if self._chdir_changed else (*diff.added, *diff.restarted)
         reloaded = ConfigReloaded(successions, changed)
         self._followups.append((None, loaded if incremental else reloaded))
+
+    def _restore(self, reason: str) -> Iterator[None]:
+        """Return to the previous configuration in short steps, like `_activate`."""
+        yield from self._effects.restore_config(self._previous, reason)
+        self._install_spec(self._previous)
+        self._followups.appendleft((None, ConfigRestored()))
 
     def _continue_activation(self) -> None:
         assert self._activation is not None

@@ -100,10 +100,17 @@ class MasterEffects:
 
     def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
         """Apply a new configuration in short steps, yielding to the event loop between them."""
-        attempt = self._master.context.attempt  # a failed step must not prevent the other steps
         if self._master.request_handler is not None:
             self._master.request_handler.on_loaded(spec, diff, self._master.reloader.messages)
             yield
+        yield from self._configure(spec)
+
+    def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
+        """Return to the configuration that a failed reload replaced."""
+        yield from self._configure(spec)
+
+    def _configure(self, spec: MasterSpec) -> Iterator[None]:
+        attempt = self._master.context.attempt  # a failed step must not prevent the other steps
         attempt(lambda: self._master.config.apply(spec))
         yield
         attempt(lambda: self._master.config.configure_logs(spec))

@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Down, SpawnAborted, Starting, Stopping, Up
-from lowsuper.core.events import Boot, SignalReceived
+from lowsuper.core.events import Boot, ControlCommand, SignalReceived
 from lowsuper.core.master import RUNNING, STOPPING
 from lowsuper.core.report.log_events import (
     DaemonDied,
@@ -606,6 +606,26 @@ def test_failed_hook_prevents_all_starts(seed):
     assert [(note.status, note.fatal) for note in world.logged(HookFailed)] == [(2 << 8, True)]
 
 
+def test_failed_hook_in_a_reload_restarts_the_previous_daemons_without_hooks(seed):
+    before = config(daemon("a"), daemon("b"), daemon("held"), hooks=(hook("as-user", "old"),))
+    world = SimulatedMaster(before, seed, {}, {"bad": (SECOND, 1 << 8)}).boot().run(SECOND)
+    world.ask(ControlCommand("stop", ("held",)))
+    world.run(SECOND)
+    hooks = hook("as-root", "bad"), hook("as-user", "skipped")
+    world.reload(config(daemon("a", nice=1), daemon("new"), hooks=hooks))
+    world.run(20 * SECOND)
+    supervisor = world.supervisor
+    assert (world.code, supervisor.master.phase, supervisor.spec) == (None, RUNNING, before)
+    assert dict(supervisor.specs) == {each.name: each for each in before.daemons}
+    assert {name: len(times) for name, times in world.spawned.items()} == {
+        "a": 2,
+        "b": 2,
+        "held": 1,
+    }
+    assert [each[1] for each in world.done if each[0] == "hook"] == ["as-user", "as-root"]
+    assert stop(world).code == 0
+
+
 def test_hook_that_cannot_start_is_fatal(seed):
     world = SimulatedMaster(
         config(daemon("a"), hooks=(hook("asap", "bad"),)), seed, {}, {"bad": (0, -1)}
@@ -634,12 +654,6 @@ def test_each_further_sigterm_kills_one_hung_exit_hook(seed):
         world.terminate()
         world.run(5 * SECOND)
     assert world.code == 0
-
-
-def test_failed_hook_during_a_reload_exits_with_1(seed):
-    world = start(daemon("a"), seed=seed, hooks={"bad": (0, 256)})
-    world.reload(config(daemon("a"), hooks=(hook("as-user", "bad"),)))
-    assert world.run(60 * SECOND).code == 1
 
 
 # Signals and the FIFO.

@@ -604,6 +604,10 @@ class SimulatedMaster:
         self.done.append(("use", spec))
         yield
 
+    def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
+        self.done.append(("restore", reason))
+        yield from self.activate_config(spec, None)
+
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
         self.done.append(("pidfiles", dropped))
 

@@ -16,7 +16,7 @@ from lowsuper.core.master.dependencies import (
     is_ready,
 )
 from lowsuper.core.master.phases import awaits_state_changes, has_dispatch, step
-from lowsuper.core.master.reconfigure import is_replacing, only_awaits_readiness
+from lowsuper.core.master.reconfigure import is_replacing, may_revert, only_awaits_readiness
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, MasterState
 
 __all__ = [
@@ -34,6 +34,7 @@ __all__ = [
     "is_inactive",
     "is_ready",
     "is_replacing",
+    "may_revert",
     "only_awaits_readiness",
     "step",
 ]

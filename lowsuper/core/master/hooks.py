@@ -55,7 +55,11 @@ def advance(pending: tuple[Hook, ...]) -> HookStep:
 
 
 def check(hook: Hook, result: HookFinished, *, is_stopping: bool = False) -> HookFailed | None:
-    """Return a hook's failure, or None. After a fatal one, the caller exits with `EXIT_HOOK`."""
+    """Return a hook's failure, or None. A fatal one ends the sequence.
+
+    At the first start, the caller then exits with `EXIT_HOOK`. In a reload, it returns to the
+    previous configuration.
+    """
     if result.status == 0:
         return None
     is_safe = isinstance(hook.action, Exec) and hook.action.safe

@@ -20,6 +20,7 @@ from lowsuper.core.events import (
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ControlCommand,
     ControlDaemonExited,
     DaemonDown,
@@ -39,6 +40,7 @@ from lowsuper.core.events import (
     Log,
     LordChanged,
     ReloadFileTouched,
+    RestoreConfig,
     RunHook,
     SignalReceived,
     StartOutcome,
@@ -70,6 +72,7 @@ from lowsuper.core.master.states import (
     FINISH,
     PIDFILES,
     PIDFILES2,
+    RELOADING,
     RUNNING,
     START,
     STARTED,
@@ -79,6 +82,7 @@ from lowsuper.core.master.states import (
 )
 from lowsuper.core.report.log_events import (
     ReloadCompleted,
+    ReloadFailed,
     ReloadStarted,
     RequestIgnored,
     ShutdownCompleted,
@@ -188,6 +192,9 @@ def _handle_event(  # noqa: C901, PLR0912
             return _on_timer(spec, state, daemons, now)
         case ConfigReloaded() | ConfigApplied():
             return _on_config_loaded(spec, state, event, daemons, now)
+        case ConfigRestored():
+            state, actions = _advance(spec, state, daemons, now)
+            return state, (*reconfigure.remove_unconfigured(spec, daemons), *actions)
         case ConfigRejected():
             return state.replace(loading=False), ()  # a deferred reload still runs and may succeed
         case HookFinished():
@@ -310,6 +317,7 @@ def _perform_task(
                 return state, ()
             return state.replace(dropped=True), (DropPrivileges(),)
         case "start":
+            state = reconfigure.forget_removed_stops(spec, state)
             kept = reconfigure.find_supervised_survivors(spec, state, daemons)
             autostart = legion.select_autostart(state, spec.daemons)
             wanted = [each for each in autostart if each.name not in kept]
@@ -624,8 +632,12 @@ def _on_hook_finished(
     failure = hooks.check(hook, event, is_stopping=state.phase == STOPPING)
     if failure is None:
         return _advance(spec, state, daemons, now)
-    if failure.fatal:
-        reason = f"the {hook.phase} hook failed"
+    reason = f"the {hook.phase} hook failed"
+    if failure.fatal and state.phase == RELOADING:
+        # The daemons have stopped. Skip the remaining hooks, and start the previous daemons.
+        actions: Actions = (Log(ReloadFailed(reason)), RestoreConfig(reason))
+        state = state.replace(tasks=(START,))
+    elif failure.fatal:
         state, actions = _shut_down(
             spec, state.replace(code=EXIT_HOOK), reason, daemons, now, requested=False
         )

@@ -63,8 +63,7 @@ def _is_unready(daemon: State) -> bool:
 def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
     """Stop removed daemons, start added daemons and restart changed daemons."""
     names = {daemon.name for daemon in spec.daemons}
-    state = state.replace(
-        manually_stopped=tuple(name for name in state.manually_stopped if name in names),
+    state = forget_removed_stops(spec, state).replace(
         # Cancel the pending restarts of removed daemons.
         restarting=tuple(name for name in state.restarting if name in names),
     )
@@ -75,7 +74,7 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     if state.resigned:
         affected = (*event.added, *event.removed, *event.changed, *event.updated_in_place)
         state = legion.forget_reconfigured(spec, state, affected)
-    removals = _remove_unconfigured(spec, daemons)
+    removals = remove_unconfigured(spec, daemons)
     removed = (
         *event.removed,
         *(alias for name, alias in state.old_instances if name in event.removed),
@@ -116,7 +115,7 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     )
 
 
-def _remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
+def remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
     """Discard the inactive daemons that are no longer configured."""
     configured = {daemon.name for daemon in spec.daemons}
     return tuple(
@@ -124,6 +123,20 @@ def _remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
         for name, state in daemons.items()
         if name not in configured and dependencies.is_inactive(state)
     )
+
+
+def forget_removed_stops(spec: MasterSpec, state: MasterState) -> MasterState:
+    """Forget the manual stops of removed daemons, once the configuration is certain to stay."""
+    if not state.manually_stopped:
+        return state
+    names = {daemon.name for daemon in spec.daemons}
+    return state.replace(manually_stopped=tuple(n for n in state.manually_stopped if n in names))
+
+
+def may_revert(state: MasterState) -> bool:
+    """Return whether the current reload has hooks left, whose failure would undo it."""
+    has_hooks = state.hook is not None or not all(isinstance(each, str) for each in state.tasks)
+    return state.phase == RELOADING and has_hooks
 
 
 def _add_successions(
@@ -282,7 +295,6 @@ def reload_all(
             for name in dict.fromkeys((*state.background_starts, *survivors))
             if is_start_pending(daemons.get(name))
         ),
-        manually_stopped=tuple(name for name in state.manually_stopped if name in names),
         survivors=survivors,
     )
     state = _resume_triggered(spec, state, overlapping, daemons)
@@ -304,9 +316,10 @@ def reload_all(
         )
         if overlapping or survivors:
             actions = (*renames, *(Dispatch(name, Reload()) for name in reversed(stopped)))
-    actions = (*_remove_unconfigured(spec, daemons), *actions)
+    actions = (*remove_unconfigured(spec, daemons), *actions)
     if hooks or ordered:
         return state.replace(tasks=(DRAIN, *hooks, START)), actions
+    state = forget_removed_stops(spec, state)
     autostart = [
         each for each in legion.select_autostart(state, spec.daemons) if each.name not in survivors
     ]

@@ -458,6 +458,14 @@ class RolloutFinished(Record):
     reason: str = ""  # why it was cancelled, if no daemon has failed
 
 
+class ReloadFailed(Record):
+    """A reload failed after it had stopped the daemons. They restart as previously configured."""
+
+    wire_name = "ReloadFailed"
+
+    reason: str
+
+
 class ReloadCompleted(Record):
     """A reload has completed: every daemon has had its first start attempt."""
 
@@ -570,6 +578,7 @@ MasterLogEvent = (
     | ReloadStarted
     | ApplyStarted
     | RolloutFinished
+    | ReloadFailed
     | ReloadCompleted
     | LeadershipLost
     | LegionLogLine

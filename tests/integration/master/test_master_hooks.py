@@ -93,14 +93,16 @@ def test_failing_atexit_hook_is_reported_and_changes_nothing(masters):
     )
 
 
-def test_failing_hook_of_a_reload_stops_the_master(masters):
+def test_failing_hook_of_a_reload_restarts_the_daemons(masters):
     master = masters.start(
         "exec-as-root = test ! -e {T}/bad\nattach-daemon2 = cmd=sleep 1000,name=one"
     )
     (masters.directory / "bad").touch()
     master.signal(signal.SIGHUP)
-    assert master.wait() == 1
+    master.wait_event("ReloadFailed")
     assert master.has_event("HookFailed", option="exec-as-root", status=exited(1), fatal=True)
+    master.wait_event("DaemonStarted", name="one")
+    assert master.stop() == 0
     assert not master.family()
 
 

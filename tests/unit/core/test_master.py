@@ -21,6 +21,7 @@ from lowsuper.core.events import (
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ControlCommand,
     ControlDaemonExited,
     DaemonDown,
@@ -604,11 +605,11 @@ def test_reload_hooks_run_between_the_last_exit_and_the_first_start(user, hooks)
     assert notes(play.settle("a", "b")) == [ReloadCompleted(0)]
 
 
-def test_failed_hook_during_a_reload_exits_with_1():
+def test_failed_hook_during_a_reload_restores_the_configuration():
     play = Play(config()).boot()
     play.step(SignalReceived(HUP))
     play.load(config(hooks=(hook("as-user"),)))
-    assert play.step(HookFinished(256))[-1] == ExitMaster(1)
+    assert isinstance(play.step(HookFinished(256))[-1], events.RestoreConfig)
 
 
 def test_reload_during_startup_is_deferred():
@@ -1475,6 +1476,7 @@ EVENTS = (
     AwaitDependencies("a"),
     StartTriggered(("a",)),
     ConfigReloaded(),
+    ConfigRestored(),
     ConfigRejected(),
     HookFinished(0),
     HookFinished(9),

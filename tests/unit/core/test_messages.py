@@ -398,6 +398,7 @@ LINES = [
         "rolling restart failed at a; not restarted: b",
     ),
     (ApplyStarted((), (), ()), "apply: no daemons changed"),
+    (ReloadFailed("why"), "reload failed: why; returning to the previous configuration"),
     (ReloadCompleted(3 * SECOND), "reloaded in 3 s"),
     (LeadershipLost("l", "no quorum", 1), "legion l: no quorum: stopping 1 daemon"),
     (LegionLogLine("l", "n2 (valor 9) joined"), "legion l: n2 (valor 9) joined"),
