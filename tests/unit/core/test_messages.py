@@ -53,6 +53,7 @@ from lowsuper.core.report.log_events import (
     PidfileProblem,
     PidfileWaitFailed,
     ReloadCompleted,
+    ReloadFailed,
     ReloadStarted,
     RequestIgnored,
     ScheduledRunSkipped,
