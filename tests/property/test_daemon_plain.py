@@ -351,6 +351,9 @@ class DaemonMachine(RuleBasedStateMachine):
     )
     def begin(self, control, throttle, needs):
         self.spec = SPEC.replace(control=control, max_throttle=throttle, requires=needs)
+        # With an explicit `restart = always`, not even a control daemon is marked as failed.
+        always = SPEC.origin.replace(key="restart", value="always")
+        self.spec = self.spec.replace(origin=SPEC.origin.replace(settings=(always,)))
         self.may_start = False  # all dependencies are ready
         self.state, self.now, self.timer = Down(), 1000 * SECOND, None
         self.main = self.rest = False  # processes of the run that live

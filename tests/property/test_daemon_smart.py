@@ -90,6 +90,9 @@ class SmartMachine(RuleBasedStateMachine):
     )
     def begin(self, daemonize, notify, control):
         self.spec = SPEC.replace(daemonize=daemonize, notify_pid=notify, control=control)
+        # With an explicit `restart = always`, not even a control daemon is marked as failed.
+        always = SPEC.origin.replace(key="restart", value="always")
+        self.spec = self.spec.replace(origin=SPEC.origin.replace(settings=(always,)))
         self.state, self.now, self.timer = Down(), 1000 * SECOND, None
         self.serial = 0
         self.live: dict[int, int] = {}  # the daemon's processes, and when they began

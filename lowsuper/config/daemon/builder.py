@@ -223,6 +223,8 @@ class DaemonBuilder:
                 _use_image_command(draft, str(draft.fields["image"]))
             if "command" not in draft.fields and not draft.broken and not draft.unknown:
                 self._error(draft, draft.origin, "missing command", "add command = ...")
+            if "restart" in draft.origins and not draft.settings:  # see `has_restart_policy`
+                draft.settings.append(draft.origins["restart"].replace(key="restart"))
             if draft.settings:
                 draft.origin = draft.origin.replace(settings=tuple(draft.settings))
             self._merge_namespaces(draft)

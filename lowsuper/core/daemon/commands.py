@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.events import DaemonFinished, Log
+from lowsuper.core.events import DaemonDown, DaemonFinished, Log, StartOutcome
 from lowsuper.core.report.log_events import (
     DaemonDied,
+    DaemonStopping,
     HealthCheckFailed,
+    PidfileProblem,
     PidfileWaitFailed,
     StartFailed,
     StartTimedOut,
     WatchdogExpired,
 )
 from lowsuper.core.spec.lifecycle import ON_FAILURE, POST_STOP, parse_lifecycle_command
-from lowsuper.core.spec.model import is_scheduled
+from lowsuper.core.spec.model import has_succeeded, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ FAILED, CRASH_LOOP, UNHEALTHY, JOB_FAILED = "failed", "crash-loop", "unhealthy",
 
 CRASH_LOOP_FAILURES = 5
 CRASH_LOOP_WINDOW = 60 * SECOND
+CRASH_LOOP_STREAK = 3  # consecutive failed starts, or runs that fail within CRASH_LOOP_WINDOW
 ALERT_INTERVAL = 60 * SECOND  # between a daemon's alerts with the same reason, except FAILED
 ALERT_SPACING = SECOND  # between any of a daemon's alerts
 ALERT_DELAY = SECOND // 5  # lets the daemon's last output reach its log
@@ -101,6 +104,8 @@ class FailureHistory(Record):
     in_crash_loop: bool = False
     alerts: tuple[tuple[str, Ns], ...] = ()  # reason and time
     last_start: Ns = 0  # when the most recent alert was due
+    streak: int = 0  # see CRASH_LOOP_STREAK
+    ready_at: Ns | None = None  # None: no run is in progress, or it has not become ready
 
 
 class FailureAlert(Record):
@@ -120,22 +125,47 @@ def decide_alert(
         match action:
             case DaemonFinished(failed=True):
                 reason, status = JOB_FAILED if is_scheduled(spec) else FAILED, action.status
+                history = history.replace(streak=0, ready_at=None)
                 break
-            case Log(event=DaemonDied(retry_delay=None) | StartFailed(retry_delay=None)):
-                pass  # without a restart there is no loop
-            case Log(event=HealthCheckFailed() | WatchdogExpired()):
-                history, entered = _count_failure(history, now)
-                reason = CRASH_LOOP if entered else UNHEALTHY
-            case Log(event=DaemonDied() | StartFailed() | PidfileWaitFailed() | StartTimedOut()):
-                history, entered = _count_failure(history, now)
+            case DaemonFinished() | DaemonDown():
+                history = history.replace(streak=0, ready_at=None)
+            case StartOutcome(ok=True) if history.ready_at is None:
+                history = history.replace(ready_at=now)
+            case Log(event=event) if _is_retried_failure(event):
+                is_early = _is_early_failure(spec, history, event, now)
+                history, entered = _count_failure(history, now, is_early=is_early)
                 if entered:
-                    reason, status = CRASH_LOOP, _status_of(action.event)
+                    reason, status = CRASH_LOOP, _status_of(event)
+                elif isinstance(event, HealthCheckFailed | WatchdogExpired):
+                    reason = UNHEALTHY
+            case Log(event=DaemonStopping()) if history.ready_at is not None:
+                history = history.replace(streak=0, ready_at=None)  # the run has not failed
     recent = {each: at for each, at in history.alerts if now - at < ALERT_INTERVAL}
     if not reason or (reason in recent and reason != FAILED):
         return history, None
     at = max(now + ALERT_DELAY, history.last_start + ALERT_SPACING)
     history = history.replace(alerts=tuple((recent | {reason: now}).items()), last_start=at)
     return history, FailureAlert(reason, status, at)
+
+
+def _is_retried_failure(event: LogEvent) -> bool:
+    """Return whether an event reports a failure. Without a restart there is no loop."""
+    if isinstance(event, PidfileProblem):
+        return event.retry_delay > 0
+    if isinstance(event, DaemonDied | StartFailed):
+        return event.retry_delay is not None
+    return isinstance(
+        event, PidfileWaitFailed | StartTimedOut | HealthCheckFailed | WatchdogExpired
+    )
+
+
+def _is_early_failure(spec: DaemonSpec, history: FailureHistory, event: LogEvent, now: Ns) -> bool:
+    """Return whether a start has failed, or a run has failed within CRASH_LOOP_WINDOW."""
+    if history.ready_at is None:
+        return True
+    if isinstance(event, DaemonDied):  # a worker may exit by design after a batch of jobs
+        return event.age < CRASH_LOOP_WINDOW and not has_succeeded(spec, event.status)
+    return now - history.ready_at < CRASH_LOOP_WINDOW
 
 
 def _status_of(event: LogEvent) -> int | None:
@@ -147,13 +177,20 @@ def _status_of(event: LogEvent) -> int | None:
             return None
 
 
-def _count_failure(history: FailureHistory, now: Ns) -> tuple[FailureHistory, bool]:
+def _count_failure(
+    history: FailureHistory, now: Ns, *, is_early: bool
+) -> tuple[FailureHistory, bool]:
     """Record a failure, and return whether it begins a crash loop."""
     recent = [at for at in history.failures if now - at < CRASH_LOOP_WINDOW]
-    continues = history.in_crash_loop and bool(recent)
+    streak = history.streak + 1 if is_early else 0
+    continues = history.in_crash_loop and (bool(recent) or streak > 1)
     failures = (*recent, now)[-CRASH_LOOP_FAILURES:]
-    entered = not continues and len(failures) == CRASH_LOOP_FAILURES
-    return history.replace(failures=failures, in_crash_loop=continues or entered), entered
+    entered = not continues and (
+        len(failures) == CRASH_LOOP_FAILURES or streak >= CRASH_LOOP_STREAK
+    )
+    return history.replace(
+        failures=failures, in_crash_loop=continues or entered, streak=streak, ready_at=None
+    ), entered
 
 
 def alert_variables(name: str, alert: FailureAlert) -> tuple[str, ...]:

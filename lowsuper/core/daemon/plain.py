@@ -75,6 +75,8 @@ from lowsuper.core.report.log_events import (
     SpawnStalled,
     StartFailed,
 )
+from lowsuper.core.spec.lifecycle import PRE_START
+from lowsuper.core.spec.model import has_restart_policy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -82,6 +84,9 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
+
+EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY = 11, 12, 23, 24, 26
+_SHORTAGES = (EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY)
 
 DAEMONIZE_WINDOW = 5 * SECOND
 """The time window for detecting a plain daemon that forks into the background.
@@ -179,7 +184,9 @@ def _on_spawn_failure(
     spec: DaemonSpec, state: Starting | SpawnAborted, failure: SpawnFailed, now: Ns
 ) -> Result:
     """Log a spawn failure and apply the restart policy."""
-    ended = ended_run(state, UNREADY, now).replace(started_at=state.since)
+    ended = ended_run(state, UNREADY, now).replace(
+        started_at=state.since, is_hopeless=_is_hopeless(spec, failure)
+    )
     decision = decide_restart(spec, ended, now)
     log_event = StartFailed(
         spec.name, failure.step, failure.errno, failure.subject, decision.delay, failure.advice
@@ -189,6 +196,15 @@ def _on_spawn_failure(
     else:
         new_state, actions = apply_decision(spec, ended, decision, now)
     return new_state, (Log(log_event), *actions)
+
+
+def _is_hopeless(spec: DaemonSpec, failure: SpawnFailed) -> bool:
+    """Return whether a control daemon fails for good because its program cannot be executed.
+
+    A shortage of resources or the end of a legion's lease says nothing about the program.
+    """
+    is_temporary = failure.step in (PRE_START, "fence") or failure.errno in _SHORTAGES
+    return spec.control and not is_temporary and not has_restart_policy(spec)
 
 
 def _step_spawn_aborted(

@@ -47,7 +47,6 @@ from lowsuper.core.daemon.transitions import (
     enter_starting,
     enter_up,
     handle_exit,
-    has_succeeded,
     remove_own_pidfile,
     report_failed_start,
     start_afresh,
@@ -93,6 +92,7 @@ from lowsuper.core.report.log_events import (
     PidfileWaitFailed,
     WaitingForPidfile,
 )
+from lowsuper.core.spec.model import has_succeeded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

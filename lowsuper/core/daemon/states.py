@@ -230,6 +230,7 @@ class Stopping(Record):
     empty: bool = False  # the last process exited during `stop_command`
     forced: bool = False  # skip `post_stop`
     first_attempt: bool = False  # a oneshot reports its success after `post_stop`
+    is_hopeless: bool = False  # the start failed, and is not retried whatever the restart policy
 
 
 class Backoff(Record):

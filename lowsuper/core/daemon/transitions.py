@@ -63,7 +63,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopping,
 )
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
-from lowsuper.core.spec.model import is_scheduled, min_uptime_of
+from lowsuper.core.spec.model import has_succeeded, is_scheduled, min_uptime_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -170,6 +170,8 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
         return RestartDecision(outcome=DONE if is_oneshot else EXITED)
     if spec.restart == "never":
         return RestartDecision(outcome=FAILED, reason="restart = never")
+    if ended.is_hopeless:
+        return RestartDecision(outcome=FAILED, reason="a control daemon could not be executed")
     # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
     restart_times = ended.restart_times
     if spec.max_restarts is not None:
@@ -200,11 +202,6 @@ def apply_decision(
         return backoff, (SetTimer(ended.run, backoff.until), *report)
     new_state, actions = start_run(spec, backoff, now)
     return new_state, (*actions, *report)
-
-
-def has_succeeded(spec: DaemonSpec, status: int | None) -> bool:
-    """Return whether a wait status is an exit with one of the daemon's `success_codes`."""
-    return status is not None and not status & 0x7F and (status >> 8) & 0xFF in spec.success_codes
 
 
 def enter_up(

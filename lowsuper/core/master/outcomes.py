@@ -63,9 +63,11 @@ def handle_notification(
 def find_fatal(
     spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> str | None:
-    """Return the daemon whose failure now shuts the master down (`on_give_up = exit`), if any."""
+    """Return the daemon whose failure now shuts the master down, if any."""
     daemon = _find_given_up(spec, state, event, daemons)
-    return daemon.name if daemon is not None and daemon.on_give_up == "exit" else None
+    if daemon is not None and (daemon.control or daemon.on_give_up == "exit"):
+        return daemon.name
+    return None
 
 
 def _find_given_up(

@@ -366,6 +366,18 @@ def starts_with_master(spec: DaemonSpec) -> bool:
     return spec.start in (WITH_MASTER, EARLY) and not is_scheduled(spec)
 
 
+def has_succeeded(spec: DaemonSpec, status: int | None) -> bool:
+    """Return whether a wait status is an exit with one of the daemon's `success_codes`."""
+    return status is not None and not status & 0x7F and (status >> 8) & 0xFF in spec.success_codes
+
+
+def has_restart_policy(spec: DaemonSpec) -> bool:
+    """Return whether `restart`, `backoff` or `max_restarts` is set, even to its default."""
+    default = "on-failure" if spec.start == ON_DEMAND else "always"
+    is_set = spec.restart != default or any(each.key == "restart" for each in spec.origin.settings)
+    return is_set or spec.backoff is not None or spec.max_restarts is not None
+
+
 def differs_only_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:
     """Return whether only the health check settings differ, which needs no restart."""
     if _health_settings(before) == _health_settings(after):

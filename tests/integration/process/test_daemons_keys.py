@@ -65,8 +65,31 @@ def test_master_exits_after_the_leftovers_of_a_control_daemon(masters):
     assert not master.family()
 
 
-def test_control_daemon_that_cannot_start_is_retried(masters):
-    master = masters.begin("attach-control-daemon = /nonexistent/program")
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "cmd=/nonexistent/program",
+        "cmd=/nonexistent/program,post_stop=true",
+        "cmd=/nonexistent/program,backoff=10ms,max_restarts=2",
+        "cmd=true,pre_start=false,restart=never",
+        "cmd=sleep 1000,ready=file:never,start_timeout=50ms,restart=never",
+    ],
+)
+def test_failed_control_daemon_stops_the_master(masters, keys):
+    master = masters.begin(f"attach-daemon = sleep 1000\nattach-daemon2 = control,{keys}")
+    assert master.wait() > 0
+    assert master.has_event("DaemonFailed")
+    assert not master.family()
+
+
+def test_failed_pre_start_of_a_control_daemon_is_retried(masters):
+    master = masters.begin("attach-daemon2 = control,cmd=true,pre_start=false")
+    master.wait_event("StartFailed", step="pre_start", retry_delay=NONZERO)
+    assert master.stop() == 0
+
+
+def test_control_daemon_with_a_restart_policy_is_retried(masters):
+    master = masters.begin("attach-daemon2 = control,cmd=/nonexistent/program,restart=always")
     master.wait_event(
         "StartFailed",
         step="execve",

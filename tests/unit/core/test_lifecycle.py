@@ -10,7 +10,7 @@ from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up, step
 from lowsuper.core.daemon.commands import FailureHistory, decide_alert
-from lowsuper.core.report.log_events import DaemonDied, HealthCheckFailed
+from lowsuper.core.report.log_events import DaemonDied, DaemonStopping, HealthCheckFailed
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
@@ -81,10 +81,11 @@ UNHEALTHY = events.Log(HealthCheckFailed("d", 7, 3, ""))
 @pytest.mark.parametrize(
     ("spec", "action", "times", "expected"),
     [
-        (SPEC, CRASH, [*range(200), *range(300, 310)], {4: "crash-loop", 304: "crash-loop"}),
-        (SPEC, CRASH, range(0, 200, 16), {}),
+        (SPEC, CRASH, [*range(200), *range(300, 310)], {2: "crash-loop"}),
+        (SPEC, CRASH, range(0, 200, 16), {32: "crash-loop"}),
+        (SPEC, CRASH, range(0, 2000, 300), {600: "crash-loop"}),
         (SPEC, FAILED, [0, 1], {0: "failed", 1: "failed"}),
-        (SPEC, UNHEALTHY, [0, 30, 60], {0: "unhealthy", 60: "unhealthy"}),
+        (SPEC, UNHEALTHY, [0, 30, 60], {0: "unhealthy", 60: "crash-loop"}),
         (SPEC.replace(every=SECOND), FAILED, range(70), {0: "job-failed", 60: "job-failed"}),
     ],
 )
@@ -94,4 +95,30 @@ def test_alerts_are_rate_limited(spec, action, times, expected):
         history, alert = decide_alert(spec, history, [action], time * SECOND)
         if alert is not None:
             alerts[time] = alert.reason
+    assert alerts == expected
+
+
+@pytest.mark.parametrize(
+    ("runs", "expected"),
+    [
+        ([(16, 1)] * 6, [2]),
+        ([(61, 1)] * 6, []),
+        ([(16, 0)] * 6, []),  # successful exits
+        ([(1, 0)] * 6, [4]),
+        ([(30, 1), (30, 1), (90, 1), (30, 1), (30, 1)], []),
+        ([(30, 1), (30, 1), (30, None), (30, 1), (30, 1)], []),  # a requested restart
+        ([(30, 1)] * 4 + [(90, 1)] + [(30, 1)] * 3, [2, 7]),
+    ],
+)
+def test_three_short_failed_runs_in_a_row_are_a_crash_loop(runs, expected):
+    history, now, alerts = FailureHistory(), 0, []
+    for index, (seconds, code) in enumerate(runs):
+        history, _ = decide_alert(SPEC, history, [events.StartOutcome("d", True, False)], now)
+        now += seconds * SECOND
+        if code is None:
+            end = DaemonStopping("d", 7, 15, 10, "restart")
+        else:
+            end = DaemonDied("d", 7, code << 8, seconds * SECOND, False, 0, False)
+        history, alert = decide_alert(SPEC, history, [events.Log(end)], now)
+        alerts += [index] if alert else []
     assert alerts == expected
