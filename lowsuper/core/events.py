@@ -436,9 +436,10 @@ class ReloadFileTouched(Record):
 
 
 class DaemonFileTouched(Record):
-    """A file in the `touch` list of at least one daemon has changed."""
+    """A file in the `touch` list of at least one daemon, or matched by `watch`, has changed."""
 
     path: str
+    watchers: tuple[str, ...] = ()  # the daemons whose `watch` matches; empty for `touch`
 
 
 class ConfigReloaded(Record):
@@ -495,6 +496,12 @@ class ControlCommand(Record):
     client: str = "control"  # identifies the client in the log
 
 
+class DisabledChanged(Record):
+    """The record of disabled daemons was read or written. This event stops no daemon."""
+
+    names: tuple[str, ...]  # of daemons and replica sets
+
+
 class StartTriggered(Record):
     """A schedule or an incoming connection has triggered the start of these daemons."""
 
@@ -536,6 +543,7 @@ MasterEvent = (
     | LordChanged
     | DeviceChanged
     | StartTriggered
+    | DisabledChanged
     | ControlCommand
 )
 

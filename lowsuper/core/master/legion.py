@@ -20,7 +20,7 @@ from lowsuper.core.events import (
     Terminate,
     WatchdogMissed,
 )
-from lowsuper.core.master import dependencies
+from lowsuper.core.master import dependencies, disabled
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
 from lowsuper.core.spec.model import starts_with_master
@@ -99,11 +99,13 @@ def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Da
     actions: Actions = ()
     for daemon in specs:
         # A plain daemon cannot have outlived an earlier master.
-        if not is_disallowed(state, daemon) or daemon.pidfile is None:
+        if daemon.pidfile is None or not dependencies.is_inactive(daemons.get(daemon.name, Down())):
             continue
-        if dependencies.is_inactive(daemons.get(daemon.name, Down())):
+        if is_disallowed(state, daemon):
             reason = f"this node is not the lord of legion {daemon.legion}"
             actions = (*actions, Dispatch(daemon.name, StopIfRunning(reason)))
+        elif not state.booted and disabled.is_disabled(daemon, state.disabled):
+            actions = (*actions, Dispatch(daemon.name, StopIfRunning("the daemon is disabled")))
     return state.replace(active_count=state.active_count + len(actions)), actions
 
 

@@ -28,6 +28,7 @@ from lowsuper.core.events import (
     DaemonFinished,
     DaemonStateChanged,
     DeviceChanged,
+    DisabledChanged,
     Dispatch,
     DropPrivileges,
     ExitMaster,
@@ -52,6 +53,7 @@ from lowsuper.core.events import (
 from lowsuper.core.master import (
     dependencies,
     devices,
+    disabled,
     hooks,
     legion,
     outcomes,
@@ -229,6 +231,8 @@ def _handle_event(  # noqa: C901, PLR0912
             state, actions = devices.on_changed(spec, state, event, daemons)
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
+        case DisabledChanged(names=names):
+            return disabled.keep_stopped(spec, state.replace(disabled=names)), ()
         case StartTriggered(names=names):
             state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
@@ -476,7 +480,7 @@ def _on_config_loaded(
     now: Ns,
 ) -> Result:
     """Update the daemons to match the newly activated configuration."""
-    state = state.replace(loading=False)
+    state = disabled.keep_stopped(spec, state.replace(loading=False))
     if state.phase in (STOPPING, ENDED):
         return state, ()
     if isinstance(event, ConfigReloaded):
@@ -576,6 +580,7 @@ def _shut_down(
         successions=(),
         restart_waiting=(),
         changed_files=(),
+        changed_sources=(),
         reload_file="",
         apply_pending=False,
         due=(),
@@ -601,7 +606,7 @@ def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -
 
 def _on_files_settled(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Restart daemons or reload now that the watched files have stopped changing."""
-    if state.changed_files:
+    if state.changed_files or state.changed_sources:
         admitted, state, actions = throttle.admit_or_delay(state, "restart by touch", now)
         if not admitted:
             return state, actions

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
-from lowsuper.core.master import dependencies, legion, overlap, throttle
+from lowsuper.core.master import dependencies, disabled, legion, overlap, throttle
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunSkipped
@@ -56,7 +56,7 @@ def _dispatch_command(  # noqa: PLR0917
     if command == "stop":
         return _stop(spec, state, names, daemons)
     if command == "allow":
-        return _allow(state, names), ()
+        return _allow(spec, state, names), ()
     if command == "reset-failed":
         # Dependents rely on the outcome of a completed oneshot.
         names = tuple(name for name in names if not dependencies.has_finished(daemons.get(name)))
@@ -78,14 +78,13 @@ def _dispatch_command(  # noqa: PLR0917
     return _start(spec, state, names, daemons)
 
 
-def _allow(state: MasterState, names: Names) -> MasterState:
-    """Clear the manual stop of these daemons."""
+def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
+    """Clear the manual stop of these daemons, unless they are disabled."""
     allowed = frozenset(names)
     if allowed.isdisjoint(state.manually_stopped):
         return state
-    return state.replace(
-        manually_stopped=tuple(n for n in state.manually_stopped if n not in allowed)
-    )
+    remaining = tuple(name for name in state.manually_stopped if name not in allowed)
+    return disabled.keep_stopped(spec, state.replace(manually_stopped=remaining))
 
 
 def has_overlap(spec: MasterSpec) -> bool:
@@ -102,7 +101,7 @@ def _start(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons)
     named = frozenset(names)
     names = dependencies.with_dependencies(spec, names)
     reloading = legion.find_reloading(spec, state, daemons)
-    state = _allow(state, names)
+    state = _allow(spec, state, names)
     if START in state.tasks:
         return state, ()  # the pending START task starts them
     requested = [
@@ -217,7 +216,7 @@ def _restart(  # noqa: PLR0917
 ) -> Result:
     """Restart the named daemons. `others` are started next and may have to wait for them."""
     reloading = legion.find_reloading(spec, state, daemons)
-    state = _allow(state, names)
+    state = _allow(spec, state, names)
     if START in state.tasks:
         return state, ()
     requested = index_of(spec).select(names)

@@ -102,6 +102,7 @@ class MasterState(Record):
     forced_stop: bool = False  # a second shutdown request has arrived
     code: int = 0  # the master's exit code
     manually_stopped: tuple[str, ...] = ()  # stopped by an operator, until explicitly started
+    disabled: tuple[str, ...] = ()  # see `core.master.disabled`
     restarting: tuple[str, ...] = ()  # daemons to start again as soon as they are down
     successions: Successions = ()  # see `core.reload.succession`
     # triggered daemons, to be started after the current startup or reload
@@ -124,6 +125,7 @@ class MasterState(Record):
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run
     # Changes to watched files, collected until the files stop changing.
     changed_files: tuple[str, ...] = ()  # files in the `touch` lists of daemons
+    changed_sources: tuple[tuple[str, str], ...] = ()  # (daemon, first file matched by `watch`)
     reload_file: str = ""  # a changed touch-reload file, or ""
     first_change_at: Ns = 0  # when the first file changed
     debounce_deadline: Ns = 0  # when to act, unless another file changes first

@@ -30,6 +30,7 @@ from lowsuper.core.events import (
     DaemonStateChanged,
     DependenciesReady,
     DeviceChanged,
+    DisabledChanged,
     Dispatch,
     DropPrivileges,
     ExitMaster,
@@ -1465,6 +1466,7 @@ def test_master_with_a_scheduled_daemon_is_never_done():
 # Totality.
 
 EVENTS = (
+    DisabledChanged(("a",)),
     Boot(),
     SignalReceived(TERM),
     SignalReceived(HUP),
