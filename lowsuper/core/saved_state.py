@@ -173,6 +173,7 @@ if TYPE_CHECKING:
         commands: NotRequired[SavedCommands | None]
         images: NotRequired[SavedImages | None]
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
+        inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
         checks: dict[str, Ns]  # when the next health check is due
 
     class SavedHistory(TypedDict):

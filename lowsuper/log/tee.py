@@ -72,7 +72,7 @@ def captured_daemons(spec: MasterSpec, fd_limit: int) -> list[str]:
     return [
         daemon.name
         for daemon in spec.daemons
-        if (daemon.log, daemon.pidfile, daemon.tty) == (None,) * 3 and not daemon.stdin
+        if (daemon.log, daemon.pidfile, daemon.tty) == (None,) * 3 and daemon.stdin is not True
     ]
 
 

@@ -253,6 +253,7 @@ class DaemonRunner:
         if self._context.monitor is not None:
             self._context.monitor.rename(name, new_name, daemon_run)
         self.preparer.move_plan(name, new_name)
+        self.starter.inputs.rename(name, new_name)
         daemon_run.name = new_name
         self.table.current[new_name] = daemon_run
         deadline = self.timer_deadline(name)
@@ -306,6 +307,7 @@ class DaemonRunner:
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
+            "inputs": self.starter.inputs.save_state(),
             "checks": self._next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
@@ -325,6 +327,7 @@ class DaemonRunner:
     def resume_readiness(self, saved: SavedRuns) -> None:
         """Take over the notification sockets and readiness pipes."""
         self.preparer.resume(saved.get("environments", {}))
+        self.starter.inputs.resume(saved.get("inputs", {}))
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
         if relays := saved.get("relays"):

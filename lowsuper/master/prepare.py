@@ -165,7 +165,7 @@ class StartPreparer:
             return cached[1]
         master, is_smart = self._context.spec, spec.pidfile is not None
         domain_type, role = self._context.domains.choose_type(spec, master)
-        stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._context.null_fd
+        stdin = 0 if spec.stdin is True or master.daemons_honour_stdin else self._context.null_fd
         output, log_path = self._find_output(spec)
         plan = build_plan(
             spec.name,

@@ -11,9 +11,10 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     SpawnFailed,
 )
-from lowsuper.core.spec.model import has_processed_output
+from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.input_pipes import InputPipes
 from lowsuper.process.launch import DaemonLauncher
 from lowsuper.process.plan import EXEC, SpawnPlan
 from lowsuper.process.spawn import ChildProcess, pack
@@ -56,6 +57,7 @@ class DaemonStarter:
         self._context, self._loop, self._table = context, context.loop, table
         self._preparer, self._signaller, self._get_smart = preparer, signaller, get_smart
         self._launcher = DaemonLauncher(context.spawner, context.domains)
+        self.inputs = InputPipes(context.loop)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration to the spare processes."""
@@ -98,6 +100,8 @@ class DaemonStarter:
         self._context.logs.reopen_moved(spec)
         start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
         plan = self._preparer.started[spec.name] = start.plan
+        if spec.stdin == STDIN_PIPE:
+            plan = self.inputs.add(plan, opened, survives=start.survives)
         if spec.credentials:
             from lowsuper.process.credentials import mount_credentials
 

@@ -82,10 +82,15 @@ def _find_ineffective(daemon: DaemonSpec) -> Iterator[Finding]:
         yield daemon.name, "idle_stop", reason, "add start = on-demand", True
 
 
+def _uses(daemon: DaemonSpec, key: str) -> bool:
+    """Return whether a conflicting key is set. With `stdin = pipe`, runs share no input."""
+    return daemon.stdin is True if key == "stdin" else bool(getattr(daemon, key))
+
+
 def _check_overlap(daemon: DaemonSpec) -> Iterator[Finding]:
     """Yield the errors and warnings for a daemon that uses `overlap`."""
     for key, explanation in _OVERLAP_CONFLICTS:
-        if getattr(daemon, key):
+        if _uses(daemon, key):
             yield (
                 daemon.name,
                 "overlap",
@@ -121,6 +126,6 @@ def _check_on_demand(daemon: DaemonSpec) -> Iterator[Finding]:
         reason = "conflicts with type = oneshot, which does not serve connections"
         yield daemon.name, "start", reason, "remove one of them", True
     for key in _ON_DEMAND_CONFLICTS:
-        if getattr(daemon, key):
+        if _uses(daemon, key):
             reason = f"conflicts with {key}, which requires a continuously running daemon"
             yield daemon.name, "start", reason, "remove one of them", True

@@ -13,6 +13,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import STDIN_PIPE
 from lowsuper.core.spec.values import Credential, Endpoint, EnvChange, ListenSocket
 
 TYPE_CHECKING = False
@@ -39,7 +40,7 @@ class KeyDefinition(Record):
     @property
     def is_flag(self) -> bool:
         """Whether the key can be written without a value."""
-        return self.value_type == values.BOOLEAN
+        return self.value_type.startswith(values.BOOLEAN)
 
 
 def _parse_text(text: str) -> str:
@@ -98,6 +99,16 @@ def parse_pidfile(text: str) -> str:
     if path.rpartition("/")[2] in ("", ".", ".."):
         raise ValueError("must be a file, not a directory")
     return path
+
+
+def parse_stdin(text: str) -> bool | str:
+    """Parse the source of standard input: a boolean or `pipe`."""
+    if text.strip().lower() == STDIN_PIPE:
+        return STDIN_PIPE
+    try:
+        return units.parse_bool(text)
+    except ValueError:
+        raise ValueError("expected true, false or pipe") from None
 
 
 def parse_tty(text: str) -> str:
@@ -284,7 +295,7 @@ KEYS = (
     ),
     KeyDefinition(("on_failure",), parse_lifecycle, "on_failure", values.COMMAND, adds=True),
     KeyDefinition(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
-    KeyDefinition(("stdin",), units.parse_bool, "stdin", values.BOOLEAN),
+    KeyDefinition(("stdin",), parse_stdin, "stdin", f"{values.BOOLEAN}|pipe"),
     KeyDefinition(("tty",), parse_tty, "tty", "DEVICE", path="modify"),
     KeyDefinition(("uid", "user"), _parse_text, "user", values.USER),
     KeyDefinition(("gid", "group"), _parse_text, "group", values.GROUP),

@@ -271,8 +271,8 @@ def _check_log_probe(daemon: DaemonSpec) -> Iterator[Finding]:
     if daemon.tty is not None:
         reason = "output sent to a terminal is not captured"
         yield daemon.name, "ready", reason, "remove either the ready key or the tty key", True
-    elif daemon.log is None and (daemon.pidfile is not None or daemon.stdin):
-        key = "stdin" if daemon.stdin else "a pidfile"
+    elif daemon.log is None and (daemon.pidfile is not None or daemon.stdin is True):
+        key = "stdin" if daemon.stdin is True else "a pidfile"
         reason = f"the output of a daemon with {key} is not captured by default"
         yield daemon.name, "ready", reason, "add log = ring, or log = FILE", True
     elif daemon.log is not None and daemon.log.kind in ("null", "stdout", "stderr"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.daemon.states import DOWN, RELOADED, Down, Finished, Stopping
-from lowsuper.core.spec.model import is_scheduled
+from lowsuper.core.spec.model import STDIN_PIPE, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,11 +41,11 @@ def wants_spare(spec: DaemonSpec, run: RunId, *, has_dependents: bool, spare_cou
 def supports_spare(spec: DaemonSpec) -> bool:
     """Return whether a daemon restarts without delay and needs no per-run resources.
 
-    Per-run resources are a legion deadline, credentials and a readiness pipe. Listening sockets are
+    Per-run resources are a legion deadline, credentials and pipes. Listening sockets are
     also excluded: the spare would keep them open after the daemon has stopped.
     """
     restarts = spec.restart != "never" and not spec.control and spec.kind != "oneshot"
-    has_run_resources = spec.legion or spec.credentials or spec.listen
+    has_run_resources = spec.legion or spec.credentials or spec.listen or spec.stdin == STDIN_PIPE
     has_ready_pipe = spec.ready is not None and spec.ready.kind in ("fd", "log")
     is_plain = spec.pidfile is None and not spec.ns_pid and not is_scheduled(spec)
     return bool(

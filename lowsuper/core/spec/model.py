@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
 """Start modes: with the master, at boot before it, on first connection, or on request."""
 
+STDIN_PIPE = "pipe"
+"""The value of `stdin` for an input that stays open; see `process.input_pipes`."""
+
 OVERLAP_MIN_UPTIME = Ns(5 * SECOND)
 
 HOOK_PHASES = (
@@ -66,7 +69,7 @@ class DaemonSpec(Record):
     stop_signal: int = 15  # 0: none
     reload_signal: int | None = None  # None: stop_signal
     stop_group: bool = True  # also send these signals to the process group
-    stdin: bool = False  # inherit the master's standard input instead of /dev/null
+    stdin: bool | str = False  # True: the master's standard input; False: /dev/null; or STDIN_PIPE
     user: str | None = None  # name or number; None: the master's
     group: str | None = None
     ns_pid: bool = False  # run in a private pid namespace
