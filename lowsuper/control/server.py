@@ -34,6 +34,7 @@ from lowsuper.control.protocol import (
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.verbs import OWNER, REQUESTS
 from lowsuper.linux import discard
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
@@ -524,6 +525,8 @@ def timestamp_fields(now: Ns) -> dict[str, object]:
 
 
 def _not_permitted(peer: ClientIdentity, command: str = "") -> str:
+    if command and REQUESTS[command].access == OWNER:
+        return f"only root and the master's owner may run {quote(command)}"
     operation = f"run {quote(command)}" if command else "use the control socket"
     return f"uid {peer.uid} is not permitted to {operation}; see the control-allow option"
 

@@ -12,12 +12,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Final, Literal
 
-    Access = Literal["read", "write"]
+    Access = Literal["read", "write", "owner"]
     OperandCount = Literal["none", "any", "some", "one"]
     RequiredField = Literal["names", "name", "pid", "signal"]
 
 READ: Final = "read"
 WRITE: Final = "write"
+OWNER: Final = "owner"  # only for root and the master's owner; `control-allow` cannot grant it
 
 NONE: Final = "none"
 ANY: Final = "any"

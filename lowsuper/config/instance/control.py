@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.spec.model import ControlRule
-from lowsuper.core.verbs import READ, REQUESTS
+from lowsuper.core.verbs import OWNER, READ, REQUESTS
 
 # Released masters saved `read` and `all` in this order. With another order, an unchanged rule would
 # count as changed after a re-exec. Later requests follow automatically.
@@ -12,7 +12,10 @@ _RELEASED_ORDER = (
     *("start", "stop", "restart", "try-restart", "reset-failed", "reload", "signal"),
     *("diff", "apply", "adopt", "shutdown", "reexec"),
 )
-ALL_REQUESTS = tuple(dict.fromkeys((*_RELEASED_ORDER, *REQUESTS)))
+ALL_REQUESTS = tuple(
+    name for name in dict.fromkeys((*_RELEASED_ORDER, *REQUESTS)) if REQUESTS[name].access != OWNER
+)
+"""The requests that a rule can grant."""
 READ_REQUESTS = tuple(name for name in ALL_REQUESTS if REQUESTS[name].access == READ)
 
 
@@ -45,6 +48,8 @@ def parse_rule(text: str) -> ControlRule:
             requests += READ_REQUESTS
         elif name in ALL_REQUESTS:
             requests.append(name)
+        elif name in REQUESTS:
+            raise ValueError(f"cannot grant {name}: only root and the master's owner may use it")
         else:
             raise ValueError(
                 f"unknown request {name!r}; expected one of read, all, {', '.join(ALL_REQUESTS)}"

@@ -15,7 +15,7 @@ from lowsuper.control.commands import CommandHandler
 from lowsuper.control.protocol import BAD_REQUEST, RequestError, parse_request
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
-from lowsuper.core.verbs import READ, REQUESTS, SUBCOMMANDS
+from lowsuper.core.verbs import OWNER, READ, REQUESTS, SUBCOMMANDS
 from lowsuper.jail.control import OuterRequestHandler
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -38,7 +38,14 @@ def test_only_queries_are_granted_by_read():
     queries = {name for name, verb in REQUESTS.items() if verb.handler.startswith("queries.")}
     assert {name for name, verb in REQUESTS.items() if verb.access == READ} == queries
     assert set(parse_rule("user read").verbs) == queries
-    assert set(parse_rule("user all").verbs) == set(REQUESTS)
+
+
+@pytest.mark.parametrize("verb", REQUESTS.values(), ids=REQUESTS)
+def test_rules_grant_every_request_except_those_of_the_owner(verb):
+    assert (verb.name in parse_rule("user all").verbs) == (verb.access != OWNER)
+    if verb.access == OWNER:
+        with pytest.raises(ValueError, match="cannot grant"):
+            parse_rule(f"user status,{verb.name}")
 
 
 def test_rules_expand_in_the_order_that_released_masters_saved():
