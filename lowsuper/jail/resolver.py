@@ -76,7 +76,7 @@ class ResolverFile:
         self._watcher = FileWatcher(loop)
         self._size = 0
         self._on_change = on_change
-        paths = {HOST_FILE, os.path.realpath(HOST_FILE)}
+        paths = {HOST_FILE}
         if os.path.exists(UPSTREAM_FILE):
             paths.add(UPSTREAM_FILE)
         for problem in self._watcher.replace([(path, self._update) for path in paths]):

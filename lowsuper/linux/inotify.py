@@ -1,10 +1,12 @@
 """Detect when files are touched, created, replaced or removed; see inotify(7).
 
-A touch file has changed if its inode, size or mtime differs after an event. This includes
-retargeting a symbolic link (`current -> release-42`). For a pidfile the contents matter: links are
-not followed, and both a new empty file and a write without a close count as changes. If a directory
-does not exist yet, its nearest existing ancestor is watched. Renaming a higher ancestor is not
-detected.
+A touch file has changed if its inode, size or mtime differs after an event. For a pidfile the
+contents matter: a link in its place is not followed, and both a new empty file and a write without
+a close count as changes.
+
+A path means the file that it names now. Each directory and link on the way is watched for its own
+replacement (`current -> release-42`), but not for changes to other files. If a directory does not
+exist yet, its nearest existing ancestor is watched.
 
 A file is polled every few seconds if no inotify watch is available, or if it is on a shared file
 system, where inotify reports only local changes.
@@ -18,7 +20,7 @@ from __future__ import annotations
 
 import os
 import time
-from errno import EMFILE, ENFILE, ENOMEM, ENOSPC
+from errno import EINVAL, EMFILE, ENFILE, ENOMEM, ENOSPC
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
         tuple[int, ...] | None
     )  # stat fields that reveal a change; None if the file is missing
     WatchRequest = tuple[str, Callable[[], None]]
+    Watches = dict[int, bytes | None]  # the name filter of each kernel watch; None matches all
+    Routes = dict[str, tuple[Watches, str, str]]  # by directory: its watches; see `_follow`
 
 IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
 IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x40, 0x80, 0x100, 0x200
@@ -49,6 +53,7 @@ IN_DIRECTORY = (
     | IN_DELETE_SELF | IN_MOVE_SELF | IN_ONLYDIR
 )  # fmt: skip
 IN_FILE = IN_ATTRIB | IN_CLOSE_WRITE | IN_DELETE_SELF | IN_MOVE_SELF
+IN_COMPONENT = IN_DELETE_SELF | IN_MOVE_SELF | IN_DONT_FOLLOW
 IN_GONE = IN_DELETE_SELF | IN_MOVE_SELF | IN_UNMOUNT | IN_IGNORED
 
 TOUCH, PIDFILE, PLAIN = 1, 2, 3
@@ -64,6 +69,8 @@ THROTTLE_INTERVAL: Ns = (
 BURST = 4  # undelayed callbacks; creating, writing and closing a pidfile are three events
 TICK: Ns = SECOND // 50  # two ticks of the coarsest file timestamp clock
 ARM_TRIES = 3
+MAX_LINKS = 40  # see path_resolution(7)
+ITSELF = b""  # the name filter that matches no file in a directory
 RESOURCE_ERRORS = (EMFILE, ENFILE, ENOMEM, ENOSPC)
 POLL_INTERVAL: Ns = 3 * SECOND  # for files that inotify cannot watch reliably
 SHARED_FSTYPES = {
@@ -72,6 +79,16 @@ SHARED_FSTYPES = {
 }
 """File system types that other hosts can modify without an inotify event."""
 _EVENT = Struct("iIII")  # struct inotify_event: watch, mask, cookie, length of the name
+
+
+def absolute_path(path: str, directory: str = "") -> str:
+    """Make a path absolute, by default in the working directory.
+
+    Unlike `os.path.abspath`, this keeps "..", whose meaning depends on the links before it.
+    """
+    if not path.startswith("/"):
+        path = f"{directory or os.getcwd()}/{path}"
+    return "/" + "/".join(name for name in path.split("/") if name not in ("", "."))
 
 
 def file_signature(path: str) -> FileSignature:
@@ -121,6 +138,7 @@ class WatchedFile:
         "burst",
         "callback",
         "entry_id",
+        "has_existed",
         "is_due",
         "is_recent",
         "kind",
@@ -142,7 +160,8 @@ class WatchedFile:
         self.last_called: Ns = 0
         self.burst = 0  # callbacks still allowed without a delay
         self.is_due = False  # a delayed callback is pending
-        self.watches: dict[int, bytes | None] = {}  # name filter per watch; None matches all
+        self.has_existed = False
+        self.watches: Watches = {}
 
     def refresh(self) -> bool:
         """Refresh the stored signature and return whether the file may have changed."""
@@ -204,13 +223,14 @@ class FileWatcher:
         self._devices.clear()
         problems: list[str] = []
         missed: list[Callable[[], None]] = []
+        routes: Routes = {}
         for kind, mask, requests in (
             (TOUCH, IN_DIRECTORY | IN_FILE, files),
             (PIDFILE, IN_DIRECTORY | IN_FILE | IN_MODIFY, pidfiles),
         ):
             for path, callback in requests:
-                entry = self._insert(os.path.abspath(path), callback, kind, mask)
-                problems.append(self._arm(entry))
+                entry = self._insert(absolute_path(path), callback, kind, mask)
+                problems.append(self._arm(entry, routes))
                 entry.refresh()
                 signature, is_due = before.get((kind, entry.path), (entry.signature, False))
                 if is_due or signature != entry.signature:
@@ -276,7 +296,7 @@ class FileWatcher:
         Neither the file nor its directory has to exist. A call to `replace` discards this watch.
         """
         mask = IN_DIRECTORY | IN_FILE | IN_MODIFY
-        entry = self._insert(os.path.abspath(path), callback, PIDFILE, mask)
+        entry = self._insert(absolute_path(path), callback, PIDFILE, mask)
         problem = self._arm(entry)
         if problem:
             self.remove(entry.entry_id)
@@ -337,13 +357,12 @@ class FileWatcher:
 
     # Kernel watches.
 
-    def _arm(self, entry: WatchedFile) -> str:
-        """Watch a file and its directory, or the nearest directory that exists."""
-        watches: dict[int, bytes | None] = {}
+    def _arm(self, entry: WatchedFile, routes: Routes | None = None) -> str:
+        """Watch a file and its path, or else poll it. `routes` is shared between several files."""
+        watches: Watches = {}
         try:
             self._open()
-            problem = self._arm_directory(entry, watches)
-            self._arm_file(entry, watches)
+            problem = self._arm_path(entry, watches, {} if routes is None else routes)
         except OSError as error:
             if error.errno not in RESOURCE_ERRORS:
                 raise
@@ -392,53 +411,100 @@ class FileWatcher:
                 self._arm(entry)
                 self._check(entry, keep_watches=True)
 
-    def _arm_file(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> None:
-        # Watch the file itself, because a symlink's target may be in another directory. The
-        # directory watch covers a missing file. Masks are merged, since a touch file may also be
-        # another daemon's pidfile.
+    def _arm_path(self, entry: WatchedFile, watches: Watches, routes: Routes) -> str:
+        """Watch each component of a file's path. The last directory is watched for its name."""
+        parent, name = os.path.split(entry.path)
+        for _ in range(ARM_TRIES):
+            if parent not in routes:
+                passed: Watches = {}
+                routes[parent] = passed, *self._follow("/", parent, passed)
+            passed, directory, missing = routes[parent]
+            watches.update(passed)
+            if not missing and entry.kind == TOUCH and os.path.islink(entry.path):
+                target, missing = self._follow(directory, name, watches)
+                directory, missing = (target, missing) if missing else os.path.split(target)
+            last = missing or name
+            problem = self._arm_directory(entry, directory, last, watches)
+            # Retry if a missing component was created before its directory was watched.
+            if not missing or not os.path.isdir(os.path.join(directory, last)):
+                break
+            del routes[parent]
+        # Masks are merged, since a touch file may also be another daemon's pidfile.
         mask = IN_FILE if entry.kind == TOUCH else IN_FILE | IN_MODIFY | IN_DONT_FOLLOW
+        if watch := self._try_watch(entry.path, mask):
+            watches[watch] = None
+            entry.has_existed = True
+        elif entry.has_existed and directory != "/":
+            # The directory may be removed next. If it is in use, only its parent reports that.
+            above, own_name = os.path.split(directory)
+            if watch := self._try_watch(above, IN_DELETE):
+                watches[watch] = os.fsencode(own_name)
+        return problem
+
+    def _follow(self, directory: str, path: str, watches: Watches) -> tuple[str, str]:
+        """Resolve `path` in `directory`, and watch each directory and link for its replacement.
+
+        Returns:
+            The resolved path and "", or the last directory and the name that it lacks.
+        """
+        names, links = path.split("/")[::-1], 0
+        while names:
+            name = names.pop()
+            candidate = os.path.normpath(os.path.join(directory, name))
+            if name not in ("", ".", ".."):
+                if watch := self._try_watch(candidate, IN_COMPONENT):
+                    watches.setdefault(watch, ITSELF)
+                try:
+                    target = os.readlink(candidate)
+                except OSError as error:
+                    if error.errno != EINVAL:
+                        return directory, name
+                else:
+                    if (links := links + 1) > MAX_LINKS:
+                        return directory, name
+                    names += target.split("/")[::-1]
+                    candidate = "/" if target.startswith("/") else directory
+            directory = candidate
+        return directory, ""
+
+    def _arm_directory(
+        self, entry: WatchedFile, directory: str, name: str, watches: Watches
+    ) -> str:
+        """Watch a directory for `name`, or else its nearest ancestor that can be watched."""
+        while not (watch := self._try_watch(directory, IN_DIRECTORY)):
+            if directory == "/":
+                return f"cannot watch {entry.path}: no directory of the path is readable"
+            directory, name = os.path.split(directory)
+        watches[watch] = os.fsencode(name)
+        return ""
+
+    def _try_watch(self, path: str, mask: int) -> int:
+        """Add events to the watch of a file; return 0 if it is missing or not readable."""
         try:
-            watches[native.inotify_add(self._fd, entry.path, mask | IN_MASK_ADD)] = None
+            return native.inotify_add(self._fd, path, mask | IN_MASK_ADD)
         except OSError as error:
             if error.errno in RESOURCE_ERRORS:
                 raise
+            return 0
 
-    def _arm_directory(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> str:
-        parent = os.path.dirname(entry.path)
-        for _ in range(ARM_TRIES):
-            directory, name = os.path.split(entry.path)
-            while True:
-                try:
-                    watch = native.inotify_add(self._fd, directory, IN_DIRECTORY | IN_MASK_ADD)
-                    break
-                except OSError as error:
-                    if error.errno in RESOURCE_ERRORS:
-                        raise
-                    if directory in ("/", ""):
-                        return f"cannot watch {entry.path}: {error}"
-                    directory, name = os.path.split(directory)
-            # A symlink's target may be created later in the same directory.
-            is_link = entry.kind == TOUCH and os.path.islink(entry.path)
-            watches[watch] = None if is_link else os.fsencode(name)
-            # Retry if the subdirectory was created before its parent was watched.
-            if directory == parent or not os.path.isdir(os.path.join(directory, name)):
-                break
-        return ""
-
-    def _set_watches(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> None:
+    def _set_watches(self, entry: WatchedFile, watches: Watches) -> None:
         """Replace an entry's kernel watches and remove those that are no longer used."""
-        for watch, name in entry.watches.items():
-            subscribers = self._subscribers.get(watch)
-            if subscribers is not None and (watch not in watches or watches[watch] != name):
-                entry_ids = subscribers.get(name, set())
-                entry_ids.discard(entry.entry_id)
-                if not entry_ids:
-                    subscribers.pop(name, None)
-                if not subscribers and watch not in watches:
-                    del self._subscribers[watch]
-                    native.inotify_remove(self._fd, watch)
         for watch, name in watches.items():
             self._subscribers.setdefault(watch, {}).setdefault(name, set()).add(entry.entry_id)
+        for watch, name in entry.watches.items():
+            subscribers = self._subscribers.get(watch)
+            if subscribers is None or (watch in watches and watches[watch] == name):
+                continue
+            entry_ids = subscribers.get(name, set())
+            entry_ids.discard(entry.entry_id)
+            if not entry_ids:
+                subscribers.pop(name, None)
+            if not subscribers:
+                del self._subscribers[watch]
+                native.inotify_remove(self._fd, watch)
+            elif name and subscribers.keys() == {ITSELF}:
+                # Stop the events of the directory's files. IN_IGNORED renews the narrower watch.
+                native.inotify_remove(self._fd, watch)
         entry.watches = watches
 
     # Events.
@@ -498,6 +564,7 @@ class FileWatcher:
     def _dispatch(self, events: bytes) -> None:
         changed: set[int] = set()
         created: set[int] = set()
+        rerouted: set[int] = set()
         offset = 0
         while offset < len(events):
             watch, mask, _, length = _EVENT.unpack_from(events, offset)
@@ -507,14 +574,23 @@ class FileWatcher:
             if subscribers is not None:
                 entry_ids = self._matching_ids(subscribers, name, mask)
                 (created if mask & IN_CREATE else changed).update(entry_ids)
+                if mask & IN_GONE:
+                    rerouted.update(subscribers.get(ITSELF, ()))
                 if mask & IN_IGNORED:
                     self._subscribers.pop(watch, None)
             elif mask & IN_Q_OVERFLOW:
                 changed.update(self._entries)
-        for entry_id in sorted(changed | created):
+        for entry_id in sorted(changed | created | rerouted):
             entry = self._entries.get(entry_id)  # an earlier callback may have removed it
-            if entry is not None:
-                self._check(entry, just_created=entry_id not in changed)
+            if entry is None:
+                continue
+            if entry_id in changed or entry_id in created:
+                self._check(
+                    entry, just_created=entry_id not in changed and entry_id not in rerouted
+                )
+            else:
+                self._arm(entry)
+                self._check(entry, keep_watches=True)
 
     def _matching_ids(
         self, subscribers: dict[bytes | None, set[int]], name: bytes, mask: int
@@ -523,7 +599,7 @@ class FileWatcher:
         if name:
             entry_ids = subscribers.get(name, set()) | subscribers.get(None, set())
         else:
-            entry_ids = set().union(*subscribers.values())
+            entry_ids = set().union(*(ids for key, ids in subscribers.items() if key != ITSELF))
         return [entry_id for entry_id in entry_ids if self._entries[entry_id].mask & mask]
 
     def _check(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -183,6 +184,55 @@ def test_pidfile_in_directories_that_are_created_later(bench, tmp_path):
     (tmp_path / "a").rmdir()
     bench.expect_call("a/b/pid", make)
     bench.expect_call("a/b/pid", lambda: (directory / "pid").write_text("33"))
+
+
+def make_release(tmp_path, name):
+    (tmp_path / name / "tmp").mkdir(parents=True)
+    (tmp_path / name / "tmp" / "file").write_text(name)
+
+
+def switch(link, target):
+    link.with_name("next").symlink_to(target)
+    link.with_name("next").rename(link)
+
+
+@pytest.mark.parametrize("name", ["current/tmp/file", "outer/file", "link", "outer/../tmp/file"])
+def test_path_is_followed_when_a_link_on_the_way_is_switched(bench, tmp_path, name):
+    for release in ("one", "two"):
+        make_release(tmp_path, release)
+    (tmp_path / "current").symlink_to("one")
+    (tmp_path / "outer").symlink_to(tmp_path / "current" / "tmp")
+    (tmp_path / "link").symlink_to("outer/file")
+    bench.watch(touch=(name,))
+    bench.expect_call(name, lambda: switch(tmp_path / "current", "two"))
+    bench.expect_none(name, lambda: shutil.rmtree(tmp_path / "one"))
+    bench.expect_call(name, lambda: (tmp_path / "two/tmp/file").write_text("longer"))
+    bench.expect_call(name, lambda: switch(tmp_path / "current", "three"))
+    bench.expect_call(name, lambda: make_release(tmp_path, "three"))
+
+
+@pytest.mark.parametrize("how", ["rename", "remove"])
+def test_path_is_followed_when_a_directory_in_use_is_replaced(bench, tmp_path, monkeypatch, how):
+    name, site = "site/tmp/file", tmp_path / "site"
+    make_release(tmp_path, "site")
+    monkeypatch.chdir(site / "tmp")
+    bench.watch(touch=(name,))
+    if how == "rename":
+        bench.expect_call(name, lambda: site.rename(tmp_path / "old"))
+    else:
+        bench.expect_call(name, (tmp_path / name).unlink)
+        bench.expect_none(name, (site / "tmp").rmdir)
+        bench.expect_none(name, site.rmdir)
+    bench.expect_call(name, lambda: make_release(tmp_path, "site"))
+
+
+def test_other_files_along_the_path_cause_no_wake_up(bench, tmp_path):
+    bench.watch(touch=("site/tmp/file",))
+    bench.expect_call("site/tmp/file", lambda: make_release(tmp_path, "site"))
+    bench.settle()
+    (tmp_path / "other").touch()
+    (tmp_path / "site" / "other").touch()
+    assert not bench.turn(bench.loop.now() + PAUSE)
 
 
 @pytest.mark.timing
