@@ -6,8 +6,9 @@
 #                                root, read it back and verify it. The next boot tries it once.
 #                                The default checksum is the first word of FILE.sha256.
 #   update-root confirm NAME...  Keep the new root if the named daemons become ready within
-#                                UPDATE_TIMEOUT (default: 5m) and are still ready UPDATE_SETTLE
-#                                seconds later (default: 30). Otherwise reboot into the old root.
+#                                UPDATE_TIMEOUT (default: 5m) and stay ready, without a restart,
+#                                for UPDATE_SETTLE seconds (default: 30). Otherwise reboot into
+#                                the old root.
 #   update-root status           Show the active root, the confirmed root and the update's state.
 
 set -eu
@@ -158,8 +159,12 @@ run_lowsuper() {
 
 # are_healthy NAME...
 are_healthy() {
-  run_lowsuper wait "$@" --ready --timeout "${UPDATE_TIMEOUT:-5m}" &&
-    sleep "${UPDATE_SETTLE:-30}" && run_lowsuper is-ready "$@"
+  settle=${UPDATE_SETTLE:-30} sum=''
+  for time in "${UPDATE_TIMEOUT:-5m}" "$settle"; do
+    case $time in *[0-9]) time=${time}s ;; esac
+    sum=$sum$time # as in 5m30s
+  done
+  run_lowsuper wait "$@" --stable "$settle" --timeout "$sum"
 }
 
 # Use dd: "read" reads one byte at a time, and an empty record has no newline.

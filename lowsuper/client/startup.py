@@ -80,7 +80,7 @@ def start_and_wait(
         before = master.status(names).values()
         skipped = {each.name for each in before if each.state in _INACTIVE_STATES}
     # Subscribe first, so that no event after the request is missed.
-    with _EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
+    with EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
         response = master.request(do, names=names)
         runs: dict[str, int] = response.get("runs", {})
         pending = [name for name in response["names"] if name not in skipped]
@@ -111,7 +111,7 @@ def await_up(
     """
     if not runs:
         return
-    with _EventWaiter(master, end, on_progress, "in time") as waiter:
+    with EventWaiter(master, end, on_progress, "in time") as waiter:
         pending = list(runs)
         watched: dict[str, int] = {}
         allowed: set[str] = set()
@@ -153,7 +153,7 @@ def _has_reached(daemon: Daemon, target_state: str) -> bool:
     )
 
 
-class _EventWaiter:
+class EventWaiter:
     """Blocks until the master sends an event, and reports progress every second."""
 
     def __init__(

@@ -101,8 +101,8 @@ def parse(args: Sequence[str]) -> Invocation:
     options, _ = _parse_arguments(args[:index], subcommand, COMMON_OPTIONS)
     later_options, names = _parse_arguments(args[index + 1 :], subcommand, list_options(subcommand))
     options |= later_options
-    if "timeout" in options:
-        options["timeout"] = _parse_timeout(options["timeout"])
+    for name in options.keys() & {"timeout", "stable"}:
+        options[name] = _parse_seconds(name, options[name])
     call = Invocation(subcommand, tuple(names), options)
     if "help" not in options:
         _require_names(call)
@@ -140,11 +140,11 @@ def _expand_alias(subcommand: str, arg: str) -> str:
     return arg
 
 
-def _parse_timeout(text: str) -> str:
+def _parse_seconds(option: str, text: str) -> str:
     try:
         return str(parse_duration(text) / SECOND)
     except ValueError as error:
-        raise UsageError(f"--timeout {text}: {error}") from None
+        raise UsageError(f"--{option} {text}: {error}") from None
 
 
 def _require_names(call: Invocation) -> None:

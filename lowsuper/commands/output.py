@@ -51,10 +51,16 @@ def render_status(
         text += "".join(
             f"legion {table.format_legion_state(legion)}" for legion in response["legions"]
         )
-    return text + ("" if call.names else format_degraded_boot(response)), daemons
+    return text + ("" if call.names else format_notices(response)), daemons
 
 
-def format_degraded_boot(response: dict[str, Any]) -> str:
+def format_notices(response: dict[str, Any]) -> str:
+    """Return the lines of a status response that report a recovery from a failure."""
+    notices = response.get("instance", {}).get("notices", ())
+    return "".join(f"{screen.escape(x)}\n" for x in notices) + _format_degraded_boot(response)
+
+
+def _format_degraded_boot(response: dict[str, Any]) -> str:
     """Return a notice if a status response comes from init's fallback master, or else ""."""
     files = response.get("instance", {}).get("files")
     if not files or "fallback" not in files[0]:

@@ -13,11 +13,12 @@ from lowsuper.commands.devices import (
     select_devices,
 )
 from lowsuper.commands.output import (
-    format_degraded_boot,
+    format_notices,
     print_daemons,
     print_json,
 )
 from lowsuper.commands.progress import ProgressLine
+from lowsuper.commands.stable import wait_stable
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
     COLORS,
@@ -95,7 +96,7 @@ def why(call: Invocation) -> int:
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
-    sections = [text for text in (format_degraded_boot(status), format_devices(devices)) if text]
+    sections = [text for text in (format_notices(status), format_devices(devices)) if text]
     sections += (format_why(each, now, color=color, width=screen.width()) for each in reports)
     screen.write("\n".join(sections))
     if not sections:
@@ -214,10 +215,16 @@ def wait(call: Invocation) -> int:
         MASTER_START_TIMEOUT if call.timeout is None else min(MASTER_START_TIMEOUT, call.timeout)
     )
     target_state = states[0] if states else "ready"
+    if call.has("stable") and target_state != "ready":
+        raise UsageError(f"--stable and --{target_state} are mutually exclusive")
     with ProgressLine(call) as progress, call.connect(timeout=timeout) as master:
-        daemons = master.wait(
-            call.names, target_state, timeout=call.timeout, tell=progress.show_daemons
-        )
+        if call.has("stable"):
+            period = float(call.options["stable"])
+            daemons = wait_stable(master, call.names, period, call.deadline, progress.show_daemons)
+        else:
+            daemons = master.wait(
+                call.names, target_state, timeout=call.timeout, tell=progress.show_daemons
+            )
     print_daemons(call, daemons.values())
     return 0
 

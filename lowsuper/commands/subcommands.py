@@ -48,6 +48,7 @@ SPECIFIC_OPTIONS = (
     OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),
     OptionSpec("running", "", "", "wait until the daemons are running"),
     OptionSpec("ready", "", "", "wait until the daemons are ready (default)"),
+    OptionSpec("stable", "", "TIME", "wait until the daemons have stayed ready for TIME"),
     OptionSpec("stopped", "", "", "wait until the daemons have no processes left"),
     OptionSpec("exited", "", "", "wait for the next exit of each daemon"),
     OptionSpec("kill", "", "", "send SIGKILL instead of stopping gracefully"),

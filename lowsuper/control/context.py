@@ -81,6 +81,10 @@ if TYPE_CHECKING:
             """The state of each mount and link, by name."""
 
         @property
+        def notices(self) -> list[str]:
+            """The recoveries from failures during this boot, as text."""
+
+        @property
         def has_pending_daemons(self) -> bool:
             """Whether a jailed master has received daemon specifications to apply."""
 

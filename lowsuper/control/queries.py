@@ -294,6 +294,7 @@ class QueryHandler:
             "files": list(self._supervisor.spec.files),
             "phase": master.phase,
             "since": seconds(master.since),
+            **({"notices": notices} if (notices := self._master.notices) else {}),
         }
 
     def _describe_legions(self, names: Sequence[str] = ()) -> list[dict[str, object]]:

@@ -219,6 +219,7 @@ if TYPE_CHECKING:
         watchdog: Ns
         reaped: list[tuple[int, int]]  # pid, wait status
         log_settings: NotRequired[dict[str, str | int | None]]  # see `init.log_file`
+        notices: NotRequired[list[str]]
 
     SavedOutputs = list[tuple[int, Fd]]  # by output of the master
 

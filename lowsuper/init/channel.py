@@ -16,6 +16,7 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reexec import watchdog_risk
 from lowsuper.core.spec.machine import HALT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.init import recovery
 from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
 from lowsuper.init.hotplug import HotplugManager
@@ -33,6 +34,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedInit
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
@@ -98,6 +100,8 @@ class InitChannel:
         self.is_resumed = False  # this master is the first after an emergency shell
         self.early: EarlyBootDaemons | None = None  # daemons that lowsuper-init has started
         self.failures: list[str] = []  # boot errors already printed on the console
+        self.notices: list[str] = []  # shown by `lowsuper status`
+        self.completed: dict[str, str] = {}  # see `recovery.read_completed`
         self.validate_startup: Callable[[MasterSpec], None] = lambda _spec: None
         self.has_alternative = False  # see `StartupMonitor`
         self.startup: StartupMonitor | None = None
@@ -132,6 +136,7 @@ class InitChannel:
             "machine": to_plain(self._machine),
             "is_up": self._is_up,
             "log_settings": self._log_settings,
+            "notices": self.notices,
             "watchdog": self._watchdog,
             "reaped": [*self._reaped.items()],
         }
@@ -148,6 +153,7 @@ class InitChannel:
         restored._is_up, restored._is_configured = bool(saved["is_up"]), True
         restored._reaped, restored._watchdog = dict(saved["reaped"]), saved["watchdog"]
         restored._log_settings = saved.get("log_settings", {})
+        restored.notices = saved.get("notices", [])
         return restored
 
     @property
@@ -248,6 +254,8 @@ class InitChannel:
             )
         if self._is_configured:
             return
+        if self.completed and (names := recovery.resume_completed(supervisor, self.completed)):
+            master.log_line(f"already completed during this boot: {' '.join(names)}")
         # Jobs that exited during the boot steps caused no SIGCHLD that the loop could see.
         master.loop.set_timer(
             REAP_TIMER, master.loop.now(), lambda: master.context.attempt(master.context.reap)
@@ -260,6 +268,12 @@ class InitChannel:
                 send_device(machine)
             except OSError as error:
                 master.log_line(str(error))
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Record the state of a daemon for the next master."""
+        master, daemon = self._master, self._supervisor.specs.get(name)
+        if master is not None and daemon is not None and not master.context.dropped:
+            master.context.attempt(lambda: recovery.record_state(daemon, state))
 
     def _on_mounts(self, changed: dict[str, DeviceStatus]) -> None:
         if (master := self._master) is not None and self._log_settings:

@@ -9,6 +9,7 @@ from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.options import HELP, OPERAND, OptionParser, OptionSpec
 from lowsuper.core.spec.machine import FALLBACK, REBOOT, MachineSpec
+from lowsuper.init import recovery
 from lowsuper.init.boot import (
     BootInterruptedError,
     BootRunner,
@@ -130,6 +131,7 @@ def boot_system(
             log_line("boot: lowsuper.single: starting a shell; exit it to continue booting")
             channel.send(SHELL)
             return 0
+        report_recovery(boot, channel)
         if not arguments or arguments[0].startswith("-"):
             arguments = (options.config or CONFIG, *arguments)
         arguments = select_config(arguments, boot)
@@ -153,11 +155,26 @@ def boot_system(
     finally:
         log.drain()
     code = serve(arguments, channel)
+    recovery.record_exit(was_up=channel.is_up)
     channel.finish()
     if code and not (channel.is_up or channel.is_stopping):
         boot.allow_writes()
         record_failed_start(arguments, code, channel)
     return code
+
+
+def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
+    """Report the crash of an earlier master, and find the oneshots that it completed."""
+    try:
+        if crashes := recovery.record_start():
+            channel.notices.append(
+                f"lowsuper-init restarted the master after a crash ({crashes} so far)"
+            )
+        channel.completed = recovery.read_completed()
+    except OSError as error:  # a full /run must not prevent the start
+        boot.report_failure(f"cannot record the start of the master: {error}")
+    for notice in channel.notices:
+        boot.report_failure(notice)
 
 
 def resume_after_reexec() -> int:
@@ -176,6 +193,7 @@ def resume_after_reexec() -> int:
 
     code = resume(BOOT_REEXEC_VARIABLE, restore_channel)
     for channel in channels:
+        recovery.record_exit(was_up=channel.is_up)
         channel.finish()
     return code
 

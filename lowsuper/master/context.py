@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedInit
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -31,6 +32,11 @@ if TYPE_CHECKING:
 
     class ResumableChannel(Protocol):
         """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
+
+        notices: list[str]
+
+        def on_state_change(self, name: str, state: State) -> None:
+            """Record the state of a daemon for the next master."""
 
         def pending_operation(self) -> str:
             """Describe the operation that must finish before a re-exec, or return ""."""

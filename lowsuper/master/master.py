@@ -207,6 +207,8 @@ class MasterProcess:
             self.request_handler.on_state_change(name, state)
         self.runs.on_state_change(name, state)
         self.subsystems.on_state_change(name, state)
+        if self.context.init_channel is not None:
+            self.context.init_channel.on_state_change(name, state)
 
     # Optional features: see `master.subsystems`.
 
@@ -225,6 +227,11 @@ class MasterProcess:
         """The state of each mount and link, by name."""
         devices = self.subsystems.devices
         return {} if devices is None else devices.states
+
+    @property
+    def notices(self) -> list[str]:
+        """The recoveries from failures during this boot, as text."""
+        return [] if self.context.init_channel is None else self.context.init_channel.notices
 
     # The configuration.
 

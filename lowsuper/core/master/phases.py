@@ -325,6 +325,8 @@ def _perform_task(
             kept = reconfigure.find_supervised_survivors(spec, state, daemons)
             autostart = legion.select_autostart(state, spec.daemons)
             wanted = [each for each in autostart if each.name not in kept]
+            if not state.booted:  # the boot master resumes the oneshots of a crashed master
+                wanted = [x for x in wanted if not dependencies.has_finished(daemons.get(x.name))]
             tasks = (STARTED, *state.tasks)
             jobs = tuple(n for n in state.survivors if reconfigure.is_start_pending(daemons.get(n)))
             pending_starts = len(wanted) + len(jobs)

@@ -104,7 +104,7 @@ def test_root_that_reads_back_differently_is_not_scheduled(monkeypatch):
 
 
 @pytest.mark.parametrize("log", ["log", "/dev/full"])
-@pytest.mark.parametrize("failing", ["", "wait", "is-ready"])
+@pytest.mark.parametrize("failing", ["", "wait"])
 def test_confirmation_and_rollback_do_not_depend_on_the_log(log, failing):
     stub = f'lowsuper() {{ echo "$1" && echo "$1" >>calls && [ "$1" != "{failing}" ]; }}\n'
     Path("script").write_text(f"UPDATE_SETTLE=0\n{stub}{SCRIPT.read_text()}")

@@ -1,0 +1,53 @@
+"""`lowsuper wait --stable` against a real master."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.support.shell import Shell
+
+CONFIG = """
+[daemon:steady]
+command = sleep 1000
+[daemon:setup]
+command = true
+type = oneshot
+[daemon:flapping]
+command = sh -c 'sleep 0.2; exit 134'
+backoff = 10ms..10ms
+[daemon:broken]
+command = false
+restart = never
+[daemon:late]
+command = sh -c 'if mkdir {T}/crashed; then sleep 1; exit 134; fi; exec sleep 1000'
+start = manual
+"""
+
+
+@pytest.fixture
+def shell(masters):
+    masters.start(CONFIG)
+    return Shell(masters.directory / ".run")
+
+
+def test_exit_status(shell):
+    expected = {
+        "100ms steady setup": 0,
+        "3 steady flapping --timeout 3.5": 124,
+        "1h steady --timeout 0.3": 124,
+        "1 broken": 1,
+        "1 absent": 5,
+        "soon steady": 2,
+        "1 steady --stopped": 2,
+    }
+    found = {words: shell.pipe("wait", "--stable", *words.split()).returncode for words in expected}
+    assert found == expected
+
+
+def test_period_begins_again_after_a_restart(shell):
+    started = time.monotonic()
+    shell.pipe("start", "late", "--no-block")
+    assert shell.pipe("wait", "--stable", "3", "steady", "late").returncode == 0
+    assert time.monotonic() - started >= 1 + 3
