@@ -9,6 +9,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <signal.h>
 #include <stddef.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
@@ -80,6 +81,12 @@ static int set_no_new_privs(int value)
 	return prctl(PR_SET_NO_NEW_PRIVS, value, 0, 0, 0);
 }
 
+/* An ignored signal stays ignored after execve. See signal(7). */
+static int set_ignore_sigpipe(int value)
+{
+	return signal(SIGPIPE, value ? SIG_IGN : SIG_DFL) == SIG_ERR ? -1 : 0;
+}
+
 static const struct {
 	const char *name;
 	int (*set)(int value);		/* runs as root after setsid; returns 0, or -1 and errno */
@@ -88,6 +95,7 @@ static const struct {
 	{ "nice", set_nice },
 	{ "umask", set_umask },
 	{ "no_new_privs", set_no_new_privs },
+	{ "ignore_sigpipe", set_ignore_sigpipe },
 };
 
 const char *lowsuper_setting_name(int id)

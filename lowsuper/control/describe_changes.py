@@ -112,6 +112,8 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return f"{value:03o}"
         case int() if field == "caps":
             return CAPABILITIES[value] if value < len(CAPABILITIES) else str(value)
+        case int() if value < 0 and field.endswith("_codes"):
+            return signal_name(-value)
         case int():
             return str(value)
         case Command(text=text) | Endpoint(text=text):

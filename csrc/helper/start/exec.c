@@ -35,10 +35,11 @@ int step_signals(struct task *task, int32_t *arg)
 static void drop_sigpipe(void)
 {
 	/* The handler comes first in every layout of the kernel's struct. */
-	static const uintptr_t ignore[8] = { 1 }, default_action[8];
+	static const uintptr_t ignore[8] = { 1 };
+	uintptr_t previous[8] = { 0 };
 
-	syscall(SYS_rt_sigaction, SIGPIPE, ignore, NULL, _NSIG / 8);
-	syscall(SYS_rt_sigaction, SIGPIPE, default_action, NULL, _NSIG / 8);
+	syscall(SYS_rt_sigaction, SIGPIPE, ignore, previous, _NSIG / 8);
+	syscall(SYS_rt_sigaction, SIGPIPE, previous, NULL, _NSIG / 8);
 }
 
 /*

@@ -348,7 +348,10 @@ KEYS = (
         ("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit|resign"
     ),
     KeyDefinition(
-        ("success_codes",), lazy("daemon.restart.parse_codes"), "success_codes", "CODE,..."
+        ("success_codes",), lazy("daemon.restart.parse_success_codes"), "success_codes", "CODE,..."
+    ),
+    KeyDefinition(
+        ("no_restart_codes",), lazy("daemon.restart.parse_codes"), "no_restart_codes", "CODE,..."
     ),
     KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
     KeyDefinition(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
@@ -441,6 +444,7 @@ KEYS = (
     KeyDefinition(("umask",), parse_umask, "umask", values.MODE),
     KeyDefinition(("nice",), parse_nice, "nice", values.INTEGER),
     KeyDefinition(("oom_score", "oom_score_adj"), parse_oom_score, "oom_score", values.INTEGER),
+    KeyDefinition(("ignore_sigpipe",), units.parse_bool, "ignore_sigpipe", values.BOOLEAN),
     KeyDefinition(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
     KeyDefinition(
         ("caps",), lazy("daemon.isolation.parse_caps"), "caps", "CAPABILITY,...|none", adds=True

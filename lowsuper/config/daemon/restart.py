@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.values import parse_choice
+from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND, Ns, parse_duration, parse_int
 
 RESTART_POLICIES = ("always", "on-failure", "never")
@@ -43,13 +44,21 @@ def parse_max_restarts(text: str) -> tuple[int, Ns]:
     return parse_int(count, 0, 1000), time
 
 
+def parse_success_codes(text: str) -> tuple[int, ...]:
+    """Parse a list for `parse_codes`, and add exit code 0."""
+    return tuple(sorted({0, *parse_codes(text)}))
+
+
 def parse_codes(text: str) -> tuple[int, ...]:
-    """Parse the list of successful exit codes and ranges; 0 is always included."""
+    """Parse exit codes, ranges and names such as SIGTERM, which become negative numbers."""
     words = text.replace(",", " ").replace(";", " ").split()
     if not words:
         raise ValueError("must not be empty")
-    codes = {0}
+    codes: set[int] = set()
     for word in words:
+        if word.upper().startswith("SIG"):
+            codes.add(-parse_signal(word))
+            continue
         first, last = word.split("-", 1) if "-" in word[1:] else (word, word)
         start = parse_int(first, 0, 255)
         codes.update(range(start, parse_int(last, start, 255) + 1))

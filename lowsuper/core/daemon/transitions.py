@@ -63,7 +63,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopping,
 )
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
-from lowsuper.core.spec.model import has_succeeded, is_scheduled, min_uptime_of
+from lowsuper.core.spec.model import has_succeeded, is_scheduled, matches_codes, min_uptime_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -166,10 +166,13 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
     """Apply the restart policy to a run that has ended."""
     is_oneshot = spec.kind == ONESHOT
     is_success = ended.then != UNREADY and has_succeeded(spec, ended.status)
-    if is_success and (is_oneshot or spec.restart != "always"):
+    is_final = ended.then != UNREADY and matches_codes(ended.status, spec.no_restart_codes)
+    if is_success and (is_oneshot or is_final or spec.restart != "always"):
         return RestartDecision(outcome=DONE if is_oneshot else EXITED)
     if spec.restart == "never":
         return RestartDecision(outcome=FAILED, reason="restart = never")
+    if is_final:
+        return RestartDecision(outcome=FAILED, reason="the exit status is in no_restart_codes")
     if ended.is_hopeless:
         return RestartDecision(outcome=FAILED, reason="a control daemon could not be executed")
     # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.

@@ -99,7 +99,8 @@ class DaemonSpec(Record):
     backoff: tuple[Ns, Ns] | None = None  # initial and maximum restart delay; None: as in uWSGI
     max_restarts: tuple[int, Ns] | None = None  # restart limit as (count, interval)
     on_give_up: str = "stop"  # after a permanent failure; also "exit" or "resign"
-    success_codes: tuple[int, ...] = (0,)
+    success_codes: tuple[int, ...] = (0,)  # exit codes and negated signal numbers
+    no_restart_codes: tuple[int, ...] = ()  # likewise
     quick_restart: bool | None = None  # keep a spare process; None: see `core.daemon.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error
     log_stderr: OutputTarget | None = None  # None: standard error follows `log`
@@ -116,6 +117,7 @@ class DaemonSpec(Record):
     nice: int | None = None  # None: the master's
     oom_score: int | None = None  # oom_score_adj of proc(5); None: the master's
     umask: int | None = None  # None: the master's
+    ignore_sigpipe: bool = False
     no_new_privs: bool = False  # set PR_SET_NO_NEW_PRIVS; see prctl(2)
     caps: tuple[int, ...] | None = None  # capabilities to keep; None: the user's default
     seccomp: tuple[str, ...] | None = None  # see `core.spec.seccomp`; None: the jail's policy
@@ -370,8 +372,13 @@ def starts_with_master(spec: DaemonSpec) -> bool:
 
 
 def has_succeeded(spec: DaemonSpec, status: int | None) -> bool:
-    """Return whether a wait status is an exit with one of the daemon's `success_codes`."""
-    return status is not None and not status & 0x7F and (status >> 8) & 0xFF in spec.success_codes
+    """Return whether a wait status matches one of the daemon's `success_codes`."""
+    return matches_codes(status, spec.success_codes)
+
+
+def matches_codes(status: int | None, codes: tuple[int, ...]) -> bool:
+    """Return whether a wait status is in a list of exit codes and negated signal numbers."""
+    return status is not None and (-(status & 0x7F) or (status >> 8) & 0xFF) in codes
 
 
 def has_restart_policy(spec: DaemonSpec) -> bool:

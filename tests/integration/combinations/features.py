@@ -62,7 +62,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "wants": {"wants": "{name}-service"},
     "after": {"after": "{name}-service"},
     "never-restart": {"restart": "never"},
-    "on-failure": {"restart": "on-failure", "success_codes": "0 42"},
+    "on-failure": {"restart": "on-failure", "success_codes": "0 42", "no_restart_codes": "78"},
     "max-restarts": {"max_restarts": "2/10m", "on_give_up": "stop"},
     "backoff": {"backoff": "200ms..1s"},
     "quick-restart": {"quick_restart": "true"},
@@ -118,7 +118,7 @@ _CGROUP_FILES = (
 )
 PASSIVE_KEYS = {
     *("env_default", "env_expand", "expand_file", "expand_command", "envfile_syntax"),
-    *("name", "groups", "umask", "nice", "oom_score"),
+    *("name", "groups", "umask", "nice", "oom_score", "ignore_sigpipe"),
     *(f"rlimit_{name}" for name in _RLIMITS.split()),
     *(f"cgroup_{name}" for name in _CGROUP_FILES.split()),
 }

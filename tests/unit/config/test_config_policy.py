@@ -163,6 +163,15 @@ def test_restart_policy_decides_what_follows_an_exit(restart, status, outcome):
     assert bool(play.logged(DaemonCompleted)) == (outcome == "exited")
 
 
+@pytest.mark.parametrize(
+    ("status", "outcome"), [(78 << 8, "failed"), (6, "failed"), (15, "exited"), (6 << 8, None)]
+)
+def test_no_restart_codes_end_a_daemon_without_making_it_succeed(status, outcome):
+    play = Play(success_codes=(-15, 0), no_restart_codes=(-15, -6, 78)).start()
+    play.die(status)
+    assert getattr(play.state, "outcome", None) == outcome
+
+
 def test_success_codes_are_a_success():
     play = Play(restart="on-failure", success_codes=(0, 3)).start()
     play.die(3 << 8)
