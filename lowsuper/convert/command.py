@@ -38,11 +38,12 @@ FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
 _MAX_CHARACTERS = 1 << 20  # per file, and per [include] pattern
 
 _HEADERS = (
-    ("systemd", re.compile(r"^[ \t]*\[(Service|Timer)\]", re.MULTILINE)),
+    ("systemd", re.compile(r"^[ \t]*\[(Service|Timer|Socket)\]", re.MULTILINE)),
     (
         "supervisord",
         re.compile(
-            r"^[ \t]*\[(supervisord|program:|group:|include\]|supervisorctl|unix_http)",
+            r"^[ \t]*\[(supervisord|supervisorctl|include\]|(unix|inet)_http"
+            r"|((fcgi-)?program|group|eventlistener|rpcinterface):)",
             re.MULTILINE,
         ),
     ),

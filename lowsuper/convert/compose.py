@@ -29,6 +29,7 @@ _EQUIVALENT_KEYS = {
 _CONVERTERS = {
     "environment": compose_command.convert_environment,
     "env_file": compose_command.convert_env_files,
+    "stdin_open": compose_command.convert_stdin,
     "ulimits": compose_container.convert_ulimits,
     "security_opt": compose_container.convert_security_options,
 }
@@ -48,10 +49,9 @@ _REASONS = {
     "healthcheck": "a oneshot daemon is ready when it exits successfully",
     "secrets": "use credential = NAME:FILE, or the mounts key if the daemon has an image",
     "tty": "use tty = /dev/... to attach a terminal",
-    "stdin_open": "use stdin = true to keep standard input open",
 }
 _HANDLED_KEYS = ("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir")
-_OFF_BY_DEFAULT = ("privileged", "read_only", "tty", "stdin_open", "init")
+_OFF_BY_DEFAULT = ("privileged", "read_only", "tty", "init")
 _RESTART_POLICIES = {
     **dict.fromkeys(("", "no", "false", "none"), "never"),
     **dict.fromkeys(("always", "unless-stopped", "any"), "always"),
@@ -59,8 +59,12 @@ _RESTART_POLICIES = {
 }
 _DEPENDENCY_KEYS = {
     "service_started": "after",
-    "service_healthy": "wants",
+    "service_healthy": "requires",
     "service_completed_successfully": "requires",
+}
+_DEPENDENCY_REASONS = {  # by condition, and whether the other service has a readiness probe
+    ("service_started", True): "the daemon also waits for the service's health check",
+    ("service_healthy", False): "the service has no health check here; set its ready key",
 }
 _DOCKERFILE_USER = re.compile(r"^[ \t]*USER[ \t]+(\S+)", re.IGNORECASE | re.MULTILINE)
 _ROOT = ("0", "root")
@@ -102,6 +106,7 @@ class _Project:
         self.read_optional = read_optional
         self.uses_images = images
         self.oneshots: set[str] = set()
+        self.probed: set[str] = set()  # services with a readiness probe
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
         self._variables: dict[str, dict[str, str]] = {}  # by project directory
 
@@ -160,7 +165,8 @@ class _Service:
         directory = os.path.dirname(name.path if isinstance(name, Scalar) else project.path)
         self._values = ServiceValues(self._daemon, directory, project.find_variables(directory))
         self._has_image = project.uses_images and bool(service.get("image"))
-        self._dependencies: list[tuple[str, str]] = []  # daemon key and service
+        self._dependencies: list[tuple[str, str]] = []  # condition and service
+        self._optional: set[str] = set()  # dependencies with `required: false`
         self._replicas: list[DaemonSection] = []
         self._count = 1
 
@@ -180,11 +186,13 @@ class _Service:
             for key, value in values.items(options):
                 if key == "condition":
                     condition = values.constant(key, value)
-                elif (key, value) not in (("required", "true"), ("restart", "false")):
+                elif key == "required":
+                    self._optional |= set() if values.flag(key, value) else {other}
+                elif (key, value) != ("restart", "false"):
                     values.report(f"depends_on.{key}", value)
             if condition not in _DEPENDENCY_KEYS:
                 raise ValueError(f"unknown condition {condition}")
-            self._dependencies.append((_DEPENDENCY_KEYS[condition], other))
+            self._dependencies.append((condition, other))
             if condition == "service_completed_successfully":
                 self._project.oneshots.add(other)
 
@@ -202,6 +210,7 @@ class _Service:
         is_restarted = self._convert_restart()
         daemon.set("stop_group", "false")
         if not self._has_image:
+            daemon.set("umask", "022")
             daemon.set("clean_env", "true")
             daemon.set("env_default", "PATH=${PATH:-/usr/local/bin:/usr/bin:/bin}")
         for key, value in values.items(self._service):
@@ -365,6 +374,8 @@ class _Service:
                 self._convert_key(f"{kind}.{name}", value)
 
     def add_daemons(self) -> None:
+        if self._daemon.get("ready"):
+            self._project.probed.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
         for _ in range(self._count):
             daemon = self._project.config.add_daemon(self.name, size)
@@ -375,13 +386,18 @@ class _Service:
                 self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
 
     def add_dependencies(self) -> None:
-        for key, other in self._dependencies:
+        for condition, other in self._dependencies:
+            key = _DEPENDENCY_KEYS[condition]
+            if key == "requires" and other in self._optional:
+                key = "wants"
             locate(self._project.config, other)
             names = " ".join(self._project.daemon_names.get(other, ()))
             for daemon in self._replicas:
                 daemon.config.count_size(len(names) or 100)
                 if names:
                     daemon.set(key, names)
+                    reason = _DEPENDENCY_REASONS.get((condition, other in self._project.probed))
                 else:
                     reason = "ignored because the service does not start automatically"
+                if reason:
                     daemon.comment_on("depends_on", other, reason)

@@ -108,6 +108,12 @@ def convert_env_files(values: ServiceValues, files: Value) -> None:
         values.daemon.set("envfile_syntax", "compose")
 
 
+def convert_stdin(values: ServiceValues, value: Value) -> None:
+    """Convert `stdin_open`."""
+    if values.flag("stdin_open", value):
+        values.daemon.set("stdin", "pipe")
+
+
 def _probe_argument(values: ServiceValues, number: int, word: str) -> str:
     """Quote an argument of a probe, which has no templates but has the daemon's environment."""
     if not find_variables(word):

@@ -8,6 +8,7 @@ cannot occur in the input. Its first character selects the output syntax. `\0$NA
 
 from __future__ import annotations
 
+import os
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
@@ -18,6 +19,7 @@ MAX_DAEMONS = 1_000
 _MAX_OUTPUT_SIZE = 1 << 22
 _LINE_SIZE = 48  # counted for each input line, in addition to its text
 UNDETERMINED_USER = "<choose-a-user>"
+NEW_LOG_REASON = "a new file gets mode 0640; create it beforehand if other users must read it"
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
 
@@ -41,6 +43,7 @@ class Comment(Record):
     text: str
     is_loss: bool = False  # the result behaves differently from the input
     location: str = ""  # FILE:LINE in the input; an empty FILE means the main file
+    key: str = ""  # the setting that a loss is about
 
 
 class DaemonSection:
@@ -56,6 +59,11 @@ class DaemonSection:
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
         """Append a `key = value` line to the section."""
         self.lines.append(Setting(key, value, raw, self.config.location))
+
+    def get(self, key: str) -> str:
+        """Return the last value of a key, or ""."""
+        settings = (line for line in reversed(self.lines) if isinstance(line, Setting))
+        return next((line.value for line in settings if line.key == key), "")
 
     def comment_on(self, key: str, value: str | None, reason: str) -> None:
         """Report a loss: explain why a setting was dropped or changed."""
@@ -73,9 +81,7 @@ class DaemonSection:
     @property
     def starts_automatically(self) -> bool:
         """Whether the daemon starts automatically, so that other daemons can depend on it."""
-        return not self.disabled_reason and all(
-            getattr(line, "key", "") != "start" for line in self.lines
-        )
+        return not self.disabled_reason and not self.get("start")
 
 
 class ConvertedConfig:
@@ -145,7 +151,12 @@ _SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
 def setting_comment(key: str, value: str | None, reason: str, location: str = "") -> Comment:
     """Return a comment about a setting, hiding the value if it may be a secret."""
     value_suffix = "" if value is None else " = " + ("..." if _SECRET.search(key) else value)
-    return Comment(f"{key}{value_suffix}: {reason}", is_loss=True, location=location)
+    return Comment(f"{key}{value_suffix}: {reason}", is_loss=True, location=location, key=key)
+
+
+def is_new_log(path: str) -> bool:
+    """Return whether lowsuper would create a log file, with a mode that excludes other users."""
+    return not path.startswith(("/dev/", "/proc/")) and not os.path.exists(path)
 
 
 def variable_marker(kind: str, name: str) -> str:

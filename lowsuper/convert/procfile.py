@@ -33,6 +33,7 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
     env_path = os.path.join(base_dir, ".env")
     config = ConvertedConfig()
     config.set("chdir", base_dir)
+    config.set("reload-mercy", "5")
     config.add_comment(
         "Daemons restart on exit. To stop all when one exits, as honcho does, set control = true."
     )
@@ -63,6 +64,8 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
         if name == "release":
             daemon.note("Runs once, before the other daemons start.")
             daemon.set("type", "oneshot")
+        else:
+            daemon.set("stdin", "pipe")
     for daemon in config.daemons:
         if "release" in seen and daemon.name != "release":
             daemon.set("requires", "release")

@@ -11,7 +11,7 @@ import re
 import shlex
 
 from lowsuper.config.read.expand import find_references
-from lowsuper.convert.model import REFERENCE, ConvertError, display_text
+from lowsuper.convert.model import REFERENCE, ConvertError, display_text, variable_marker
 from lowsuper.core.spec.command import parse_command
 
 _SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
@@ -23,12 +23,16 @@ _NAME = re.compile(r"\w+\)")
 
 
 def template(text: str) -> str:
-    """Return text with variable markers as a template; see `core.spec.template`."""
+    """Return text with variable markers as a template; see `core.spec.template`.
+
+    The markers of variables that are expanded when the configuration is loaded are kept.
+    """
     pieces = REFERENCE.split(text)
     result = _escape_dollars(pieces[0])
-    for name, literal in zip(pieces[2::3], pieces[3::3], strict=True):
+    for kind, name, literal in zip(pieces[1::3], pieces[2::3], pieces[3::3], strict=True):
         expression = re.sub(r"\\(.)", lambda found: f"${{#{ord(found[1])}}}", name)
-        result += f"${{{expression}}}" + _escape_dollars(literal)
+        result += variable_marker(kind, name) if kind == "$" else f"${{{expression}}}"
+        result += _escape_dollars(literal)
     return protect_template(result)
 
 

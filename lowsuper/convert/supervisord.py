@@ -11,10 +11,12 @@ import re
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert.model import (
+    NEW_LOG_REASON,
     REFERENCE,
     ConvertedConfig,
     ConvertError,
     display_text,
+    is_new_log,
     variable_marker,
 )
 from lowsuper.convert.quoting import join_templates, keep_or_join, split, template
@@ -35,6 +37,9 @@ _MAX_RETRIES = 10
 _STABLE_UPTIME = 3
 """Uptime in seconds after which lowsuper restarts a daemon without a delay."""
 _DEFAULT_PRIORITY = 999
+_USER_VARIABLES = ("HOME", "USER", "LOGNAME")
+"""lowsuper changes these variables along with the user, whereas supervisord does not."""
+_INIT_SCRIPT = re.compile(r"(\S*/)?(service \S+|init\.d/\S+|apache2?ctl( -k)?) (re)?start")
 
 _CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
 _SECTION_REASONS = {
@@ -52,21 +57,24 @@ _REASONS = {
     "stdout_events_enabled": "output events are not supported",
     "stderr_events_enabled": "output events are not supported",
     "minprocs": "set rlimit_nproc for each daemon instead",
-    "loglevel": "log levels are not supported",
-    "childlogdir": "output without a log file is kept in memory (log = ring)",
-    "nocleanup": "lowsuper creates no temporary log files",
     "strip_ansi": "not supported; output is logged unchanged",
-    "identifier": "use instance = NAME to name the master",
-    "silent": "lowsuper logs to standard error",
     "dependent_startup": "use after = NAMES instead, and remove start = manual",
     "dependent_startup_wait_for": "use after = NAMES to wait for other daemons",
     "depends_on": "unknown supervisord key; use requires = NAMES for dependencies",
     "socket_owner": "the socket file is always owned by the daemon's user",
     "socket_backlog": "the backlog is always the system maximum",
 }
-_SWITCHES = ("_enabled", "_capture_maxbytes", "strip_ansi", "nocleanup", "silent")
+_NOTES = {
+    "loglevel": "lowsuper has no log levels",
+    "childlogdir": "output without a log file is kept in memory (log = ring)",
+    "nocleanup": "lowsuper creates no temporary log files",
+    "identifier": "use instance = NAME to name the master",
+    "silent": "lowsuper logs to standard error",
+}
+"""Keys that affect only supervisord itself, and therefore do not count as losses."""
+_SWITCHES = ("_enabled", "_capture_maxbytes", "strip_ansi")
 """Suffixes of the unsupported keys that have no effect if they are false or 0."""
-_DEFAULT_VALUES = {"serverurl": "auto", "loglevel": "info", "minprocs": "200"}
+_DEFAULT_VALUES = {"serverurl": "auto", "minprocs": "200"}
 _STREAMS = {
     **dict.fromkeys(("/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "/proc/1/fd/1"), "stdout"),
     **dict.fromkeys(("/dev/stderr", "/dev/fd/2", "/proc/self/fd/2", "/proc/1/fd/2"), "stderr"),
@@ -117,8 +125,15 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
 
 
 def _require_variables(text: str) -> str:
-    """Make an unset variable an error at startup, as it is in supervisord."""
-    return REFERENCE.sub(lambda match: variable_marker("{", f"{match[2]}?"), text)
+    """Make an unset variable an error at startup, as it is in supervisord.
+
+    `_USER_VARIABLES` are expanded when the file is loaded, before the master switches user.
+    """
+
+    def require(match: re.Match[str]) -> str:
+        return match[0] if match[2] in _USER_VARIABLES else variable_marker("{", f"{match[2]}?")
+
+    return REFERENCE.sub(require, text)
 
 
 def _split(text: str) -> list[str]:
@@ -143,6 +158,7 @@ class _SupervisordConverter:
         self._groups: dict[str, dict[str, int]] = {}  # program -> its groups and their priorities
         self._priorities: dict[str, tuple[int, int]] = {}  # daemon -> (group, program) priority
         self._nofile_limit = 0
+        self._user_variables: dict[str, str] = {}  # set for all programs, whatever their user
         self._names: dict[str, str | int] = {"host_node_name": os.uname().nodename}
         self._has_log = False  # daemons without a log also write to the master's log
         self._socket_mode: int | None = None
@@ -209,6 +225,8 @@ class _SupervisordConverter:
         for name, text in parse_environment(section.text("environment")).items():
             config.set("env", f"{name}={_require_variables(text)}")
             self._names[f"ENV_{name}"] = text
+            if name in _USER_VARIABLES:
+                self._user_variables[name] = text
         options = {"user": "uid", "pidfile": "pidfile", "directory": "chdir", "umask": "umask"}
         for key, option in options.items():
             value = section.text(key)
@@ -216,12 +234,22 @@ class _SupervisordConverter:
                 config.add_comment(f"{key}: has no effect in supervisord with nodaemon = true")
             elif key in section.entries:
                 config.set(option, _expand_home(value))
+        if section.entries and not nodaemon and "umask" not in section.entries:
+            config.set("umask", "022")
         if (limit := section.number("minfds", 0)) > 1024:
             self._nofile_limit = limit
+            section.report(
+                "minfds", "rlimit_nofile sets this limit even if a higher one is inherited"
+            )
         self._convert_master_log(section, foreground=nodaemon or uses_stdout)
         _report_unread(section)
 
     def _convert_master_log(self, section: Section, *, foreground: bool) -> None:
+        if section.raw("loglevel").lower() in ("debug", "trace", "blather"):
+            section.report("loglevel", "the output of daemons is not copied to the master's log")
+        for key, note in _NOTES.items():
+            if section.raw(key):
+                self._config.add_comment(f"{key}: not needed; {note}")
         size = section.size("logfile_maxbytes", "50MB")
         backups = section.number("logfile_backups", 10)
         file = section.text("logfile")
@@ -233,6 +261,8 @@ class _SupervisordConverter:
             return
         self._has_log = True
         self._config.set("logto", _expand_home(file))
+        if is_new_log(file):
+            section.report("logfile", NEW_LOG_REASON)
         if size != "0":
             self._config.set("log-maxsize", size)
             self._config.set("log-backups", str(backups))
@@ -277,21 +307,19 @@ class _SupervisordConverter:
             "SUPERVISOR_PROCESS_NAME": name,
             "SUPERVISOR_GROUP_NAME": str(section.names["group_name"]),
         }
-        for variable, value in (identity | env).items():
+        for variable, value in (identity | self._user_variables | env).items():
             self._config.count_size(len(value))
             daemon.set("env", f"{variable}={_require_variables(value)}")
         keys = {"user": "uid", "directory": "chdir", "umask": "umask", "stopsignal": "stopsignal"}
         for key, new_key in keys.items():
             if key in section.entries:
                 daemon.set(new_key, section.text(key))
+        if "socket" not in section.entries:
+            daemon.set("stdin", "pipe")
+        daemon.set("ignore_sigpipe", "true")
         if not section.flag("autostart", "true"):
             daemon.set("start", "manual")
-        if "stopwaitsecs" in section.entries:
-            daemon.set("stop_timeout", f"{max(0, section.number('stopwaitsecs', 10))}s")
-        if not section.flag("stopasgroup"):
-            daemon.set("stop_group", "false")
-        if not section.flag("killasgroup", "true"):
-            section.report("killasgroup", "stopping a daemon always stops all of its processes")
+        _convert_stop(daemon, section)
         _convert_restart(daemon, section)
         _convert_logs(daemon, section, can_inherit=not self._has_log)
         if self._nofile_limit:
@@ -351,6 +379,9 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
     if not words:
         raise ConvertError("missing command")
+    if _INIT_SCRIPT.fullmatch(" ".join(words)):
+        reason = "the server is stopped when this command exits; run the server in the foreground"
+        section.report("command", reason)
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
     if REFERENCE.search(text):
@@ -365,6 +396,15 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         daemon.set("expand_command", "words")
 
 
+def _convert_stop(daemon: DaemonSection, section: Section) -> None:
+    if "stopwaitsecs" in section.entries:
+        daemon.set("stop_timeout", f"{max(0, section.number('stopwaitsecs', 10))}s")
+    if not section.flag("stopasgroup"):
+        daemon.set("stop_group", "false")
+    if not section.flag("killasgroup", "true"):
+        section.report("killasgroup", "stopping a daemon always stops all of its processes")
+
+
 def _convert_restart(daemon: DaemonSection, section: Section) -> None:
     startsecs = max(0, section.number("startsecs", 1))
     if startsecs:
@@ -374,10 +414,10 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
     codes = section.text("exitcodes", "0").strip()
     if policy == "unexpected" and codes:
         daemon.set("restart", "on-failure")
-        if codes != "0":
-            daemon.set("success_codes", codes)
         if "0" not in codes.replace(",", " ").split():
             section.report("exitcodes", "exit code 0 always counts as success")
+    if policy != "true" and codes not in ("", "0"):
+        daemon.set("success_codes", codes)
     if policy != "false":
         _convert_retries(daemon, section, retries, startsecs)
         return
@@ -444,6 +484,10 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
     if can_inherit and (output, errors) == ("stdout", "stderr"):
         return
     daemon.set("log", output)
+    if rotation and is_new_log(output):
+        section.report("stdout_logfile", NEW_LOG_REASON)
+    if error_rotation and errors != output and is_new_log(errors):
+        section.report("stderr_logfile", NEW_LOG_REASON)
     if errors != output:
         # Only `log` can be a ring buffer, so the master's output replaces the temporary file.
         daemon.set("log_stderr", "stderr" if errors == "ring" else errors)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_exec, systemd_socket, systemd_timer
-from lowsuper.convert.model import ConvertedConfig, ConvertError, variable_marker
+from lowsuper.convert import systemd_exec
+from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection, variable_marker
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
+from lowsuper.convert.systemd_triggers import Triggers, triggered_service
 from lowsuper.convert.systemd_unit import INSTANCE, Unit, find_unit
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.signals import signal_numbers
 from lowsuper.core.spec.command import parse_command
 
 TYPE_CHECKING = False
@@ -29,11 +31,13 @@ _POLICIES = {
 _LSB_CODES = "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED"
 _EXIT_NAMES = (*_LSB_CODES.split(), "NOTCONFIGURED", "NOTRUNNING")
 _MIN_RESTART_DELAY, _NO_TIMEOUT = "10ms", "365d"
+_CLEAN_SIGNALS = ("SIGHUP", "SIGINT", "SIGPIPE", "SIGTERM")
+_HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec sleep infinity; esac; exit $s'
+"""Runs a start command, reports readiness if its exit code matches, and stays until the stop."""
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
     "ExecStartPost": "run the command as a oneshot daemon with requires = NAME instead",
-    "SyslogIdentifier": "with log = journal or log = syslog, the identifier is the daemon's name",
     "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
     "Delegate": "lowsuper manages the daemon's cgroup",
     "SupplementaryGroups": "add the user to these groups instead",
@@ -62,62 +66,55 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
         ConvertError: The unit is invalid or does not define a service.
     """
     directory, name = os.path.split(path)
-    stem, _, kind = name.rpartition(".")
-    files = {kind: (text, path)}
-    if kind in ("timer", "socket"):
-        trigger = Unit(ConvertedConfig().add_daemon(stem), name, text, path, read)
-        name = _triggered_service(trigger, kind, stem)
-        text, path = find_unit(directory, name, read)
-        if not text:
-            raise ConvertError(f"cannot find {name} in the {kind}'s directory")
     config = ConvertedConfig()
     config.at(1, path)
+    named = None
+    if name.endswith((".timer", ".socket")):
+        named = Unit(DaemonSection(name, config), name, text, path, read)
+        name = triggered_service(named)
+        text, path = find_unit(directory, name, read)
+        if not text:
+            raise ConvertError(f"cannot find {name} in the directory of {named.name}")
+        config.at(1, path)
     daemon = config.add_daemon(name.removesuffix(".service"))
+    if named:
+        named.daemon = daemon
     if name.endswith("@.service"):
         daemon.comment_on(name, None, f"template unit; replace {INSTANCE} with the instance name")
     if (active := find_unit(directory, name, read))[0] not in ("", text) and active[1] != path:
         daemon.disabled_reason = f"systemd uses {active[1]} instead; convert that file"
     service = Unit(daemon, name, text, path, read)
-    triggers: dict[str, Unit] = {}
-    for each in ("timer", "socket"):
-        content, file = files.get(each) or find_unit(directory, f"{stem}.{each}", read)
-        trigger = Unit(daemon, f"{stem}.{each}", content, file or path, read)
-        if content and _triggered_service(trigger, each, stem) == name:
-            triggers[each] = trigger
     try:
-        _convert_service(service)
-        _convert_triggers(service, triggers)
+        triggers = Triggers(service, directory, named, read)
+        _convert_service(service, is_scheduled=bool(triggers.timers))
+        triggers.apply()
     except ConvertError as error:
         raise ConvertError(f"{config.location}: {error}") from None
     return config
 
 
-def _triggered_service(unit: Unit, kind: str, stem: str) -> str:
-    return unit.text("Unit" if kind == "timer" else "Service") or f"{stem}.service"
-
-
-def _convert_triggers(service: Unit, triggers: dict[str, Unit]) -> None:
-    if "timer" in triggers:
-        systemd_timer.apply(triggers["timer"])
-    if "socket" in triggers:
-        is_enabled = any(each.key in ("WantedBy", "RequiredBy") for each in service.settings)
-        systemd_socket.apply(triggers["socket"], is_enabled=is_enabled or "timer" in triggers)
-
-
-def _convert_service(unit: Unit) -> None:
+def _convert_service(unit: Unit, *, is_scheduled: bool) -> None:
     if not any(each.section == "Service" for each in unit.settings):
         raise ConvertError("missing [Service] section; only services can be converted")
     if description := unit.text("Description"):
         unit.daemon.note(description)
-    kind = unit.choice("Type", "simple", _TYPES)
-    commands = _collect_commands(unit, kind)
+    kind = unit.choice("Type", "dbus" if unit.raw("BusName") else "simple", _TYPES)
+    is_held = _needs_holder(unit, kind) and not is_scheduled and not unit.raw("RootDirectory")
+    commands = _collect_commands(unit, kind, is_held=is_held)
+    ignores_failure = "-" in commands["command"][0].prefixes
+    success = ["0-255"] if ignores_failure else _read_statuses(unit, "SuccessExitStatus")
+    if is_held:
+        _hold(unit, kind, commands, success)
     bypass = _convert_commands(unit, commands)
-    _convert_type(unit, kind)
-    _convert_restart(unit, ignores_failure="-" in commands["command"][0].prefixes)
+    _convert_type(unit, kind, is_held=is_held)
+    _convert_notifications(unit, kind)
+    if kind not in ("oneshot", "forking") or unit.daemon.get("pidfile"):
+        success += _CLEAN_SIGNALS
+    _convert_restart(unit, success, ignores_failure=ignores_failure)
     _convert_timeouts(
         unit, kind, has_commands=bool(commands["pre_start"] or commands["reload_command"])
     )
-    _convert_kill(unit)
+    _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
     unit.report_unread(_REASONS)
 
@@ -175,7 +172,7 @@ def _mark_variables(word: str) -> list[str]:
     return [_VARIABLE.sub(replace, word)]
 
 
-def _collect_commands(unit: Unit, kind: str) -> dict[str, list[_Command]]:
+def _collect_commands(unit: Unit, kind: str, *, is_held: bool) -> dict[str, list[_Command]]:
     """Return the unit's commands by lowsuper's key."""
     main = _read_commands(unit, "ExecStart")
     if not main:
@@ -187,15 +184,19 @@ def _collect_commands(unit: Unit, kind: str) -> dict[str, list[_Command]]:
     stop: list[_Command] = []
     reload: list[_Command] = []
     after = _read_commands(unit, "ExecStopPost")
-    if kind != "oneshot":
+    if kind == "oneshot":
+        main += _read_commands(unit, "ExecStartPost")
+    if kind != "oneshot" or is_held:
         stop, reload = _read_commands(unit, "ExecStop"), _read_commands(unit, "ExecReload")
     elif unit.flag("RemainAfterExit"):
-        main += _read_commands(unit, "ExecStartPost")
+        unit.report("RemainAfterExit", "processes that the command leaves behind are stopped")
         if after:
             unit.report("ExecStopPost", _REASONS["ExecStop"])
         after = []
     else:
-        main += _read_commands(unit, "ExecStartPost") + _read_commands(unit, "ExecStop")
+        main += _read_commands(unit, "ExecStop")
+    if is_held and len(main) > 1:
+        unit.report("RemainAfterExit", "only the last start command can leave processes running")
     if kind == "notify-reload":
         signal = (unit.raw("ReloadSignal") or "HUP").removeprefix("SIG")
         words = ("/bin/sh", "-c", 'kill "$@"', "sh", f"-{signal}", _MAIN_PID)
@@ -207,6 +208,27 @@ def _collect_commands(unit: Unit, kind: str) -> dict[str, list[_Command]]:
         "stop_command": stop,
         "post_stop": after,
     }
+
+
+def _needs_holder(unit: Unit, kind: str) -> bool:
+    """Return whether a service stays active without a process that lowsuper could follow."""
+    if kind == "forking":
+        return not unit.raw("PIDFile")
+    return kind == "oneshot" and unit.flag("RemainAfterExit")
+
+
+def _hold(unit: Unit, kind: str, commands: dict[str, list[_Command]], success: list[str]) -> None:
+    """Keep the daemon running after its start command, so that its servers are not stopped."""
+    unit.daemon.note("sleep keeps the daemon, and any server that the command starts, running.")
+    codes = "*" if "0-255" in success else "|".join(["0", *filter(str.isdecimal, success)])
+    [main] = commands["command"]
+    words = ("/bin/sh", "-c", _HOLD.format(codes), "sh", *main.words)
+    commands["command"] = [main.replace(words=words)]
+    if kind == "forking" and not unit.flag("RemainAfterExit"):
+        unit.report("Type", "an exit of the server is not detected; add PIDFile= to the unit")
+    if any("MAINPID" in word for each in commands["reload_command"] for word in each.words):
+        unit.report("ExecReload", "ignored because the main process is unknown")
+        commands["reload_command"] = []
 
 
 def _needs_template(command: _Command) -> bool:
@@ -240,20 +262,26 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
 # Supervision.
 
 
-def _convert_type(unit: Unit, kind: str) -> None:
+def _convert_type(unit: Unit, kind: str, *, is_held: bool) -> None:
     daemon, pidfile = unit.daemon, unit.text("PIDFile")
     if pidfile and kind == "forking":
         daemon.set("pidfile", os.path.join("/run", pidfile))
     elif pidfile:
         daemon.note(f"PIDFile = {pidfile}: not needed for a program in the foreground")
-    elif kind == "forking":
+    elif kind == "forking" and not is_held:
         unit.report(
             "Type", "run the daemon in the foreground, or set pidfile to the file it writes"
         )
-    if kind == "oneshot":
+    if is_held:
+        daemon.set("ready", "fd:9")
+    elif kind == "oneshot":
         daemon.set("type", "oneshot")
     elif unit.flag("RemainAfterExit"):
-        unit.report("RemainAfterExit", "only a oneshot daemon stays active after it exits")
+        unit.report("RemainAfterExit", "all processes are stopped when the main process exits")
+
+
+def _convert_notifications(unit: Unit, kind: str) -> None:
+    daemon = unit.daemon
     if kind.startswith("notify"):
         daemon.set("ready", "notify")
     elif kind == "dbus":
@@ -265,20 +293,23 @@ def _convert_type(unit: Unit, kind: str) -> None:
         unit.report("NotifyAccess", "only the main process can send notifications")
 
 
-def _read_exit_codes(unit: Unit, key: str) -> list[str]:
-    codes: list[str] = []
+def _read_statuses(unit: Unit, key: str) -> list[str]:
+    """Return a list of exit codes and signal names."""
+    statuses: list[str] = []
     for word in unit.words(key):
         code = str(
             _EXIT_NAMES.index(word) if word in _EXIT_NAMES else getattr(os, f"EX_{word}", word)
         )
         if code.isdecimal():
-            codes.append(code)
+            statuses.append(code)
+        elif (name := word.removeprefix("SIG")) in signal_numbers():
+            statuses.append(f"SIG{name}")
         else:
-            unit.daemon.comment_on(key, word, "only exit codes are supported, not signals")
-    return codes
+            unit.daemon.comment_on(key, word, "unknown exit status")
+    return statuses
 
 
-def _convert_restart(unit: Unit, *, ignores_failure: bool) -> None:
+def _convert_restart(unit: Unit, success: list[str], *, ignores_failure: bool) -> None:
     daemon, policy = unit.daemon, unit.choice("Restart", "no", _POLICIES)
     restart = _POLICIES[policy]
     if ignores_failure and restart == "on-failure":
@@ -286,13 +317,13 @@ def _convert_restart(unit: Unit, *, ignores_failure: bool) -> None:
     daemon.set("restart", restart)
     if policy in ("on-success", "on-abort", "on-watchdog"):
         unit.report("Restart", f"using {restart}, the closest equivalent")
-    codes = _read_exit_codes(unit, "SuccessExitStatus")
-    if restart == "on-failure":
-        codes += _read_exit_codes(unit, "RestartPreventExitStatus")
-    if ignores_failure or policy in ("on-abnormal", "on-abort", "on-watchdog"):
-        codes = ["0-255"]
-    if codes:
-        daemon.set("success_codes", " ".join(codes))
+    if success:
+        daemon.set("success_codes", " ".join(dict.fromkeys(success)))
+    final = _read_statuses(unit, "RestartPreventExitStatus")
+    if policy in ("on-abnormal", "on-abort", "on-watchdog"):
+        final.append("1-255")
+    if final and restart != "never":
+        daemon.set("no_restart_codes", " ".join(final))
     delay = convert_time(unit.raw("RestartSec") or "100ms") or _NO_TIMEOUT
     window = convert_time(unit.raw("StartLimitIntervalSec") or "10s") or _NO_TIMEOUT
     starts = unit.raw("StartLimitBurst") or "5"
@@ -315,20 +346,26 @@ def _read_timeout(unit: Unit, key: str, default: str) -> str:
 
 def _convert_timeouts(unit: Unit, kind: str, *, has_commands: bool) -> None:
     start = _read_timeout(unit, "TimeoutStartSec", "infinity" if kind == "oneshot" else "90s")
-    has_pidfile = kind == "forking" and bool(unit.raw("PIDFile"))
-    waits = kind in ("oneshot", "notify", "notify-reload")
-    if has_pidfile or (waits and start) or (has_commands and start != "90s"):
+    waits = kind in ("oneshot", "forking", "notify", "notify-reload")
+    if unit.daemon.get("pidfile") or (waits and start) or (has_commands and start != "90s"):
         unit.daemon.set("start_timeout", start or _NO_TIMEOUT)
-    unit.daemon.set("stop_timeout", _read_timeout(unit, "TimeoutStopSec", "90s") or _NO_TIMEOUT)
+    stop = _read_timeout(unit, "TimeoutStopSec", "90s")
+    if unit.choice("SendSIGKILL", "true", ("true", "false")) == "false":
+        stop = ""
+        unit.report("SendSIGKILL", "a stop waits until all processes have exited")
+    unit.daemon.set("stop_timeout", stop or _NO_TIMEOUT)
     if kind != "oneshot" and (watchdog := _read_timeout(unit, "WatchdogSec", "0")):
         unit.daemon.set("watchdog", watchdog)
 
 
-def _convert_kill(unit: Unit) -> None:
+def _convert_kill(unit: Unit, *, is_held: bool) -> None:
     mode = unit.choice("KillMode", "control-group", ("control-group", "mixed", "process", "none"))
     if mode in ("mixed", "process"):
         unit.daemon.set("stop_group", "false")
     if mode in ("process", "none"):
         unit.report("KillMode", "stopping a daemon always stops all of its processes")
-    if (signal := unit.raw("KillSignal")) or mode == "none":
-        unit.daemon.set("stopsignal", "none" if mode == "none" else signal)
+    signal = unit.raw("KillSignal")
+    if mode == "none" and not is_held:
+        signal = "none"
+    if signal:
+        unit.daemon.set("stopsignal", signal)

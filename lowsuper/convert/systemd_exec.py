@@ -7,9 +7,9 @@ import pwd
 import re
 
 from lowsuper.config.daemon.keys import NAMES
-from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
+from lowsuper.convert.model import NEW_LOG_REASON, UNDETERMINED_USER, ConvertError, is_new_log
 from lowsuper.convert.quoting import mkdirs_hook, template
-from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
+from lowsuper.convert.systemd_syntax import BOOLEANS, convert_time, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
 
@@ -46,6 +46,15 @@ _PROTECTIONS = {  # lowsuper's key, the non-boolean values, and the minimum with
     "ProtectHome": ("protect_home", ("read-only", "tmpfs"), "read-only"),
 }
 _NAMESPACES = {"PrivateNetwork": "net", "PrivateIPC": "ipc", "PrivateMounts": "mount"}
+_SECCOMP_KEYS = (
+    *("LockPersonality", "MemoryDenyWriteExecute", "PrivateDevices", "ProtectClock"),
+    *("ProtectHostname", "ProtectKernelLogs", "ProtectKernelModules", "ProtectKernelTunables"),
+    *("RestrictAddressFamilies", "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID"),
+    *("SystemCallArchitectures", "SystemCallFilter", "SystemCallLog"),
+)
+_PERCENTAGE = re.compile(r"(\d{1,3}(?:\.\d{1,2})?)%", re.ASCII)
+_SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) *([KMGTPE]?)B?", re.ASCII)
+_DEFAULT_TASKS_PERCENTAGE = 15
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 
 
@@ -55,6 +64,8 @@ def apply(unit: Unit, bypass: str) -> None:
     user = _convert_user(unit, is_bypassed=bool(bypass))
     _convert_working_directory(unit, user)
     daemon.set("umask", unit.raw("UMask") or "022")
+    if unit.choice("IgnoreSIGPIPE", "true", ("true", "false")) == "true":
+        daemon.set("ignore_sigpipe", "true")
     for key, new_key in _EQUIVALENT_KEYS.items():
         if value := unit.raw(key):
             daemon.set(new_key, value)
@@ -62,11 +73,21 @@ def apply(unit: Unit, bypass: str) -> None:
     _convert_environment(unit, directories)
     _convert_credentials(unit)
     _convert_streams(unit)
-    _convert_limits(unit)
+    _convert_cgroup_limits(unit)
+    _convert_process_limits(unit)
     if bypass != "+":
         del directories["ConfigurationDirectory"]
         _convert_sandbox(unit, [path for paths in directories.values() for path in paths])
-        _convert_capabilities(unit, is_root=bool(bypass) or user in ("", "root", "0"))
+        is_root = bool(bypass) or user in ("", "root", "0")
+        if not is_root and not daemon.get("no_new_privs") and _implies_no_new_privileges(unit):
+            daemon.set("no_new_privs", "true")
+        _convert_capabilities(unit, is_root=is_root)
+
+
+def _implies_no_new_privileges(unit: Unit) -> bool:
+    """Return whether a setting needs a seccomp filter, which an unprivileged service installs."""
+    values = {each.key: each.value for each in unit.settings if each.key in _SECCOMP_KEYS}
+    return any(value and BOOLEANS.get(value.lower()) != "false" for value in values.values())
 
 
 def _find_home(user: str) -> str | None:
@@ -104,8 +125,9 @@ def _convert_working_directory(unit: Unit, user: str) -> None:
         directory = _find_home(user or "root") or "~"
     if not directory.startswith("/"):
         unit.report("WorkingDirectory", "cannot resolve the directory; use an absolute path")
-    elif value.startswith("-"):
-        unit.report("WorkingDirectory", "the directory must exist")
+    elif value.startswith("-") and not os.path.isdir(directory):
+        unit.report("WorkingDirectory", "using / because the directory does not exist now")
+        directory = "/"
     unit.daemon.set("chdir", directory)
 
 
@@ -220,6 +242,8 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
     if kind in ("file", "append", "truncate") and file.startswith("/"):
         if kind != "append":
             unit.report(key, "output is appended to the file")
+        if is_new_log(file) and not unit.daemon.get("umask").endswith("7"):
+            unit.report(key, NEW_LOG_REASON)
         return file
     receiver, plus, _ = kind.partition("+")
     if receiver in ("journal", "syslog"):
@@ -231,14 +255,21 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
     return {"inherit": inherited, "null": "null"}.get(kind, "")
 
 
-def _convert_limits(unit: Unit) -> None:
+def _convert_cgroup_limits(unit: Unit) -> None:
     for key, name in _CGROUP_KEYS.items():
         value = unit.raw(key)
+        if key != "CPUQuota" and (percentage := _PERCENTAGE.fullmatch(value)):
+            value = _convert_percentage(unit, key, float(percentage[1]))
+        elif key.startswith("Memory"):
+            value = _convert_size(value)
         if value == "idle" and key == "CPUWeight":
             unit.daemon.set("cgroup_cpu_idle", "true")
         elif value and not (value == "infinity" and key.endswith(("Max", "High"))):
             value = ",".join(value.replace(",", " ").split()) if "cpuset" in name else value
             unit.daemon.set(f"cgroup_{name}", value.replace("infinity", "max"))
+
+
+def _convert_process_limits(unit: Unit) -> None:
     for name in (each for each in NAMES if each.startswith("rlimit_")):
         if value := unit.raw("Limit" + name.removeprefix("rlimit_").upper()):
             parts = value.split(":")
@@ -246,7 +277,34 @@ def _convert_limits(unit: Unit) -> None:
                 parts = [f"{part}us" if part.isdecimal() else part for part in parts]
             if name in ("rlimit_rttime", "rlimit_cpu"):
                 parts = [convert_time(part) or "infinity" for part in parts]
+            elif name != "rlimit_nice":
+                parts = [*map(_convert_size, parts)]
             unit.daemon.set(name, ":".join(parts).replace("infinity", "unlimited"))
+
+
+def _convert_size(text: str) -> str:
+    """Return a size with a fraction or with a unit that lowsuper lacks as a number of bytes."""
+    size = _SIZE.fullmatch(text)
+    if size is None or re.fullmatch("[0-9]+[KMG]?", text):
+        return text
+    return str(int(float(size[1]) * 1024 ** " KMGTPE".index(size[2] or " ")))
+
+
+def _convert_percentage(unit: Unit, key: str, percentage: float) -> str:
+    """Return a share of this host's memory or tasks as an absolute value, or "" for no limit."""
+    if key == "TasksMax" and percentage > _DEFAULT_TASKS_PERCENTAGE:
+        unit.report(key, "this only raises systemd's default limit; lowsuper sets no limit")
+        return ""
+    if key == "TasksMax":
+        total = min(
+            int(unit.read(f"/proc/sys/kernel/{each}")) for each in ("pid_max", "threads-max")
+        )
+    elif key.startswith("Memory"):
+        total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    else:
+        raise ConvertError(f"{key}: a percentage is not allowed")
+    unit.report(key, "replaced by its current value on this host")
+    return str(int(total * percentage / 100))
 
 
 def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
@@ -323,6 +381,6 @@ def _convert_capabilities(unit: Unit, *, is_root: bool) -> None:
         return
     caps = ambient if bounding is None else bounding if is_root else bounding & ambient
     unit.daemon.set("caps", ",".join(sorted(caps)) or "none")
-    if caps != bounding and not unit.flag("NoNewPrivileges"):
+    if caps != bounding and not unit.daemon.get("no_new_privs"):
         key = "AmbientCapabilities" if bounding is None else "CapabilityBoundingSet"
         unit.report(key, "the caps key also restricts set-user-ID programs and file capabilities")

@@ -4,62 +4,89 @@ from __future__ import annotations
 
 import os
 import re
+from functools import reduce
+from operator import and_
 
-from lowsuper.convert.model import ConvertError, Setting
+from lowsuper.convert.model import ConvertError
+from lowsuper.convert.quoting import mkdirs_hook
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from lowsuper.convert.systemd_unit import Unit
 
 _REASONS = {
     "ListenDatagram": "only stream sockets are supported",
     "ListenSequentialPacket": "only stream sockets are supported",
     "ListenFIFO": "only stream sockets are supported",
-    "SocketUser": "the socket file is always owned by the daemon's user",
+    "Backlog": "the backlog is always the system maximum",
 }
 
 
-def apply(unit: Unit, *, is_enabled: bool) -> None:
-    """Add a `listen` setting to the daemon for each stream socket of a socket unit.
+def apply(units: Sequence[Unit]) -> None:
+    """Add a `listen` setting to the daemon for each stream socket of its socket units."""
+    modes: list[int] = []
+    for unit in units:
+        if any(map(os.path.isabs, _convert_addresses(unit))):
+            modes.append(_convert_mode(unit))
+            if len({*modes}) > 1:
+                reason = (
+                    "all sockets share one mode; using the permissions that they have in common"
+                )
+                unit.report("SocketMode", reason)
+        if unit.flag("Accept"):
+            _disable(unit, "Accept: the daemon must accept connections itself")
+        for key in ("BindToDevice", "IPAddressDeny"):
+            if unit.raw(key):
+                _disable(unit, f"{key}: not supported; restrict the listen address instead")
+        unit.report_unread(_REASONS)
+    if modes:
+        units[0].daemon.config.set("chmod-socket", f"{reduce(and_, modes):03o}")
 
-    Args:
-        unit: The socket unit.
-        is_enabled: Whether the service starts by itself rather than on the first connection.
-    """
-    daemon, name = unit.daemon, unit.text("FileDescriptorName") or unit.expand("%n")
-    addresses: list[str] = []
-    for value in unit.values("ListenStream"):
-        endpoint = unit.expand(value)
-        if endpoint.startswith("vsock") or " " in endpoint:
-            daemon.comment_on("ListenStream", endpoint, "unsupported address")
+
+def _disable(unit: Unit, reason: str) -> None:
+    unit.daemon.location = unit.daemon.config.location
+    unit.daemon.disabled_reason = reason
+
+
+def _convert_addresses(unit: Unit) -> list[str]:
+    """Set `listen`. A socket for all IPv6 addresses also accepts IPv4, as it does in systemd."""
+    daemon, name = unit.daemon, unit.text("FileDescriptorName") or unit.name
+    any_host = "[::]" if os.path.exists("/proc/net/if_inet6") else ""
+    addresses = [unit.expand(value) for value in unit.values("ListenStream")]
+    addresses = [f"{any_host}:{each}" if each.isdecimal() else each for each in addresses]
+    if unit.raw("BindIPv6Only") == "ipv6-only":
+        for port in [each.removeprefix("[::]:") for each in addresses if each.startswith("[::]:")]:
+            if f"0.0.0.0:{port}" in addresses:
+                addresses.remove(f"0.0.0.0:{port}")
+                unit.report("BindIPv6Only", "one socket accepts both IPv4 and IPv6 connections")
+            else:
+                _disable(unit, "BindIPv6Only: not supported; listen on a specific IPv6 address")
+    directory_mode = unit.raw("DirectoryMode") or "0755"
+    unit.assignments("ListenStream")
+    for address in addresses:
+        if address.startswith("vsock") or " " in address:
+            daemon.comment_on("ListenStream", address, "unsupported address")
             continue
-        if endpoint.isdecimal():
-            daemon.comment_on("ListenStream", endpoint, "listening on IPv4 only")
-        addresses.append(f":{endpoint}" if endpoint.isdecimal() else endpoint)
-        daemon.set("listen", f"{addresses[-1]} {name}")
-    if any(map(os.path.isabs, addresses)):
-        _convert_mode(unit)
-    if unit.flag("Accept"):
-        daemon.location = daemon.config.location
-        daemon.disabled_reason = "Accept: the daemon must accept connections itself"
-    for key in ("BindToDevice", "IPAddressDeny"):
-        if unit.raw(key):
-            daemon.location = daemon.config.location
-            daemon.disabled_reason = f"{key}: not supported; restrict the listen address instead"
-    unit.report_unread(_REASONS)
-    if addresses and not is_enabled:
-        daemon.set("start", "on-demand")
+        daemon.set("listen", f"{address} {name}")
+        if address.startswith("/") and os.path.dirname(address) not in ("/", "/run", "/var/run"):
+            daemon.config.set("hook-as-root", mkdirs_hook(os.path.dirname(address), directory_mode))
+    return addresses
 
 
-def _convert_mode(unit: Unit) -> None:
+def _convert_mode(unit: Unit) -> int:
     text = unit.raw("SocketMode") or "666"
     if not re.fullmatch("0*[0-7]{1,3}", text):
         raise ConvertError(f"SocketMode={text}: expected an octal mode")
-    mode = int(text, 8)
-    settings = {line.key: line.value for line in unit.daemon.lines if isinstance(line, Setting)}
-    group = unit.text("SocketGroup") or "root"
-    if group != settings.get("gid", settings.get("uid", "root")) and mode >> 3 & ~mode & 0o7:
+    mode, daemon = int(text, 8), unit.daemon
+    user = daemon.get("uid") or "root"
+    if (owner := unit.text("SocketUser") or "root") != user and mode >> 6 & ~mode & 0o6:
+        key = "SocketUser" if unit.raw("SocketUser") else "SocketMode"
+        unit.report(key, f"the socket file is owned by the daemon's user instead of {owner}")
+    group = unit.text("SocketGroup") or owner
+    if group != (daemon.get("gid") or user) and mode >> 3 & ~mode & 0o7:
         key = "SocketGroup" if unit.raw("SocketGroup") else "SocketMode"
         unit.report(key, "the socket belongs to the daemon's group, so group access is removed")
         mode &= 0o707 | mode << 3
-    unit.daemon.config.set("chmod-socket", f"{mode:03o}")
+    return mode

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 
@@ -52,13 +53,23 @@ _ALIASES = {
     "MemoryLimit": ("MemoryMax",),
 }
 _UNIT_KEYS = ("Description", "StartLimitBurst", "StartLimitInterval", "StartLimitIntervalSec")
-_BOOT_TARGETS = ("multi-user.target", "default.target", "timers.target", "sockets.target")
+DEPENDENCY_KEYS = ("Requires", "Requisite", "BindsTo", "Wants", "Upholds")
+"""The keys with which a unit needs or starts other units."""
+_ORDER_KEYS = ("After", "Before", "Conflicts")
+_HOST_UNIT = re.compile(
+    r"(network(-online|-pre)?|nss-(user-)?lookup|(local|remote)-fs(-pre)?|time-(sync|set)|syslog"
+    r"|basic|sysinit|default|multi-user|graphical|sockets|timers|paths|swap|cryptsetup|rpcbind"
+    r"|getty(-pre)?|shutdown|umount|final|rescue|emergency)\.target"
+    r"|(systemd-[\w-]+|auditd|r?syslog|dbus|networking|NetworkManager)\.(service|socket)"
+)
+"""Matches the units that belong to the boot and shutdown of the host; see systemd.special(7)."""
+_COMMENT_KEYS = ("Documentation", "DefaultDependencies", "SyslogIdentifier")
 _OFF_BY_DEFAULT = (
     *("Protect", "Private", "Restrict", "Lock", "MemoryDeny", "RemoveIPC", "Delegate", "TTY"),
     *("SendSIGHUP", "NonBlocking", "Persistent", "WakeSystem", "FixedRandomDelay", "NoDelay"),
     *("KeepAlive", "ReusePort", "FreeBind", "Pass", "OnClockChange", "OnTimezoneChange"),
 )
-_ON_IN_LOWSUPER = ("SendSIGKILL", "RemainAfterElapse", "RemoveOnStop", "DefaultDependencies")
+_ON_IN_LOWSUPER = ("GuessMainPID", "RemainAfterElapse", "RemoveOnStop")
 
 
 def _search_path(directory: str) -> tuple[str, ...]:
@@ -66,16 +77,30 @@ def _search_path(directory: str) -> tuple[str, ...]:
     return _SYSTEM_PATH if os.path.realpath(directory) in _SYSTEM_PATH else (directory,)
 
 
+def find_enabled(directory: str) -> set[str] | None:
+    """Return the names of the enabled units, or None if the directory does not show them."""
+    parents = _search_path(directory)
+    names = {
+        os.path.basename(link)
+        for parent in parents
+        for kind in ("wants", "requires")
+        for link in glob.glob(f"{glob.escape(parent)}/*.{kind}/*")
+    }
+    return names if names or parents is _SYSTEM_PATH else None
+
+
 def _template_name(name: str) -> str:
     return re.sub("@.*(?=[.])", "@", name)
 
 
 def find_unit(directory: str, name: str, read: Callable[[str], str]) -> tuple[str, str]:
-    """Return the content and path of a unit or its template, or two empty strings."""
+    """Return the content and path of a unit or its template; "" if missing or masked."""
     for file in (name, _template_name(name)):
         for parent in _search_path(directory):
             if text := read(path := os.path.join(parent, file)):
                 return text, path
+            if os.path.realpath(path) == os.devnull:
+                return "", ""
     return "", ""
 
 
@@ -151,7 +176,8 @@ class Unit:
     def __init__(
         self, daemon: DaemonSection, name: str, text: str, path: str, read: Callable[[str], str]
     ) -> None:
-        self.daemon, self.path, self._read = daemon, path, read
+        self.daemon, self.name, self.path, self.read = daemon, name, path, read
+        self.companions = {name}  # the units that are converted together
         self.is_user_unit = os.path.dirname(path).endswith("/systemd/user")
         daemon.config.count_file(text)
         self.settings = list(read_lines(text, path))
@@ -220,7 +246,7 @@ class Unit:
     def _expand_specifier(self, found: re.Match[str]) -> str:
         value = self._specifiers.get(found[1])
         if value is None:
-            value = _host_specifier(found[1], self._read)
+            value = _host_specifier(found[1], self.read)
             reason = "specifier replaced by its current value"
             if value is None:
                 value, reason = found[0], "cannot resolve this specifier; replace it by hand"
@@ -228,6 +254,15 @@ class Unit:
             self.daemon.config.count_size(1000)  # bounds the number of reports and file reads
         self.daemon.config.count_size(len(value))
         return value
+
+    def related(self, keys: Collection[str]) -> list[str]:
+        """Return the names of the units that are listed in some dependency keys."""
+        return [
+            self.expand(word)
+            for each in self.settings
+            if each.key in keys
+            for word in each.value.split()
+        ]
 
     def report(self, key: str, reason: str) -> None:
         """Report that the last assignment to a key is not converted exactly."""
@@ -239,21 +274,40 @@ class Unit:
             self.daemon.config.location = each.location
             if _has_no_effect(each):
                 continue
+            if each.section == "Install" or each.key in _COMMENT_KEYS:
+                self.daemon.note(f"{each.key} = {each.value}")
+                continue
+            if each.section == "Unit" and each.key in (*DEPENDENCY_KEYS, *_ORDER_KEYS):
+                self._report_dependencies(each)
+                continue
             if each.section == self._section:
                 reason = reasons.get(each.key, "no equivalent in lowsuper")
-            elif each.section in ("Unit", "Install"):
+            elif each.key.startswith(("Condition", "Assert")):
+                reason = "not checked; test the condition in a pre_start command"
+            elif each.section == "Unit":
                 reason = "set this in the unit that starts lowsuper"
             else:
                 reason = f"ignored outside the [{self._section}] section"
             self.daemon.comment_on(each.key, each.value, reason)
 
+    def _report_dependencies(self, setting: UnitSetting) -> None:
+        """Report dependencies on other services; those on the host's boot become a comment."""
+        names = [name for name in self.expand(setting.value).split() if name not in self.companions]
+        if standard := " ".join(filter(_HOST_UNIT.fullmatch, names)):
+            self.daemon.note(
+                f"{setting.key} = {standard}: belongs in the unit that starts lowsuper"
+            )
+        if others := " ".join(name for name in names if not _HOST_UNIT.fullmatch(name)):
+            reason = "other units are not converted; set this in the unit that starts lowsuper"
+            self.daemon.comment_on(setting.key, others, reason)
+
 
 def _has_no_effect(setting: UnitSetting) -> bool:
     key, flag = setting.key, BOOLEANS.get(setting.value.lower())
     return (
-        key in ("Description", "Documentation")
+        key == "Description"
+        or key.endswith("Accounting")
         or "X-" in (key[:2], setting.section[:2])
-        or (key == "WantedBy" and setting.value in _BOOT_TARGETS)
         or (flag == "false" and key.startswith(_OFF_BY_DEFAULT))
         or (flag == "true" and key in _ON_IN_LOWSUPER)
     )

@@ -16,6 +16,7 @@ from lowsuper.convert.model import (
     setting_comment,
 )
 from lowsuper.convert.quoting import escape_placeholders, template
+from lowsuper.convert.severity import rank
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +45,8 @@ def write(config: ConvertedConfig, path: str, kind: str) -> tuple[str, list[str]
     for daemon in config.daemons:
         daemon.lines[:0] = defaults
         lines += ["", *writer.format_daemon(daemon)]
-    return "\n".join([*lines, *config.verbatim_lines]) + "\n", list(writer.losses)
+    losses = sorted(writer.losses, key=writer.losses.__getitem__)
+    return "\n".join([*lines, *config.verbatim_lines]) + "\n", losses
 
 
 class _Writer:
@@ -52,7 +54,7 @@ class _Writer:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.losses: dict[str, None] = {}  # an ordered set
+        self.losses: dict[str, int] = {}  # message -> rank
 
     def format_daemon(self, daemon: DaemonSection) -> list[str]:
         lines = [f"[daemon:{daemon.name}]"]
@@ -94,7 +96,7 @@ class _Writer:
             location = comment.location
             if location[:1] in ("", ":"):
                 location = self._path + location
-            self.losses[escape_unprintable(f"{location}: {text}")] = None
+            self.losses[escape_unprintable(f"{location}: {text}")] = rank(comment)
             text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
         for line in text.split("\n"):
             yield f"; {escape_unprintable(line)}".rstrip()

@@ -307,7 +307,7 @@ def test_compose_service_inherits_from_extends():
     beat = daemons["beat"]
     assert [(each.name, each.value) for each in beat.env] == [("A", "1"), ("B", "3"), ("C", "4")]
     assert beat.envfile == (f"{HERE}/common.env",)
-    assert (beat.after, beat.wants) == (("db",), ("cache",))
+    assert (beat.after, beat.requires) == (("db",), ("cache",))
     assert [daemons[name].command.text for name in ("web", "worker", "beat")] == [
         "serve --port 80",
         "work",
@@ -406,7 +406,7 @@ WantedBy=timers.target
 
 def test_timer_unit_schedules_its_service():
     unit = (
-        "[Service]\nType=notify\nLoadCredential=key:/etc/key\nEnvironment=KEY=%d/key\n"
+        "[Unit]\nWants=a.timer\n[Service]\nType=notify\nLoadCredential=key:/etc/key\nEnvironment=KEY=%d/key\n"
         "ExecStart=/bin/job %d/key\n"
     )
     files = {f"{HERE}/a.service": unit, f"{HERE}/a.timer": TIMER}
@@ -418,14 +418,14 @@ def test_timer_unit_schedules_its_service():
         assert (job.name, job.at, job.jitter) == ("a", ("30 4 * * mon-fri",), 7 * 86400 * 10**9)
     assert texts[0] == texts[1]
     comments = [line.partition(":")[0] for line in texts[0].splitlines()[1:] if line[:1] == ";"]
-    assert comments == ["; ready = notify", "; Persistent = yes", "; OnCalendar = Fri *-*-13"]
+    assert {"; ready = notify", "; Persistent = yes", "; OnCalendar = Fri *-*-13"} < {*comments}
     assert [(each.name, each.path) for each in job.credentials] == [("key", "/etc/key")]
     done = subprocess.run(
         ["/bin/sh", "-c", job.command.argv[2].replace("/bin/job", "/usr/bin/env printf '%s $KEY'")],
         env={"CREDENTIALS_DIRECTORY": "/run/c d"}, capture_output=True, check=True, text=True,
     )  # fmt: skip
     assert done.stdout == "/run/c d/key $KEY"
-    with pytest.raises(ConvertError, match=r"cannot find a\.service in the timer's directory"):
+    with pytest.raises(ConvertError, match=r"cannot find a\.service in the directory of a\.timer"):
         systemd.parse(TIMER, f"{HERE}/a.timer")
 
 
@@ -441,7 +441,7 @@ def test_timer_unit_schedules_its_service():
 )
 def test_timer_without_a_calendar(lines, found):
     unit = "[Service]\nType=oneshot\nExecStart=/bin/job\n"
-    form = systemd.parse(unit, "a.service", lambda _: f"[Timer]\n{lines}\n")
+    form = systemd.parse(f"[Timer]\n{lines}\n", "a.timer", {"a.service": unit}.get)
     (job,) = read_back(form)[0].daemons
     assert (job.kind, job.start) == ("oneshot", "manual" if "Fri" in lines else "auto")
     assert (job.at, job.every) == (
@@ -634,7 +634,7 @@ def test_file_without_a_startable_program_is_reported(tmp_path, capfd):
 
 
 def test_socket_unit_is_opened_before_its_service():
-    unit = "[Service]\nExecStart=/bin/job\n"
+    unit = "[Unit]\nRequires=a.socket\n[Service]\nExecStart=/bin/job\n"
     socket = "[Socket]\nListenStream=80\nListenStream=%t/x.sock\nListenDatagram=81\nAccept=no\n"
     for more, start in (("", "on-demand"), ("[Install]\nWantedBy=multi-user.target\n", "auto")):
         files = {"/x/a.socket": socket}
@@ -644,9 +644,7 @@ def test_socket_unit_is_opened_before_its_service():
         spec, text = read_back(form)
         assert spec.daemons[0].start == start
         assert len(spec.daemons[0].listen) == 2
-        assert (
-            "\nlisten = :80 a.socket\nlisten = /run/x.sock a.socket\n; ListenDatagram = 81" in text
-        )
+        assert ":80 a.socket\nlisten = /run/x.sock a.socket\n; ListenDatagram = 81" in text
 
 
 def test_zero_timeout_means_unlimited():

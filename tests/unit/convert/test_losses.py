@@ -37,7 +37,7 @@ def convert(tmp_path):
         ("a.service", "PermissionsStartOnly=1\nExecStopPost=/bin/b", "post_stop = +/bin/b"),
         ("a.service", "ExecStop=/bin/b", "stop_command = /bin/b"),
         ("a.service", "ExecReload=/bin/kill $MAINPID", "reload_command = /bin/kill $MAINPID"),
-        ("a.service", "ExecStart=\nExecStart=-/bin/b", "success_codes = 0-255"),
+        ("a.service", "Type=oneshot\nExecStart=-/bin/b", "success_codes = 0-255"),
         ("a.service", "Type=oneshot\nExecStart=/bin/b", "pre_start = /bin/a"),
         ("a.service", "Type=oneshot", "restart = never"),
         ("a.service", "Type=notify", "start_timeout = 90s"),
@@ -50,11 +50,11 @@ def convert(tmp_path):
         ("a.service", "User=b\nConfigurationDirectory=a", "hook-as-root = mkdirs:/etc/a 0755"),
         ("a.service", "CapabilityBoundingSet=", "caps = none"),
         ("a.service", "User=b\nNoNewPrivileges=1\nCapabilityBoundingSet=CAP_KILL", "caps = none"),
-        ("a.service", "StandardError=append:/e", "log_stderr = /e"),
+        ("a.service", "UMask=027\nStandardError=append:/e", "log_stderr = /e"),
         ("a.service", "LimitRTTIME=5", "rlimit_rttime = 5us"),
         ("a.conf", "startsecs=7", "min_uptime = 7s"),
-        ("a.conf", "stdout_logfile=\nstderr_logfile=/e", "log_stderr = /e"),
-        ("a.conf", "stdout_logfile=~/a\npriority=-1", "log = $(HOME)/a"),
+        ("a.conf", "stdout_logfile=\nstderr_logfile=/dev/e", "log_stderr = /dev/e"),
+        ("a.conf", "directory=%(ENV_HOME)s/a\npriority=-1", "chdir = $(HOME)/a"),
         ("a.conf", "[DEFAULT]\nuser=b", "uid = b"),
     ],
 )
@@ -74,6 +74,11 @@ def test_setting_is_converted_without_a_loss(convert, name, lines, expected):
         ("a.service", "Restart=on-success"),
         ("a.conf", "pidfile=/run/a.pid"),
         ("a.conf", "stopsignal=NOPE"),
+        ("a.conf", "stdout_logfile=~/a"),
+        ("a.conf", "command=service nginx start"),
+        ("a.service", "StandardOutput=append:/no/such/file"),
+        ("a.service", "TasksMax=99%"),
+        ("a.service", "SendSIGKILL=no"),
         ("a.conf", "autostart=%(ENV_FLAG)s"),
     ],
 )
@@ -117,7 +122,8 @@ def test_dynamic_user_in_a_drop_in_needs_a_choice(convert, place):
     [("", 0o666), ("SocketMode=0660", 0o600), ("SocketMode=660\nSocketGroup=b", 0o660)],
 )
 def test_socket_mode_admits_no_other_group(convert, lines, mode):
-    text, _ = convert("a.service", "User=b", {"a.socket": f"[Socket]\nListenStream=/s\n{lines}"})
+    files = {"a.socket": f"[Socket]\nListenStream=/s\n{lines}"}
+    text, _ = convert("a.service", "User=b\nSockets=a.socket", files)
     assert load_text(text).socket_mode == mode
 
 
