@@ -68,8 +68,10 @@ def find_masters(target: str | None = None) -> list[RunningMaster]:
     Raises:
         NoMasterError: No master matches.
     """
-    if not target:
-        path, target = os.environ.get(SOCKET_VARIABLE), os.environ.get("LOWSUPER_INSTANCE")
+    path = os.environ.get(SOCKET_VARIABLE)
+    # An empty target overrides the environment, but never leads away from `lowsuper run`.
+    if target is None or (not target and path and _find_run_master(path)):
+        target = os.environ.get("LOWSUPER_INSTANCE")
         if path == NO_SOCKET:
             text = f"the master has no control socket ({SOCKET_VARIABLE}={NO_SOCKET})"
             raise NoMasterError("no-master", text)

@@ -163,3 +163,12 @@ def test_daemon_of_an_ordinary_master_prefers_that_master(project):
             master.terminate()
     assert result.stdout == "stopped\n", result.stderr
     assert project.state() == "running"
+
+
+@pytest.mark.parametrize("variable", ["LOWSUPER_SOCKET", "LOWSUPER_INSTANCE"])
+def test_empty_selection_overrides_the_environment(project, variable):
+    script = (
+        f"export {variable}={project.case}.missing; $L is-active db -q || $L is-active db -n ''"
+    )
+    assert project.shell(script).stdout == "running\n"
+    assert project.shell(script.removesuffix(" -n ''")).returncode != 0
