@@ -69,6 +69,7 @@ const char *lowsuper_step_name(int step)
 		[LOWSUPER_STEP_FENCE] = "fence",
 		[LOWSUPER_STEP_TTY] = "tty",
 		[LOWSUPER_STEP_SECCOMP] = "seccomp",
+		[LOWSUPER_STEP_JOIN] = "join",
 	};
 	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT,
 		       "each step needs a name");

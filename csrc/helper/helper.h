@@ -18,6 +18,7 @@ struct task {
 	const uint32_t *groups;
 	const struct lowsuper_setting *settings;
 	const struct sock_filter *filter;
+	const struct lowsuper_join *join; /* NULL if no daemon is joined */
 	const char *chdir;
 	const char *root;
 	const char *hostname;
@@ -31,6 +32,8 @@ struct task {
 	char **mount_paths;		/* source and target of each mount */
 	struct lowsuper_refusal refusal; /* why the last path was refused, if it was */
 	int is_prepared;		/* child_prepare() has run */
+	int is_filtered;		/* the filter is already installed */
+	pid_t *successor;		/* shared with the shim; see step_join_pid() */
 	pid_t parent;			/* PID of the keeper, or 0 if the master is the parent */
 };
 
@@ -51,6 +54,12 @@ void child_prepare(struct task *task);
 
 /* steps.c: run the remaining setup steps and execute the daemon's program. */
 _Noreturn void child_run(struct task *task);
+
+/* steps.c: run the steps that follow step_join_pid(), and execute the program. */
+_Noreturn void child_finish(struct task *task);
+
+/* join.c: return whether the plan joins a daemon's namespace of the type CLONE_NEW*. */
+int task_joins(const struct task *task, uint32_t kind);
 
 /*
  * keeper.c: the operations in which nsinit and shim differ. A keeper is the parent of the daemon's

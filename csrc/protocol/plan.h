@@ -34,6 +34,7 @@ enum lowsuper_step {
 	LOWSUPER_STEP_FENCE,		/* the deadline has passed or its timer failed */
 	LOWSUPER_STEP_TTY,		/* acquire the controlling terminal */
 	LOWSUPER_STEP_SECCOMP,
+	LOWSUPER_STEP_JOIN,		/* arg: CLONE_NEW* */
 	LOWSUPER_STEP_COUNT		/* COUNT + id identifies a failed lowsuper_setting */
 };
 
@@ -63,6 +64,8 @@ enum lowsuper_flag {
 	LOWSUPER_FOLLOWS_MOUNTS = 4096,	/* the mount namespace receives later mounts */
 	LOWSUPER_PRIVATE_MOUNTS = 8192,	/* mounts may be of any type, not only bind mounts */
 	LOWSUPER_DROPS_DEVICE_CAPS = 16384,
+	LOWSUPER_JOINS = 0x1000000,	/* the plan includes a lowsuper_join */
+	LOWSUPER_HAS_PTY = 0x2000000,	/* one of descriptors 0 to 2 is a new pseudoterminal */
 	LOWSUPER_CAPS_ARE_LIMIT = 65536	/* `caps` only restricts the bounding set */
 };
 
@@ -79,13 +82,13 @@ enum lowsuper_mount_flag {
 	/* The types other than a bind mount: */
 	LOWSUPER_MOUNT_NEW = 16,	/* a new file system; the source is TYPE[,OPTIONS] */
 	LOWSUPER_MOUNT_PROTECT = 32,	/* make the target and its submounts read-only */
-	LOWSUPER_MOUNT_SYMLINK = 64,	/* a symbolic link to the source */
-	LOWSUPER_MOUNT_JOIN = 128	/* enter the mount namespace that the source refers to */
+	LOWSUPER_MOUNT_SYMLINK = 64	/* a symbolic link to the source */
 };
 
 /*
  * A plan consists of a lowsuper_head, which stage 1 fills in, a lowsuper_plan, and arrays of
  * lowsuper_limit, lowsuper_fd, lowsuper_mount, uint32_t (groups), lowsuper_setting and sock_filter.
+ * With LOWSUPER_JOINS, a lowsuper_join comes next.
  *
  * `string_bytes` bytes of NUL-terminated strings follow. First come the working directory, root,
  * host name, log file and network namespace, each only if its HAS_* flag is set. Then come the
@@ -139,6 +142,11 @@ struct lowsuper_fd {
 struct lowsuper_mount {
 	int32_t fd;			/* inherited mount tree, or -1: clone the source path */
 	uint32_t flags;			/* enum lowsuper_mount_flag */
+};
+
+struct lowsuper_join {
+	int32_t process_fd;		/* inherited /proc/PID directory of the daemon */
+	uint32_t namespaces;		/* CLONE_NEW*; CLONE_NEWPID requires a shim */
 };
 
 /* cffi:end */

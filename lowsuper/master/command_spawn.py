@@ -1,4 +1,7 @@
-"""Builds the spawn plan of a lifecycle command, with the settings of its daemon."""
+"""Builds the spawn plan of a lifecycle command, in the context of its daemon.
+
+See `process.namespaces`. This module adds the prefixes, the input and the output.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,16 @@ from lowsuper.core.spec.lifecycle import ON_FAILURE, parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
-from lowsuper.process.namespaces import NamespaceView, has_own_root
-from lowsuper.process.plan import MASTER_VARIABLES, SHIM, Environment, FdSource
+from lowsuper.process.namespaces import (
+    DAEMON_ONLY_VARIABLES,
+    NamespaceView,
+    has_own_root,
+    is_contained,
+)
+from lowsuper.process.plan import FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from lowsuper.core.daemon.commands import CommandBatch
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
@@ -24,7 +30,6 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
 
 MAX_OUTPUT_LINES, MAX_OUTPUT_BYTES = 50, 8192  # the standard input of an alert
-_DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
 
 
 class CommandPlanner:
@@ -39,10 +44,10 @@ class CommandPlanner:
             texts = [each.decode("latin-1") for each in self._preparer.plan_of(spec).envp]
         except OSError:
             return None
-        return tuple(each for each in texts if each.partition("=")[0] not in _DAEMON_ONLY_VARIABLES)
+        return tuple(each for each in texts if each.partition("=")[0] not in DAEMON_ONLY_VARIABLES)
 
-    def build(self, batch: CommandBatch, stack: ExitStack) -> tuple[SpawnPlan, NamespaceView]:
-        """Return the plan of a batch's current command, and the namespaces that it joins.
+    def build(self, batch: CommandBatch, stack: ExitStack) -> SpawnPlan:
+        """Return the plan of a batch's current command.
 
         `stack` closes the descriptors that are opened for the plan.
 
@@ -62,8 +67,7 @@ class CommandPlanner:
         else:
             plan = self._build_plan(spec.replace(envfile=(), env_default=(), env_expand=()))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
-        main_pid = (f"MAINPID={batch.pid}",) if batch.pid else ()
-        plan = _add_variables(plan, (*batch.variables, *main_pid))
+        plan = NamespaceView(spec, batch.pid).plan_command(plan, line.command.argv, batch.variables)
         if batch.spec.expand_command == "systemd" and batch.key != ON_FAILURE:
             from lowsuper.process.variables import expand_command
 
@@ -75,13 +79,14 @@ class CommandPlanner:
         plan = self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
         for fd in opened:
             stack.callback(os.close, fd)
-        return plan, NamespaceView(spec, batch.pid)
+        return plan
 
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
-        spec = spec.replace(listen=(), tty=None, pidfile=None, ns_pid=False, expand_command="")
+        spec = spec.replace(listen=(), tty=None, pidfile=None, expand_command="")
+        spec = spec.replace(ns_pid=uses_pid_namespace(spec))
         spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")
         plan = self._preparer.prepare(spec, refresh=True).plan
-        return plan.replace(role=SHIM, fds=(FdSource(0, self._context.null_fd), *plan.fds[1:]))
+        return plan.replace(fds=(FdSource(0, self._context.null_fd), *plan.fds[1:]))
 
     def _open_last_output(self, spec: DaemonSpec, uid: int | None, stack: ExitStack) -> int:
         """Return a pipe with a daemon's last output; it is empty if no output is stored."""
@@ -98,6 +103,11 @@ class CommandPlanner:
             if uid is not None:
                 os.fchown(read_fd, uid, -1)  # allows the command to open /dev/stdin
         return read_fd
+
+
+def uses_pid_namespace(spec: DaemonSpec) -> bool:
+    """Return whether lifecycle commands join the daemon's PID namespace, or get a new one."""
+    return spec.ns_pid and is_contained(spec)
 
 
 def _select_settings(
@@ -129,11 +139,3 @@ def _select_settings(
         umask=spec.umask,
         legion=spec.legion,
     )
-
-
-def _add_variables(plan: SpawnPlan, assignments: Iterable[str]) -> SpawnPlan:
-    """Add variables to a plan, and look its program up in the resulting PATH."""
-    pairs = (each.partition("=") for each in (*map(os.fsdecode, plan.envp), *assignments))
-    environment = Environment({name: value for name, _, value in pairs})
-    programs = environment.locate(os.fsdecode(plan.argv[0]))
-    return plan.replace(envp=environment.packed, programs=programs)

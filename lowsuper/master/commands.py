@@ -10,6 +10,7 @@ import os
 from contextlib import ExitStack
 
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
@@ -27,7 +28,7 @@ from lowsuper.core.spec.lifecycle import (
     parse_lifecycle_command,
 )
 from lowsuper.linux.pidfd import has_exited
-from lowsuper.master.command_spawn import CommandPlanner
+from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
 
@@ -213,8 +214,8 @@ class LifecycleCommands:
         self._loop.set_timer(job.timer, batch.deadline, lambda: self._abort(job, "timed out"))
         try:
             with ExitStack() as stack:
-                plan, view = self._planner.build(batch, stack)
-                process.start(plan, view=view, deadline=batch.deadline, fence=fence or 0)
+                plan = self._planner.build(batch, stack)
+                process.start(plan, pid=batch.pid, deadline=batch.deadline, fence=fence or 0)
         except OSError as error:
             if batch.key == ON_FAILURE and error.errno in TRANSIENT_ERRORS:
                 self._schedule(job, RETRY_DELAY)
@@ -344,6 +345,9 @@ def _current_error(job: CommandJob) -> str:
     result = job.process.result
     if (failure := result.failure) is not None:
         return f"cannot be run: {failure.step} {failure.subject}: {os.strerror(failure.errno)}"
+    batch = job.batch
+    if result.status == SIGKILL and batch.key == STOP_COMMAND and uses_pid_namespace(batch.spec):
+        return ""  # the daemon has stopped, and its PID namespace has taken the command with it
     return format_status(result.status) if result.status else ""
 
 

@@ -9,7 +9,7 @@ from lowsuper.core.spec.command import parse_command
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.process.command_run import CommandPolicy, CommandRun
-from lowsuper.process.plan import NAMESPACES, SHIM, Environment, FdSource, build_plan
+from lowsuper.process.plan import FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 POLICY = CommandPolicy("discard")  # leftovers must not disturb the daemon or the next probe
 MAX_STDERR_BYTES = 200  # bytes of standard error kept for the failure message
 NOT_EXECUTED = (126, 127)  # exit codes of a shell that cannot find or execute its command
-_NOTIFY_VARIABLES = (b"NOTIFY_SOCKET=", b"WATCHDOG_USEC=", b"WATCHDOG_PID=")
 
 
 class ExecProbe:
@@ -65,7 +64,7 @@ class ExecProbe:
             fds = (FdSource(0, null_fd), FdSource(1, null_fd), FdSource(2, write_fd))
             command = CommandRun(self._context, POLICY, self._on_result)
             deadline = loop.now() + self._prober.timeout
-            command.start(self._plan.replace(fds=fds), view=self._view, deadline=deadline)
+            command.start(self._plan.replace(fds=fds), pid=self._view.pid, deadline=deadline)
             return command
         finally:
             os.close(write_fd)
@@ -122,29 +121,15 @@ class ExecProbe:
             self._command.cancel()
 
 
-def build_probe_plan(text: str, launch: LaunchContext) -> SpawnPlan:
-    """Return a plan that runs a probe command under a shim, with the daemon's settings.
+def build_probe_plan(text: str, view: NamespaceView, launch: LaunchContext) -> SpawnPlan:
+    """Return a plan that runs a probe command in the daemon's context.
 
     Raises:
+        OSError: The context is unavailable.
         ValueError: The command cannot be parsed.
     """
-    plan = launch.find_plan()
-    command = build_plan(plan.name, parse_command(text), launch.environment)
-    variables = tuple(each for each in plan.envp if not each.startswith(_NOTIFY_VARIABLES))
+    argv = parse_command(text).argv
+    plan = view.plan_command(launch.find_plan(), argv)
     # The daemon's PATH is searched first, then the master's.
-    path = {"PATH": os.fsdecode(each[5:]) for each in variables if each.startswith(b"PATH=")}  # noqa: B035
-    programs = Environment(path).locate(os.fsdecode(command.argv[0])) + command.programs
-    return plan.replace(
-        role=SHIM,
-        programs=tuple(dict.fromkeys(programs)),
-        argv=command.argv,
-        envp=variables,
-        new_pid_ns=False,
-        own_proc=False,
-        # The root and mounts are set up again; the other namespaces are joined or shared.
-        namespaces=plan.namespaces & NAMESPACES["mount"],
-        hostname=None,
-        log=None,
-        has_tty=False,
-        dies_with_master=True,
-    )
+    programs = plan.programs + launch.environment.locate(argv[0])
+    return plan.replace(programs=tuple(dict.fromkeys(programs)), log=None)

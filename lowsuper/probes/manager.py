@@ -18,6 +18,7 @@ from lowsuper.probes.runner import (
     FileProbe,
     LaunchContext,
     NotifyProbe,
+    PathWatch,
     PipeProbe,
     ProbeRunner,
     ReadinessPipe,
@@ -274,8 +275,10 @@ class ProbeManager:
         target, (file_state, conflicts) = probe_spec.target, baseline
         match probe_spec.kind:
             case "file":
-                path = view.locate(resolve(spec, launch.directory, target))
-                return FileProbe(prober, self._watcher, path, target, before=file_state)
+                path = resolve(spec, launch.directory, target)
+                return FileProbe(
+                    prober, PathWatch(self._watcher, view, path), target, before=file_state
+                )
             case "tcp" | "unix" | "http":
                 if conflicts is not None:  # None if `ready` was configured after the start
                     conflicts.on_started(view, launch.find_plan())
@@ -283,7 +286,7 @@ class ProbeManager:
                     prober, view, spec, probe_spec, launch.directory, conflicts=conflicts
                 )
             case "exec":
-                probe_plan = build_probe_plan(target, launch)
+                probe_plan = build_probe_plan(target, view, launch)
                 return ExecProbe(prober, self._context, view, probe_plan)
             case "fd":
                 pipe = self._pipes.get(spec.name)
@@ -316,9 +319,7 @@ class ProbeManager:
             return TcpProbe(
                 prober, self._loop, view, target, conflicts=conflicts, http_worker=http_worker
             )
-        path = target
-        if not target.startswith("@"):
-            path = view.locate(resolve(spec, directory, target))
+        path = target if target.startswith("@") else resolve(spec, directory, target)
         return UnixProbe(prober, self._watcher, view, path, target, conflicts=conflicts)
 
     def _ensure_http_worker(self) -> HttpWorker:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from errno import (
+    EAGAIN,
     ECONNREFUSED,
     ECONNRESET,
     EHOSTUNREACH,
@@ -22,6 +23,7 @@ from errno import (
     ETIMEDOUT,
 )
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HealthCheckResult, NotReady, Ready
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.inotify import FileSignature, FileWatcher
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.tail import RingBufferSource
+    from lowsuper.process.namespaces import NamespaceView
     from lowsuper.process.plan import Environment, SpawnPlan
 
     class Probe(Protocol):
@@ -177,45 +180,65 @@ class ProbeRunner:
 # Probe types.
 
 
+class PathWatch:
+    """Watches an absolute path as a daemon sees it, following the links in the daemon's root."""
+
+    def __init__(self, watcher: FileWatcher, view: NamespaceView, path: str) -> None:
+        self._watcher, self._view, self._path = watcher, view, path
+        self._watched, self._watch_id = "", 0
+
+    def locate(self, on_change: Callable[[], None]) -> str:
+        """Watch the file to which the path now leads, and return the master's name for it."""
+        if (path := self._view.locate(self._path)) != self._watched:
+            watch_id = self._watcher.expect(path, on_change)
+            self.close()
+            self._watched, self._watch_id = path, watch_id
+            if self._view.locate(self._path) != path:
+                raise OSError(EAGAIN, "a symbolic link has just changed", self._path)
+        return path
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._watcher.remove(self._watch_id)
+
+
 class FileProbe:
     """A probe that succeeds when a file is created or modified after the daemon starts."""
 
     def __init__(
-        self,
-        prober: ProbeRunner,
-        watcher: FileWatcher,
-        path: str,
-        title: str,
-        *,
-        before: FileSignature,
+        self, prober: ProbeRunner, watch: PathWatch, title: str, *, before: FileSignature
     ) -> None:
         """Start watching the file.
 
-        `path` is as seen by the master and `title` as configured. `before` is the file's state
-        before the start; with None, any existing file passes.
+        `title` is the path as configured. `before` is the file's state before the start; with None,
+        any existing file passes.
         """
-        self._prober, self._watcher, self._path, self._title = prober, watcher, path, title
-        self._before = before
-        self._watch_id = watcher.expect(path, self._check)
-        self._check()
+        self._prober, self._watch, self._title, self._before = prober, watch, title, before
+        self._start()
+
+    def _start(self) -> None:
+        self._prober.attempt(self._check, self._start)
 
     def _check(self) -> None:
         try:
-            os.stat(self._path)
+            path = self._watch.locate(self._start)
+            os.stat(path)
         except OSError as error:
             if error.errno in MISSING_ERRNOS:
                 self._prober.fail(f"{self._title} does not exist")
+            elif isinstance(error, KernelError) or error.errno == EAGAIN:
+                raise  # the file is not being watched
             else:
                 self._prober.fail(f"{self._title}: {error.strerror}")
             return
-        if self._before is not None and file_signature(self._path) == self._before:
+        if self._before is not None and file_signature(path) == self._before:
             self._prober.fail(f"{self._title} has not changed since the daemon started")
         else:
             self._prober.succeed()
 
     def close(self) -> None:
         """Stop watching the file."""
-        self._watcher.remove(self._watch_id)
+        self._watch.close()
 
 
 class PipeProbe:

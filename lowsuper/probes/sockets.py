@@ -17,6 +17,7 @@ from errno import (
     EINPROGRESS,
     EPROTOTYPE,
 )
+from stat import S_ISSOCK
 from struct import pack
 
 from lowsuper.core.base.errors import KernelError
@@ -25,7 +26,13 @@ from lowsuper.linux import discard, pathpolicy
 from lowsuper.linux.loop import WRITE
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import split_target
-from lowsuper.probes.runner import ADDRESS_HELD, DAEMON_ERRNOS, MAX_RETRY_DELAY, MISSING_ERRNOS
+from lowsuper.probes.runner import (
+    ADDRESS_HELD,
+    DAEMON_ERRNOS,
+    MAX_RETRY_DELAY,
+    MISSING_ERRNOS,
+    PathWatch,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,7 +49,6 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT: Ns = 2 * SECOND
 WORKER_GRACE: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
 REFUSED = "connection refused"
-MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
 NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
 
 
@@ -60,9 +66,9 @@ class UnixProbe:
         conflicts: AddressConflicts | None,
     ) -> None:
         """Start probing; results are reported to `prober`."""
-        self._prober, self._watcher, self._view = prober, watcher, view
+        self._prober, self._view = prober, view
         self._conflicts, self._path, self._title = conflicts, path, title
-        self._watch_id = 0 if path.startswith("@") else watcher.expect(path, self._on_change)
+        self._watch = None if path.startswith("@") else PathWatch(watcher, view, path)
         self._start()
 
     def _on_change(self) -> None:
@@ -75,17 +81,18 @@ class UnixProbe:
             self._prober.attempt(self._try, self._start)
 
     def _try(self) -> None:
-        holder = "" if self._conflicts is None else self._conflicts.find_unix(self._path)
+        path = self._path if self._watch is None else self._watch.locate(self._on_change)
+        holder = "" if self._conflicts is None else self._conflicts.find_unix(path)
         if retry_on_conflict(self._prober, holder, self._title, self._start):
             return
         errno = 0
         for kind in (_socket.SOCK_STREAM, _socket.SOCK_DGRAM, _socket.SOCK_SEQPACKET):
-            errno = self._connect(kind)
+            errno = self._connect(kind, path)
             if errno != EPROTOTYPE:
                 break
         if errno in (0, EAGAIN):  # EAGAIN: listening, but the backlog is full
             self._prober.succeed()
-        elif errno in MISSING_ERRNOS and self._watch_id:
+        elif errno in MISSING_ERRNOS and self._watch is not None:
             self._prober.fail(f"{self._title} does not exist")
         else:
             # listen(2) causes no inotify event, so poll.
@@ -95,23 +102,29 @@ class UnixProbe:
         self._prober.fail(f"{self._title}: {reason}")
         self._prober.retry(self._start)
 
-    def _connect(self, kind: int) -> int:
+    def _connect(self, kind: int, located: str) -> int:
         sock = self._view.open_socket(_socket.AF_UNIX, kind)
         try:
             if self._path.startswith("@"):
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
-            with pathpolicy.ResolvedPath(self._path, "write") as file:
-                is_short = len(os.fsencode(file.path)) <= MAX_UNIX_PATH
-                return sock.connect_ex(file.path if is_short else f"/proc/self/fd/{file.fd}")
+            return self._view.connect(sock, self._path)
         except (FileNotFoundError, NotADirectoryError):
             return MISSING_ERRNOS[0]
+        except pathpolicy.PathRefusedError as error:
+            # The master must not connect, but it can tell that no client could.
+            try:
+                if not S_ISSOCK(os.stat(located).st_mode):
+                    return ECONNREFUSED
+            except (FileNotFoundError, NotADirectoryError):
+                return MISSING_ERRNOS[0]
+            raise pathpolicy.wrap("connect", self._title, error) from None
         finally:
             discard.close_connection(sock)
 
     def close(self) -> None:
         """Stop watching the socket path."""
-        if self._watch_id:
-            self._watcher.remove(self._watch_id)
+        if self._watch is not None:
+            self._watch.close()
 
 
 class TcpProbe:

@@ -13,7 +13,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.process.credentials import mount_credentials
 from lowsuper.process.daemon_run import DaemonRun
-from lowsuper.process.plan import NAMESPACES, SHIM, SpawnPlan
+from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
 from lowsuper.process.spawn import ChildProcess, send_survive
 
 TYPE_CHECKING = False
@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedRun
     from lowsuper.process.context import ProcessContext
-    from lowsuper.process.namespaces import NamespaceView
+    from lowsuper.process.spawn import Spawner
 
 KILL_TIMEOUT: Ns = 5 * SECOND  # a process that survives SIGKILL this long is stuck in the kernel
 TIMER = "command"
+_DOMAIN_TYPES = {SHIM: "shim", NSINIT: "pidns"}
 
 
 class CommandPolicy(Record):
@@ -56,6 +57,28 @@ class CommandResult(Record):
     is_abandoned: bool = False  # a process has survived SIGKILL for KILL_TIMEOUT
 
 
+def spawn_command(
+    spawner: Spawner, plan: SpawnPlan, pid: int, fence: Ns = 0
+) -> tuple[SpawnPlan, ChildProcess]:
+    """Spawn a command; return the completed plan and the child, or raise OSError.
+
+    `pid` is the daemon whose namespaces the plan joins and whose credentials it copies, or 0.
+    """
+    opened = []
+    try:
+        if plan.credentials:
+            plan, mount_fd = mount_credentials(plan, pid)
+            opened.append(mount_fd)
+        if plan.joins:
+            opened.append(os.open(f"/proc/{pid}", os.O_PATH | os.O_DIRECTORY))
+            os.set_inheritable(opened[-1], True)
+            plan = plan.replace(join_fd=opened[-1])
+        return plan, spawner.spawn(plan, fence=fence)
+    finally:
+        for fd in opened:
+            os.close(fd)
+
+
 class CommandRun:
     """One execution of a command. Call `start` or `resume` once."""
 
@@ -75,14 +98,12 @@ class CommandRun:
         self.has_exited = False  # the main process; a killed one may outlive its result
         self.result = CommandResult()  # as far as it is known
 
-    def start(
-        self, plan: SpawnPlan, *, view: NamespaceView | None = None, deadline: Ns = 0, fence: Ns = 0
-    ) -> None:
+    def start(self, plan: SpawnPlan, *, pid: int = 0, deadline: Ns = 0, fence: Ns = 0) -> None:
         """Spawn the command.
 
         Args:
             plan: The caller keeps its descriptors.
-            view: The daemon whose namespaces and credentials the command shares.
+            pid: See `spawn_command`.
             deadline: When the command is killed, or 0 for no limit.
             fence: When the shim kills the command even if the master hangs (CLOCK_BOOTTIME), or 0.
                 After that time, the command is not executed.
@@ -90,41 +111,21 @@ class CommandRun:
         Raises:
             OSError: No process was started, and no result follows.
         """
-        if view is None:
-            child = self._context.spawner.spawn(plan, fence=fence)
-        else:
-            plan, child = self._spawn_inside(plan, view, fence)
-        self._track(plan, child, deadline)
-
-    def _spawn_inside(
-        self, plan: SpawnPlan, view: NamespaceView, fence: Ns
-    ) -> tuple[SpawnPlan, ChildProcess]:
-        if view.shared:
-            joined = sum(NAMESPACES[name] for name in view.shared)
-            plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
-        plan, mount_fd = view.join_mounts(plan), -1
-        if plan.credentials:
-            plan, mount_fd = mount_credentials(plan, view.pid)
-        try:
-            return plan, view.call_inside(
-                view.shared, lambda: self._context.spawner.spawn(plan, fence=fence)
-            )
-        finally:
-            if mount_fd >= 0:
-                os.close(mount_fd)
+        self._track(*spawn_command(self._context.spawner, plan, pid, fence), deadline)
 
     def save_state(self) -> SavedRun:
         """Return the state for `resume`. It does not include `result`."""
         return self._run.save_state()
 
     def resume(self, name: str, saved: SavedRun, deadline: Ns) -> None:
-        """Take over a command under a shim after a re-exec."""
-        plan = SpawnPlan(name=name, role=SHIM, programs=(), argv=(), envp=(), fds=())
+        """Take over a command under a shim or namespace init after a re-exec."""
+        role = NSINIT if saved["rung"] == _DOMAIN_TYPES[NSINIT] else SHIM
+        plan = SpawnPlan(name=name, role=role, programs=(), argv=(), envp=(), fds=())
         self._track(plan, ChildProcess(*saved["child"]), deadline)
         self._run.resume(saved)
 
     def _track(self, plan: SpawnPlan, child: ChildProcess, deadline: Ns) -> None:
-        loop, domain_type = self._context.loop, "shim" if plan.role == SHIM else ""
+        loop, domain_type = self._context.loop, _DOMAIN_TYPES.get(plan.role, "")
         self._run = DaemonRun(
             loop, 1, plan, child=child, leaf=None, domain_type=domain_type, post=self._on_event
         )

@@ -1,56 +1,155 @@
-"""Access a daemon's root directory and namespaces from the master.
+"""The execution context of a daemon, as its probes and commands use it.
 
-The root is reached through /proc/PID/root of the main process. Namespaces are entered for the
-duration of one call, which is safe because the master is single-threaded.
+The daemon's spawn plan is the only definition of that context. A command starts from a copy of the
+plan, and so has the same user, capabilities, filter, limits, environment and directory. While the
+daemon runs, the command joins its namespaces (csrc/helper/start/join.c). Otherwise the plan creates
+equivalent ones. A command never joins the daemon's cgroup.
+
+Probes that run in the master reach the daemon's root through /proc/PID/root. They enter its network
+namespace for the duration of one call, which is safe because the master is single-threaded.
 """
 
 from __future__ import annotations
 
 import os
+from errno import ELOOP, EPERM
 
-from lowsuper.linux import mount
+from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.protection import hides
+from lowsuper.linux import mount, pathpolicy, proc
+from lowsuper.linux.mount import NEWIPC, NEWNET, NEWNS, NEWPID, NEWUTS
 from lowsuper.linux.primitives import _socket
-from lowsuper.process.plan import NAMESPACES
-from lowsuper.process.private_mounts import join_mounts
+from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, encode
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from typing import TypeVar
+    from collections.abc import Callable, Iterable, Sequence
 
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import SpawnPlan
 
-    T = TypeVar("T")
-
-_SHARED = ("net", "ipc", "uts")  # the daemon's namespaces that a probe command joins
+DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
+MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
+MAX_LINKS = 40  # in one path, as in path_resolution(7)
 
 
 class NamespaceView:
-    """Resolves paths and opens sockets inside a daemon's namespaces."""
+    """Plans commands, resolves paths and opens sockets in a daemon's context."""
 
-    __slots__ = ("has_net", "has_root", "has_tmp", "pid", "shared")
+    __slots__ = ("_spec", "pid")
 
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
-        """Use the namespaces of the main process `pid`, or the master's if `pid` is 0."""
-        self.pid = pid
-        private = set(spec.namespaces)
-        if spec.hostname is not None:
-            private.add("uts")
-        self.has_tmp = pid > 0 and spec.private_tmp
-        self.has_root = self.has_tmp or (pid > 0 and has_own_root(spec))
-        self.has_net = pid > 0 and ("net" in private or spec.netns is not None)
-        self.shared = tuple(name for name in _SHARED if name in private) if pid > 0 else ()
+        """`pid` is the daemon's main process, or 0 if it has none."""
+        self._spec, self.pid = spec, pid
+
+    # Commands.
+
+    def plan_command(
+        self, plan: SpawnPlan, argv: Sequence[str], variables: Iterable[str] = ()
+    ) -> SpawnPlan:
+        """Turn the daemon's plan into that of a command. The caller sets the descriptors.
+
+        Args:
+            plan: The plan that starts the daemon.
+            argv: The program is looked up in the daemon's PATH.
+            variables: Additional NAME=value pairs.
+
+        Raises:
+            OSError: The daemon's namespaces are inaccessible.
+        """
+        pairs = (os.fsdecode(each).partition("=") for each in plan.envp)
+        values = {name: value for name, _, value in pairs if name not in DAEMON_ONLY_VARIABLES}
+        values.update(each.partition("=")[::2] for each in variables)
+        if self.pid:
+            plan = self._join(plan)
+            is_inside = plan.joins & NEWPID
+            pid = proc.status(self.pid)["NSpid"].split()[-1] if is_inside else self.pid
+            values["MAINPID"] = str(pid)
+        environment = Environment(values)
+        return plan.replace(
+            role=NSINIT if plan.new_pid_ns else SHIM,
+            programs=environment.locate(argv[0]),
+            argv=tuple(map(encode, argv)),
+            envp=environment.packed,
+            has_tty=False,
+            dies_with_master=True,
+        )
+
+    def _join(self, plan: SpawnPlan) -> SpawnPlan:
+        """Return a plan that joins the namespaces which `plan` would create."""
+        joins = plan.namespaces | (NEWPID if plan.new_pid_ns else 0) | (NEWNET if plan.netns else 0)
+        if not joins:
+            return plan
+        try:
+            if joins & NEWNS and (self._shares("mnt") or not self._shares("user")):
+                # The daemon was started without lowsuper's mounts, or it controls them itself.
+                if joins & NEWPID and (plan.own_proc or self._spec.image is not None):
+                    advice = "the daemon has left the namespaces that lowsuper creates for it"
+                    raise KernelError("setns", EPERM, plan.name, advice)
+                joins &= ~NEWNS
+            os.stat(f"/proc/{self.pid}/ns/pid")
+        except (PermissionError, FileNotFoundError) as error:
+            # The master lacks CAP_SYS_PTRACE, or the daemon's main thread has exited.
+            if isinstance(error, KernelError) or plan.namespaces & (NEWNET | NEWIPC | NEWUTS):
+                raise
+            return plan.replace(new_pid_ns=False, own_proc=False)
+        if joins & NEWNS:
+            plan = plan.replace(
+                chdir=plan.chdir if plan.root is None else os.path.join(b"/", plan.chdir or b""),
+                root=None,
+                own_proc=False,
+                mounts=(),
+                has_private_mounts=False,
+                credentials=(),
+            )
+        return plan.replace(
+            joins=joins,
+            namespaces=plan.namespaces & ~joins,
+            new_pid_ns=False,
+            hostname=None,
+            netns=None,
+        )
+
+    def _shares(self, name: str) -> bool:
+        """Return whether the daemon is in one of the master's namespaces."""
+        ours = f"/proc/self/ns/{name}"
+        if not os.path.lexists(ours):
+            return True  # the kernel lacks this type
+        return os.readlink(ours) == os.readlink(f"/proc/{self.pid}/ns/{name}")
+
+    # Paths.
+
+    def _find_root(self, path: str) -> str:
+        """Return the daemon's root, or "" if the master sees the same file at an absolute path."""
+        spec = self._spec
+        differs = has_own_root(spec) or spec.private_tmp or hides(spec, path)
+        return f"/proc/{self.pid}/root" if self.pid and differs else ""
 
     def locate(self, path: str) -> str:
-        """Translate an absolute path in the daemon's root to a path usable by the master."""
-        return f"/proc/{self.pid}/root{path}" if self.has_root else path
+        """Return the master's name for a daemon's absolute path. Use it only to observe a file."""
+        root = self._find_root(path)
+        return _follow_links(path, lambda each: root + each) if root else path
 
-    def join_mounts(self, plan: SpawnPlan) -> SpawnPlan:
-        """Return the plan for a command that must see the daemon's private /tmp."""
-        if not self.has_tmp:
-            return plan
-        return join_mounts(plan, self.pid)
+    def connect(self, sock: _socket.socket, path: str) -> int:
+        """Connect to the Unix socket at a daemon's absolute path; return 0 or an errno value.
+
+        Raises:
+            OSError: The path is missing or refused.
+        """
+        root = self._find_root(path)
+        root_fd = os.open(root, os.O_PATH | os.O_CLOEXEC) if root else -1
+        try:
+            with pathpolicy.ResolvedPath(
+                path, "write", confined=bool(root), root_fd=root_fd
+            ) as file:
+                is_usable = len(os.fsencode(file.path)) <= MAX_UNIX_PATH and not root
+                return sock.connect_ex(file.path if is_usable else f"/proc/self/fd/{file.fd}")
+        finally:
+            if root:
+                os.close(root_fd)
+
+    # Sockets.
 
     def open_socket(self, family: int, kind: int, protocol: int = 0) -> _socket.socket:
         """Return a nonblocking socket in the daemon's network namespace.
@@ -58,34 +157,25 @@ class NamespaceView:
         Raises:
             OSError: The socket cannot be created, or the daemon has exited.
         """
-        names = ("net",) if self.has_net else ()
         kind |= _socket.SOCK_NONBLOCK
-        return self.call_inside(names, lambda: _socket.socket(family, kind, protocol))
+        if not (self.pid and ("net" in self._spec.namespaces or self._spec.netns is not None)):
+            return _socket.socket(family, kind, protocol)
+        with (
+            open("/proc/self/ns/net", "rb", 0) as ours,
+            open(f"/proc/{self.pid}/ns/net", "rb", 0) as theirs,
+        ):
+            mount.setns(theirs.fileno(), NEWNET)
+            try:
+                return _socket.socket(family, kind, protocol)
+            finally:
+                mount.setns(ours.fileno(), NEWNET)
 
-    def call_inside(self, names: Sequence[str], call: Callable[[], T]) -> T:
-        """Run `call` in the named namespaces of the daemon, then switch back; see setns(2).
 
-        Raises:
-            OSError: `call` failed, or the daemon has exited.
-        """
-        if not names:
-            return call()
-        originals: list[tuple[int, int]] = []
-        try:
-            for name in names:
-                kind = NAMESPACES[name]
-                own_fd = os.open(f"/proc/self/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
-                originals.append((own_fd, kind))
-                other_fd = os.open(f"/proc/{self.pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
-                try:
-                    mount.setns(other_fd, kind)
-                finally:
-                    os.close(other_fd)
-            return call()
-        finally:
-            for own_fd, kind in originals:
-                mount.setns(own_fd, kind)
-                os.close(own_fd)
+def is_contained(spec: DaemonSpec) -> bool:
+    """Return whether a daemon is isolated by more than a PID namespace."""
+    has_network = spec.hostname is not None or spec.netns is not None
+    has_files = has_own_root(spec) or has_private_mounts(spec)
+    return has_network or has_files or any(name != "pid" for name in spec.namespaces)
 
 
 def has_own_root(spec: DaemonSpec) -> bool:
@@ -111,6 +201,13 @@ def resolve(spec: DaemonSpec, directory: str, path: str) -> str:
 
 def host_path(spec: DaemonSpec, path: str) -> str:
     """Map a daemon's absolute path to a host path, using its configured root and mounts."""
+    if has_own_root(spec):
+        with suppress(OSError):
+            return _follow_links(path, lambda each: _map_path(spec, each))
+    return _map_path(spec, path)
+
+
+def _map_path(spec: DaemonSpec, path: str) -> str:
     covering = [
         bind for bind in spec.mounts if f"{path}/".startswith(f"{bind.target.rstrip('/')}/")
     ]
@@ -118,3 +215,30 @@ def host_path(spec: DaemonSpec, path: str) -> str:
         bind = max(covering, key=lambda each: len(each.target))
         return bind.source.rstrip("/") + path[len(bind.target.rstrip("/")) :]
     return (spec.root or "").rstrip("/") + path
+
+
+def _follow_links(path: str, locate: Callable[[str], str]) -> str:
+    """Resolve an absolute path, which need not exist, in another root; return the master's name.
+
+    `locate` gives the master's name for a path that contains no links.
+
+    Raises:
+        OSError: The links form a loop.
+    """
+    resolved, rest, links = "", path.split("/")[::-1], 0
+    while rest:
+        name = rest.pop()
+        if name == "..":
+            resolved = resolved.rpartition("/")[0]
+        elif name not in ("", "."):
+            try:
+                target = os.readlink(locate(f"{resolved}/{name}"))
+            except OSError:
+                resolved += f"/{name}"
+                continue
+            links += 1
+            if links > MAX_LINKS:
+                raise OSError(ELOOP, os.strerror(ELOOP), path)
+            resolved = "" if target.startswith("/") else resolved
+            rest += target.split("/")[::-1]
+    return locate(resolved or "/")

@@ -101,6 +101,9 @@ class SpawnPlan(Record):
     filter: bytes = b""  # seccomp program; see `core.spec.seccomp`
     filter_is_required: bool = True  # if false, start even where seccomp is unavailable
     has_tty: bool = False  # make descriptor 0 the controlling terminal
+    has_pty: bool = False  # make the pseudoterminal among descriptors 0 to 2 the controlling one
+    joins: int = 0  # CLONE_NEW* flags of the namespaces to join: see `process.namespaces`
+    join_fd: int = -1  # /proc/PID of the process that is in those namespaces
     dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted
@@ -394,6 +397,9 @@ def _describe_isolation(  # noqa: PLR0911  # one per step
     match step:
         case "namespaces":
             return next((name for name, flag in NAMESPACES.items() if flag == arg), "")
+        case "join":
+            name = next((name for name, flag in NAMESPACES.items() if flag == arg), "pid")
+            return f"the daemon's {name} namespace"
         case "hostname":
             return _decode(plan.hostname)
         case "netns":

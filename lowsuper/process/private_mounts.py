@@ -62,17 +62,6 @@ def protect_own_proc(plan: SpawnPlan) -> SpawnPlan:
     return plan.replace(mounts=(*map(_protect, KERNEL_CONTROLS), *plan.mounts))
 
 
-def join_mounts(plan: SpawnPlan, pid: int) -> SpawnPlan:
-    """Return a plan that joins the mount namespace of a running daemon instead of building one."""
-    return plan.replace(
-        mounts=(_mount(f"/proc/{pid}/ns/mnt", "/", lib.LOWSUPER_MOUNT_JOIN),),
-        chdir=plan.chdir if plan.root is None else os.path.join(b"/", plan.chdir or b""),
-        root=None,
-        own_proc=False,
-        credentials=(),
-    )
-
-
 def _mount(source: str, target: str, flags: int, *, read_only: bool = False) -> SpawnMount:
     return SpawnMount(encode(source), encode(target), read_only, flags=flags)
 

@@ -57,14 +57,25 @@ _OPTIONAL = (
     ("netns", lib.LOWSUPER_HAS_NETNS),
 )
 """The optional plan fields and the flags that mark them as present."""
-_OWN_PROC = lib.LOWSUPER_OWN_PROC
-_DIES_WITH_MASTER, _HAS_TTY = lib.LOWSUPER_DIES_WITH_MASTER, lib.LOWSUPER_HAS_TTY
+_SWITCHES = (
+    ("dies_with_master", lib.LOWSUPER_DIES_WITH_MASTER),
+    ("own_proc", lib.LOWSUPER_OWN_PROC),
+    ("caps_are_limit", lib.LOWSUPER_CAPS_ARE_LIMIT),
+    ("follows_mounts", lib.LOWSUPER_FOLLOWS_MOUNTS),
+    ("has_private_mounts", lib.LOWSUPER_PRIVATE_MOUNTS),
+    ("drops_device_caps", lib.LOWSUPER_DROPS_DEVICE_CAPS),
+    ("has_tty", lib.LOWSUPER_HAS_TTY),
+    ("has_pty", lib.LOWSUPER_HAS_PTY),
+    ("joins", lib.LOWSUPER_JOINS),
+)
+"""The plan fields that set a flag if they are true."""
 _STEP_EXECVE = lib.LOWSUPER_STEP_EXECVE
 _STARTED, _EXITED = lib.LOWSUPER_STARTED, lib.LOWSUPER_EXITED
 _spawn = lib.lowsuper_spawn
 
 _HEADER = Struct("18I")  # struct lowsuper_plan
 _LIMIT = Struct("iiqq")  # struct lowsuper_limit
+_JOIN = Struct("iI")  # struct lowsuper_join
 _ERROR = Struct("3i")  # struct lowsuper_error
 
 
@@ -134,18 +145,10 @@ class ChildProcess:
 
 
 def _plan_flags(plan: SpawnPlan) -> int:
-    flags = _DIES_WITH_MASTER if plan.dies_with_master else 0
-    if plan.own_proc:
-        flags |= _OWN_PROC
-    if plan.caps_are_limit:
-        flags |= lib.LOWSUPER_CAPS_ARE_LIMIT
-    if plan.follows_mounts:
-        flags |= lib.LOWSUPER_FOLLOWS_MOUNTS
-    if plan.has_private_mounts:
-        flags |= lib.LOWSUPER_PRIVATE_MOUNTS
-        flags |= lib.LOWSUPER_DROPS_DEVICE_CAPS if plan.drops_device_caps else 0
-    if plan.has_tty:
-        flags |= _HAS_TTY
+    flags = 0
+    for field, flag in _SWITCHES:
+        if getattr(plan, field):
+            flags |= flag
     for field, flag in _OPTIONAL:
         if getattr(plan, field) is not None:
             flags |= flag
@@ -238,7 +241,8 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     limits = b"".join(_LIMIT.pack(each.resource, 0, each.soft, each.hard) for each in plan.limits)
     layout = f"{len(numbers)}i{len(groups)}I{len(settings)}i"
     rest = struct_pack(layout, *numbers, *groups, *settings)
-    return header + limits + rest + plan.filter + texts[0], *texts[1:]
+    join = _JOIN.pack(plan.join_fd, plan.joins) if plan.joins else b""
+    return header + limits + rest + plan.filter + join + texts[0], *texts[1:]
 
 
 _ADVICE = {

@@ -13,7 +13,9 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/timerfd.h>
@@ -30,6 +32,8 @@
 struct keeper_state {
 	const struct keeper *keeper;
 	pid_t daemon;			/* 0 once reaped, because the PID may be reused */
+	const volatile pid_t *successor; /* NULL unless a PID namespace is joined */
+	int is_inside;			/* `daemon` is the successor */
 	int status;			/* raw wait status of the reaped daemon */
 	int last_signal;		/* last signal sent to the daemon, or 0 */
 	int killing;
@@ -52,6 +56,13 @@ static void start_daemon(struct task *task, struct keeper_state *state)
 	const pid_t self = getpid();
 	int pidfd;
 
+	if (task_joins(task, CLONE_NEWPID)) {
+		state->successor = task->successor =
+			mmap(NULL, sizeof *task->successor, PROT_READ | PROT_WRITE,
+			     MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+		if (task->successor == MAP_FAILED)
+			task_fail(task, LOWSUPER_STEP_FORK, errno, 0);
+	}
 	state->daemon = fork();
 	if (state->daemon < 0)
 		task_fail(task, LOWSUPER_STEP_FORK, errno, 0);
@@ -70,14 +81,44 @@ static _Noreturn void exit_like_daemon(const struct keeper_state *state)
 	      128 + WTERMSIG(state->status) : WEXITSTATUS(state->status));
 }
 
+/* A command that joins a PID namespace continues in a second child; see step_join_pid(). */
+static void follow_successor(struct keeper_state *state)
+{
+	if (state->successor && *state->successor && !state->is_inside) {
+		state->daemon = *state->successor;
+		state->is_inside = 1;
+	}
+}
+
+/*
+ * Reap one child, like waitpid(2). In a joined PID namespace, the command's orphans go to the init
+ * of that namespace and not to us. Kill its process group while its PID cannot be reused.
+ */
+static pid_t reap_child(struct keeper_state *state, int *status)
+{
+	/* __WALL includes children whose exit signal is not SIGCHLD. */
+	const int options = WNOHANG | __WALL;
+	siginfo_t info = { 0 };
+
+	if (!state->successor)
+		return waitpid(-1, status, options);
+	if (waitid(P_ALL, 0, &info, options | WEXITED | WNOWAIT))
+		return -1;
+	if (!info.si_pid)
+		return 0;
+	follow_successor(state);
+	if (info.si_pid == state->daemon)
+		kill(-state->daemon, SIGKILL);
+	return waitpid(info.si_pid, status, options);
+}
+
 static void reap(struct keeper_state *state)
 {
 	const pid_t daemon = state->daemon;
 	int status, left;
 	pid_t pid;
 
-	/* __WALL includes children whose exit signal is not SIGCHLD. */
-	while ((pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0) {
+	while ((pid = reap_child(state, &status)) > 0) {
 		if (pid == state->daemon) {
 			state->daemon = 0;
 			state->status = status;
@@ -101,6 +142,8 @@ static void reap(struct keeper_state *state)
 static void kill_domain(struct keeper_state *state)
 {
 	state->killing = 1;
+	if (state->successor)
+		state->keeper->signal_all(SIGKILL); /* while they are still our descendants */
 	state->keeper->kill_all();
 }
 
@@ -110,6 +153,7 @@ static void kill_domain(struct keeper_state *state)
  */
 static void signal_daemon(struct keeper_state *state, int signo)
 {
+	follow_successor(state);
 	if (!state->daemon)
 		return;
 	state->last_signal = signo;

@@ -192,3 +192,15 @@ int step_tty(struct task *task, int32_t *arg)
 	return dup2(STDIN_FILENO, STDOUT_FILENO) < 0 || dup2(STDIN_FILENO, STDERR_FILENO) < 0 ? -1
 											      : 0;
 }
+
+/* Make the pseudoterminal the controlling terminal. Any of the descriptors may be a pipe instead. */
+int step_pty(struct task *task, int32_t *arg)
+{
+	(void)arg;
+	if (!(task->plan->flags & LOWSUPER_HAS_PTY))
+		return 0;
+	for (int fd = STDIN_FILENO; fd <= STDERR_FILENO; fd++)
+		if (!ioctl(fd, TIOCSCTTY, 0))
+			return 0;
+	return -1;
+}

@@ -65,7 +65,7 @@ int filter_install(const struct task *task)
 	struct __user_cap_data_struct sets[2];
 	const struct lowsuper_plan *plan = task->plan;
 
-	if (!plan->filter)
+	if (!plan->filter || task->is_filtered)
 		return 0;
 	if (syscall(SYS_capget, &header, sets))
 		return -1;

@@ -23,8 +23,7 @@
 #define MOVE_MOUNT_T_EMPTY_PATH_ 0x40u
 #define MOUNT_ATTR_RDONLY_ 1u
 
-#define NOT_BIND \
-	(LOWSUPER_MOUNT_NEW | LOWSUPER_MOUNT_PROTECT | LOWSUPER_MOUNT_SYMLINK | LOWSUPER_MOUNT_JOIN)
+#define NOT_BIND (LOWSUPER_MOUNT_NEW | LOWSUPER_MOUNT_PROTECT | LOWSUPER_MOUNT_SYMLINK)
 
 /* Open a mount source or target. The magic links in /proc/PID could lead outside the root. */
 static int open_mount_path(struct task *task, const char *path, int use)
@@ -260,13 +259,6 @@ static int protect(struct task *task, const char *path)
 	return close(path_fd);
 }
 
-static int join_namespace(const char *path)
-{
-	const int fd = open(path, O_RDONLY | O_CLOEXEC);
-
-	return fd < 0 || syscall(SYS_setns, fd, CLONE_NEWNS) ? -1 : close(fd);
-}
-
 static int apply_mount(struct task *task, struct lowsuper_mount *mount, char *source, char *target)
 {
 	switch (mount->flags & NOT_BIND) {
@@ -276,8 +268,6 @@ static int apply_mount(struct task *task, struct lowsuper_mount *mount, char *so
 		return protect(task, target);
 	case LOWSUPER_MOUNT_SYMLINK:
 		return (int)syscall(SYS_symlinkat, source, AT_FDCWD, target);
-	case LOWSUPER_MOUNT_JOIN:
-		return join_namespace(source);
 	default:
 		return mount->fd < 0 ? 0 : bind_tree(task, mount->fd, target, mount->flags);
 	}
@@ -307,11 +297,19 @@ static int apply_mounts(struct task *task, int32_t *arg)
 	return 0;
 }
 
+int return_to_directory(struct task *task, const char *directory)
+{
+	const int fd = directory ? open_mount_path(task, directory, LOWSUPER_PATH_SEARCH) : -1;
+
+	task->refusal.reason = LOWSUPER_REFUSED_NONE;
+	return fd >= 0 && !fchdir(fd) ? close(fd) : chdir("/");
+}
+
 /* Attach the mounts after changing the root, so that a symlink cannot lead outside it. */
 int step_mounts(struct task *task, int32_t *arg)
 {
 	char directory[PATH_MAX];
-	int has_directory, fd;
+	int has_directory;
 	mode_t mask;
 
 	if (!(task->plan->flags & LOWSUPER_PRIVATE_MOUNTS))
@@ -322,7 +320,5 @@ int step_mounts(struct task *task, int32_t *arg)
 		return -1;
 	umask(mask);
 	/* The inherited working directory would give access to the files under the new mounts. */
-	fd = has_directory ? task_open(task, directory, LOWSUPER_PATH_SEARCH, O_PATH, 0) : -1;
-	task->refusal.reason = LOWSUPER_REFUSED_NONE;
-	return fd >= 0 && !fchdir(fd) ? close(fd) : chdir("/");
+	return return_to_directory(task, has_directory ? directory : NULL);
 }

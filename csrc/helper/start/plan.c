@@ -45,7 +45,8 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 			       (uint64_t)plan->mounts * sizeof *task->mounts +
 			       (uint64_t)plan->groups * sizeof *task->groups +
 			       (uint64_t)plan->settings * sizeof *task->settings +
-			       (uint64_t)plan->filter * sizeof *task->filter;
+			       (uint64_t)plan->filter * sizeof *task->filter +
+			       (plan->flags & LOWSUPER_JOINS ? sizeof *task->join : 0);
 	char *pos = bytes + start;
 	uint64_t expected, found = 0;
 
@@ -58,6 +59,8 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 	task->groups = (void *)(task->mounts + plan->mounts);
 	task->settings = (const void *)(task->groups + plan->groups);
 	task->filter = (const void *)(task->settings + plan->settings);
+	if (plan->flags & LOWSUPER_JOINS)
+		task->join = (const void *)(task->filter + plan->filter);
 	for (uint32_t i = 0; i < plan->string_bytes; i++)
 		found += !pos[i];
 	expected = (plan->flags & LOWSUPER_HAS_CHDIR ? 1u : 0u) +

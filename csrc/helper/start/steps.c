@@ -9,6 +9,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
 #include <sys/prctl.h>
 #include <unistd.h>
@@ -78,15 +79,20 @@ static int step_settings(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/* Change directory as root, like uWSGI, because the daemon's user may lack access. */
+/*
+ * Change directory as root, like uWSGI, because the daemon's user may lack access. In a container,
+ * a link to /proc/PID/root must not lead outside.
+ */
 static int step_chdir(struct task *task, int32_t *arg)
 {
+	const int is_confined = task->root || task_joins(task, CLONE_NEWNS);
+	const int use = LOWSUPER_PATH_SEARCH | (is_confined ? LOWSUPER_PATH_NO_MAGIC : 0);
 	int fd;
 
 	(void)arg;
 	if (!task->chdir)
 		return 0;
-	fd = task_open(task, task->chdir, LOWSUPER_PATH_SEARCH, O_PATH, 0);
+	fd = task_open(task, task->chdir, use, O_PATH, 0);
 	return fd < 0 || fchdir(fd) ? -1 : close(fd);
 }
 
@@ -140,6 +146,7 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_FDS, step_fds },
 	{ LOWSUPER_STEP_TTY, step_tty },
 	{ LOWSUPER_STEP_COUNT, step_settings },
+	{ LOWSUPER_STEP_JOIN, step_join },
 	{ LOWSUPER_STEP_NETNS, step_netns },
 	{ LOWSUPER_STEP_NAMESPACES, step_namespaces },
 	{ LOWSUPER_STEP_HOSTNAME, step_hostname },
@@ -155,6 +162,11 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_CAPS, step_keep_caps },
 	{ LOWSUPER_STEP_SETRESUID, step_setresuid },
 	{ LOWSUPER_STEP_CAPS, step_caps },
+	{ LOWSUPER_STEP_JOIN, step_join_pid },
+};
+
+static const struct step last_steps[] = {
+	{ LOWSUPER_STEP_TTY, step_pty },
 	{ LOWSUPER_STEP_PDEATHSIG, step_pdeathsig },
 	{ LOWSUPER_STEP_FENCE, step_fence },
 	{ LOWSUPER_STEP_EXECVE, step_execve },
@@ -186,5 +198,11 @@ void child_run(struct task *task)
 	if (!task->is_prepared)
 		child_prepare(task);
 	run_steps(task, daemon_steps, sizeof daemon_steps / sizeof *daemon_steps);
+	child_finish(task);
+}
+
+void child_finish(struct task *task)
+{
+	run_steps(task, last_steps, sizeof last_steps / sizeof *last_steps);
 	_exit(127);
 }

@@ -11,6 +11,7 @@ int task_open(struct task *task, const char *path, int use, int flags, uint32_t 
 int step_log(struct task *task, int32_t *arg);
 int step_fds(struct task *task, int32_t *arg);
 int step_tty(struct task *task, int32_t *arg);
+int step_pty(struct task *task, int32_t *arg);
 
 /* rlimits.c */
 int step_rlimits(struct task *task, int32_t *arg);
@@ -35,7 +36,14 @@ int step_netns(struct task *task, int32_t *arg);
 int step_namespaces(struct task *task, int32_t *arg);
 int step_hostname(struct task *task, int32_t *arg);
 
+/* join.c */
+int step_join(struct task *task, int32_t *arg);
+int step_join_pid(struct task *task, int32_t *arg);
+
 /* mounts.c */
+
+/* After the mounts have changed, enter `directory` again. If that fails or it is NULL, enter /. */
+int return_to_directory(struct task *task, const char *directory);
 int step_sources(struct task *task, int32_t *arg);
 int step_root(struct task *task, int32_t *arg);
 int step_proc(struct task *task, int32_t *arg);
