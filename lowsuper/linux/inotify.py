@@ -451,7 +451,9 @@ class FileWatcher:
         while names:
             name = names.pop()
             candidate = os.path.normpath(os.path.join(directory, name))
-            if name not in ("", ".", ".."):
+            # The text of /proc/PID/root does not name its target in another mount namespace.
+            is_other_root = name == "root" and os.path.dirname(directory) == "/proc"
+            if name not in ("", ".", "..") and not is_other_root:
                 if watch := self._try_watch(candidate, IN_COMPONENT):
                     watches.setdefault(watch, ITSELF)
                 try:
