@@ -164,9 +164,11 @@ def _choose(
     if parent := next((masters[pid] for pid in ancestors if pid in masters), None):
         return parent
     if len(candidates) > 1:
-        cwd = os.getcwd()
+        here = os.getcwd(), discovery.find_logical_directory()
         candidates = [
-            each for each in candidates if os.path.dirname(each.file) == cwd
+            each
+            for each in candidates
+            if os.path.dirname(each.file) in here or os.path.dirname(each.typed) in here
         ] or candidates
     if len(candidates) > 1:
         predicate = f"run {target}" if target else f"have {', '.join(names)}" if names else "run"

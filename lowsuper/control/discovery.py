@@ -123,6 +123,26 @@ def normalize_config_path(path: str) -> str:
     return os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
 
 
+def find_logical_directory() -> str:
+    """Return the working directory with the links through which it was entered, as pwd -L does."""
+    path = os.environ.get("PWD", "")
+    try:
+        if path.startswith("/") and path == os.path.normpath(path) and os.path.samefile(path, "."):
+            return path
+    except OSError:
+        pass  # the variable is out of date
+    return os.getcwd()
+
+
+def find_unresolved_path(path: str, directory: str = "") -> str:
+    """Make a path absolute and keep its links, including those of the working directory."""
+    if not path.startswith("/"):
+        is_leaving = ".." in path.split("/")  # the parent of a link's target, not of the link
+        base = os.getcwd() if is_leaving else directory or find_logical_directory()
+        path = os.path.join(base, path)
+    return os.path.normpath(path)
+
+
 def find_instances(directory: str | None = None) -> list[RunningMaster]:
     """Return the running masters in a runtime directory, sorted by name.
 
@@ -205,11 +225,14 @@ def is_locked(fd: int) -> bool:
 
 
 def select(found: Iterable[RunningMaster], path: str) -> list[RunningMaster]:
-    """Select the masters that use a configuration file, by resolved or else unresolved path."""
+    """Select the masters that use a configuration file, or else read it through a switched link."""
     found = list(found)
-    file, unresolved_path = normalize_config_path(path), os.path.abspath(path)
+    file, unresolved_path = normalize_config_path(path), find_unresolved_path(path)
     return [each for each in found if each.file == file] or [
-        each for each in found if each.typed == unresolved_path
+        each
+        for each in found
+        if each.typed == unresolved_path
+        or (each.typed and unresolved_path != file and normalize_config_path(each.typed) == file)
     ]
 
 

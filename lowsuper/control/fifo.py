@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.listener import is_displaced
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,6 +53,15 @@ class MasterFifo:
             self._select(paths[0])
         else:
             self._close_fd()
+
+    def follow_path(self) -> None:
+        """Create the current FIFO again if its path no longer names it, and log any failure."""
+        if self._path in self._slots and is_displaced(self._path, self._fd_identity()):
+            self.select_slot(self._slots.index(self._path))
+
+    def _fd_identity(self) -> tuple[int, int]:
+        status = os.fstat(self._fd)
+        return status.st_dev, status.st_ino
 
     def select_slot(self, slot: int) -> None:
         """Switch to the FIFO in another slot, and log any failure."""

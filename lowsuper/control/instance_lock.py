@@ -29,6 +29,7 @@ from lowsuper.control.discovery import (
     find_directory,
     find_instances,
     find_other_directories,
+    find_unresolved_path,
     normalize_config_path,
     read_holder,
 )
@@ -290,7 +291,7 @@ def _already_running(subject: str, pid: int) -> AlreadyRunningError:
     )
 
 
-def _find_unresolved_path(file: str, argv: Sequence[str]) -> str:
+def _find_typed_path(file: str, argv: Sequence[str], directory: str) -> str:
     """Return the command-line path that leads to `file` through symlinks, or "".
 
     `argv` may specify the path as FILE, FILE:SECTION or --ini=FILE.
@@ -299,13 +300,16 @@ def _find_unresolved_path(file: str, argv: Sequence[str]) -> str:
         value = argument.partition("=")[2] if argument.startswith("-") else argument
         for path in (value, value.rpartition(":")[0]):
             if path and normalize_config_path(path) == file:
-                unresolved_path = os.path.abspath(path)
+                unresolved_path = find_unresolved_path(path, directory)
                 return "" if unresolved_path == file else unresolved_path
     return ""
 
 
 def lock_instance(
-    spec: MasterSpec, environ: Mapping[str, str], argv: Sequence[str] = ()
+    spec: MasterSpec,
+    environ: Mapping[str, str],
+    argv: Sequence[str] = (),
+    start_directory: str = "",
 ) -> InstanceLock:
     """Acquire the instance lock for a configuration. Call this before any fork.
 
@@ -317,7 +321,7 @@ def lock_instance(
     """
     has_explicit_name = any(origin.key == "instance" for origin in spec.origins)
     file = spec.files[0] if spec.files else ""
-    unresolved_path = _find_unresolved_path(file, argv) if file and not has_explicit_name else ""
+    unresolved_path = _find_typed_path(file, argv, start_directory) if file else ""
     lock = InstanceLock(
         spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
     )

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
         user: list[SavedVariable]
         umask: int  # the master's initial umask
         return_directory: str | None  # the working directory before a hook changed it
+        directory: NotRequired[tuple[int, list[str]]]  # see `WorkingDirectory`: owner, changes
 
     class SavedFences(TypedDict):
         """The deadlines that the guard enforces."""

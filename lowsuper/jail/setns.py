@@ -99,6 +99,10 @@ class NamespaceServer:
             on_client=self._on_client,
         )
 
+    def follow_path(self) -> None:
+        """Create the socket again if its path no longer names it."""
+        self._acceptor.follow_path()
+
     def close(self) -> None:
         """Stop listening and remove the socket file unless it has been replaced."""
         self._acceptor.close()

@@ -313,6 +313,17 @@ def open_directory_of(path: str, *, guarded: bool = False) -> tuple[int, bool]:
         raise pathpolicy.wrap("open", path, error) from None
 
 
+def is_displaced(path: str, file: tuple[int, int] | None) -> bool:
+    """Return whether a path is known to no longer name the file with this device and inode."""
+    if file is None:
+        return False
+    try:
+        status = os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return (status.st_dev, status.st_ino) != file
+
+
 def remove_stale_socket(name: str, dir_fd: int, owner: int | None) -> None:
     """Remove a socket file if no process is listening on it.
 
@@ -453,6 +464,11 @@ class ConnectionAcceptor:
 
     # The socket file.
 
+    def follow_path(self) -> None:
+        """Create the socket again if its path now leads to another directory."""
+        if is_displaced(self._listener.path, self._listener.file):
+            self._check_files(has_moved=True)
+
     def _watch(self) -> None:
         """Watch the socket file and its companions for removal or replacement."""
         self._unwatch()
@@ -480,11 +496,11 @@ class ConnectionAcceptor:
             self._watcher.remove(watch_id)
         self._watch_ids.clear()
 
-    def _check_files(self) -> None:
+    def _check_files(self, *, has_moved: bool = False) -> None:
         """Recreate removed or replaced files, log the outcome and retry later on failure."""
         path = self._listener.path
         try:
-            recreated = self._recreate()
+            recreated = self._recreate(has_moved=has_moved)
         except (OSError, LowsuperError) as error:
             if str(error) != self._problem:
                 self._problem = str(error)
@@ -500,10 +516,10 @@ class ConnectionAcceptor:
                 self._problem = ""
                 self._watch()
 
-    def _recreate(self) -> bool:
+    def _recreate(self, *, has_moved: bool) -> bool:
         """Recreate the socket and its companion files; return whether any were missing."""
         recreated = self._companions is not None and self._companions.recreate_files()
-        if self._listener.is_file_intact():
+        if self._listener.is_file_intact() and not has_moved:
             return recreated
         listener = self._listen()
         self._stop_accepting()

@@ -6,6 +6,7 @@ import os
 from errno import ENOENT
 
 from lowsuper.config.read.files import load_config
+from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
 from lowsuper.core.spec.model import (
     apply_defaults,
@@ -14,7 +15,7 @@ from lowsuper.core.spec.model import (
     without_machine_section,
 )
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import passwd
+from lowsuper.linux import passwd, pathpolicy, safepath
 from lowsuper.process.environment import enter_working_directory
 from lowsuper.process.user import resolve, resolve_master
 
@@ -39,6 +40,31 @@ if TYPE_CHECKING:
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
             """Return the configuration with the controlling process's overrides applied."""
+
+
+def find_start_directory() -> str:
+    """Return the path of the working directory, with its links unless they make it less safe.
+
+    Raises:
+        OSError: The directory has been removed.
+    """
+    physical, logical = os.getcwd(), find_logical_directory()
+    if logical == physical or (_is_trusted(physical) and not _is_trusted(logical)):
+        return physical
+    try:
+        with pathpolicy.ResolvedPath(logical, "replace"):
+            return logical
+    except OSError:
+        return physical
+
+
+def _is_trusted(directory: str) -> bool:
+    """Return whether no other user can make the path name another directory."""
+    try:
+        os.close(safepath.open_trusted(directory, sticky=True))
+    except (OSError, safepath.UntrustedPathError):
+        return False
+    return True
 
 
 class ConfigLoader:
@@ -101,9 +127,8 @@ class ConfigLoader:
             raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
         self._log.use = master_log_use(spec)
         path = self._log_path or spec.logto2 or spec.logto
-        self._log.configure(
-            path and os.path.join(self.start_directory, path), spec.log_date, spec.log_format
-        )
+        path = path and os.path.join(os.path.realpath(self.start_directory), path)
+        self._log.configure(path, spec.log_date, spec.log_format)
         return spec
 
     def _adapt(self, spec: MasterSpec) -> MasterSpec:
@@ -215,7 +240,7 @@ class ConfigReloader:
         self._loop, self._log = runtime.loop, runtime.log
         self._interfaces, self._source = interfaces, source
         self._prepare, self._on_loaded = prepare, on_loaded
-        self._applies = False  # the pending request is `apply` rather than `reload`
+        self.applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []
         """The lines logged while the configuration was last loaded."""
 
@@ -240,7 +265,7 @@ class ConfigReloader:
             started: The specification that each daemon was last started with, by name.
             applies: Apply only the differences instead of reloading everything.
         """
-        self._applies = applies
+        self.applies = applies
         self._interfaces.notify_reloading()
         if isinstance(self._source, ConfigLoader):
             if self._reader is None:
@@ -281,7 +306,7 @@ class ConfigReloader:
         self._log.tap = None
         if spec is None and self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(None, None, self.messages)
-        self._on_loaded(spec, self._applies)
+        self._on_loaded(spec, self.applies)
 
     def _finalize(self, spec: MasterSpec) -> MasterSpec:
         """Apply overrides to a new configuration and acquire its resources."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
 from lowsuper.master.runtime import set_title
 from lowsuper.process.user import resolve_master
@@ -25,6 +26,10 @@ class ConfigApplier:
         self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
     ) -> None:
         self._context, self._runs, self._subsystems = context, runs, subsystems
+        self._directory = context.exec_context.directory
+        self._directory.on_moved = self._on_directory_moved
+        if isinstance(context.config_source, ConfigLoader):
+            self._directory.set_start(context.config_source.start_directory)
 
     def prepare_reload(self, spec: MasterSpec) -> None:
         """Set up the cgroups and state directory of a configuration before it takes effect."""
@@ -32,8 +37,7 @@ class ConfigApplier:
         self._runs.open_records(spec)
 
     def apply(self, spec: MasterSpec) -> None:
-        """Apply the environment, working directory, users, sockets and file watches."""
-        self._context.exec_context.configure(spec)
+        """Apply the users, sockets and file watches. Configure the `ExecContext` first."""
         self.configure(spec)
         self.watch_files(spec)
 
@@ -46,10 +50,20 @@ class ConfigApplier:
             set_title(spec)
 
     def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
-        """Watch the files of a configuration. `locate` makes a path absolute."""
-        post, post_daemon = self._context.post_master, self._context.post_daemon
-        for problem in watch_files(self._context.watcher, spec, post, post_daemon, locate):
-            self._context.log.put(problem)
+        """Watch the files of a configuration. `locate` makes a pidfile's path absolute."""
+        context, base = self._context, self._directory.base
+        post, post_daemon = context.post_master, context.post_daemon
+        for problem in watch_files(context.watcher, spec, post, post_daemon, base, locate):
+            context.log.put(problem)
+
+    def _on_directory_moved(self) -> None:
+        """Resolve the relative paths of the current configuration again."""
+        spec = self._context.spec
+        self._context.attempt(
+            self._runs.invalidate_plans,
+            lambda: self.watch_files(spec),
+            lambda: self.configure_logs(spec),
+        )
 
     def has_final_user(self, spec: MasterSpec) -> bool:
         """Return whether the master already runs as the user that must own its files."""

@@ -55,6 +55,7 @@ class DaemonRunner:
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._loop = context, context.loop
+        self._directory = context.exec_context.directory
         self._next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
         self.table: RunTable = RunTable(
             context,
@@ -87,6 +88,7 @@ class DaemonRunner:
 
     def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
         """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
+        self._directory.follow()
         self.get_commands().run(spec, action)
 
     def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
@@ -95,6 +97,8 @@ class DaemonRunner:
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
+        if spec.pidfile is None:  # otherwise it must start where `find_running` has looked
+            self._directory.follow()
         failure = self.starter.start(spec, run)
         self._collect_overlays()
         if failure is None or spec.legion is None or self._context.legions is None:
@@ -138,6 +142,7 @@ class DaemonRunner:
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
+        self._directory.follow()
         return self.get_smart().find_running(spec, run)
 
     def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonAction, MasterAction
     from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.saved_state import SavedEnvironment
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.master import MasterProcess
@@ -36,6 +37,8 @@ class FatalMasterError(BaseException):
 
 class MasterEffects:
     """Implements `core.supervisor.Effects` for a real master."""
+
+    _hook_effects: SavedEnvironment  # before the latest activation
 
     def bind(self, master: MasterProcess) -> None:
         """Set the master. It is created later, because its supervisor needs this object."""
@@ -82,6 +85,7 @@ class MasterEffects:
     def run_hook(self, hook: Hook) -> None:
         """Start a hook. Its result is posted as an event."""
         runtime, action = self._master.context, hook.action
+        runtime.exec_context.directory.follow()
         if isinstance(action, ChangeDirectory | SetVariable):
             runtime.post_master(runtime.exec_context.apply_hook(action))
             self.runs.invalidate_plans()
@@ -103,20 +107,28 @@ class MasterEffects:
         if self._master.request_handler is not None:
             self._master.request_handler.on_loaded(spec, diff, self._master.reloader.messages)
             yield
-        yield from self._configure(spec)
+        exec_context = self._master.context.exec_context
+        self._hook_effects = exec_context.save_state()
+        # A reload runs its hooks again. An apply runs none, so their directory remains.
+        changes = exec_context.directory.changes if self._master.reloader.applies else ()
+        yield from self._configure(spec, changes)
 
     def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
         """Return to the configuration that a failed reload replaced."""
-        yield from self._configure(spec)
+        self._master.context.exec_context.restore_hook_variables(self._hook_effects)
+        yield from self._configure(spec, tuple(self._hook_effects["directory"][1]))
 
-    def _configure(self, spec: MasterSpec) -> Iterator[None]:
+    def _configure(self, spec: MasterSpec, directory_changes: tuple[str, ...]) -> Iterator[None]:
         attempt = self._master.context.attempt  # a failed step must not prevent the other steps
-        attempt(lambda: self._master.config.apply(spec))
+        exec_context = self._master.context.exec_context
+        attempt(lambda: exec_context.configure(spec), lambda: self._master.config.apply(spec))
         yield
         attempt(lambda: self._master.config.configure_logs(spec))
         yield
         attempt(lambda: self._master.interfaces.configure(spec))
-        self._master.subsystems.configure(spec)
+        attempt(lambda: self._master.interfaces.follow_paths(spec))
+        attempt(lambda: self._master.subsystems.configure(spec))
+        exec_context.directory.repeat(directory_changes)
 
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
         """Write the master's pidfiles that are due before or after the privilege drop."""

@@ -17,6 +17,7 @@ from lowsuper.core.events import (
     PidfileChanged,
     ReloadFileTouched,
 )
+from lowsuper.linux.inotify import absolute_path
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -117,6 +118,17 @@ class MasterInterfaces:
                 configure(spec)
             except KernelError as error:
                 self._log.put(str(error))
+
+    def follow_paths(self, spec: MasterSpec) -> None:
+        """Recreate the files whose paths lead to another directory than when they were created."""
+        if self._fifo is not None:
+            self._fifo.follow_path()
+        for socket in (self._acceptor, self._namespace_server):
+            if socket is not None:
+                socket.follow_path()
+        if self._pidfiles:
+            paths = spec.pidfile, spec.pidfile2, spec.safe_pidfile
+            self.write_pidfiles(path for path in paths if path and not os.path.lexists(path))
 
     def _configure_fifo(self, spec: MasterSpec) -> None:
         self._removes_fifo = spec.vacuum
@@ -288,16 +300,18 @@ class MasterInterfaces:
             self._runtime.attempt(lambda: service_manager.close(code))
 
 
-def watch_files(
+def watch_files(  # noqa: PLR0917
     watcher: FileWatcher,
     spec: MasterSpec,
     post: Callable[[MasterEvent], None],
     post_daemon: Callable[[str, DaemonEvent], None],
-    locate: Callable[[str], str] = os.path.abspath,
+    directory: str,
+    locate: Callable[[str], str],
 ) -> list[str]:
     """Replace all file watches with those of a configuration; return any error messages.
 
-    A file change posts an event to the master or a daemon. `locate` makes a path absolute.
+    A file change posts an event to the master or a daemon. Relative paths start at `directory`,
+    which may contain links. `locate` makes the path of a pidfile absolute.
     """
 
     def daemon_callback(name: str, event: DaemonEvent) -> Callable[[], None]:
@@ -314,7 +328,7 @@ def watch_files(
         *((path, FifoCommand("L")) for path in spec.touch_logrotate),
         *((path, FifoCommand("l")) for path in spec.touch_logreopen),
     ]
-    watched = [(locate(path), master_callback(event)) for path, event in touched]
+    watched = [(absolute_path(path, directory), master_callback(event)) for path, event in touched]
     pidfiles = [
         (locate(daemon.pidfile), daemon_callback(daemon.name, PidfileChanged()))
         for daemon in spec.daemons

@@ -41,6 +41,7 @@ from lowsuper.jail.resolver import ResolverFile
 from lowsuper.jail.root import CreatedMountPoint
 from lowsuper.jail.setns import NamespaceClient
 from lowsuper.linux import pidfd
+from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.interfaces import MasterInterfaces
@@ -125,6 +126,8 @@ class JailSupervisor:
             log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
         )
         self._loop = self._runtime.loop
+        self._directory = self._runtime.exec_context.directory
+        self._directory.set_start(loader.start_directory)
         self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)
         self._is_loading = False
         self._reloader = ConfigReloader(
@@ -501,6 +504,7 @@ class JailSupervisor:
             self._interfaces.request_handler.on_loaded(spec, None, [])
         self._configure(spec)
         self._interfaces.configure(spec)
+        self._interfaces.follow_paths(spec)
         self._send_log_fd()
         self._queue.append(ConfigReloaded())
 
@@ -513,7 +517,10 @@ class JailSupervisor:
             self._overlays = OverlayManager()
         if self._overlays is not None:
             self._overlays.configure(spec)
-        watched = [(path, self._touch_callback(path)) for path in spec.touch_reload]
+        watched = [
+            (absolute_path(path, self._directory.base), self._touch_callback(path))
+            for path in spec.touch_reload
+        ]
         for problem in self._runtime.watcher.replace(watched, []):
             self._log.put(problem)
 

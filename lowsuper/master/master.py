@@ -114,6 +114,7 @@ class MasterProcess:
         if early is not None:
             early.attach(context)
             self.runs.starter.early = early
+        context.exec_context.configure(spec)
         self.config.apply(spec)
         context.domains.start(spec, None if early is None else early.tree)
         try:

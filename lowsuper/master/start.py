@@ -10,7 +10,7 @@ from lowsuper.core.events import Boot
 from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import Supervisor
 from lowsuper.log.master import MasterLog
-from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.master.config_loader import ConfigLoader, find_start_directory
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.main_loop import MainLoop
 from lowsuper.master.master import MasterProcess
@@ -64,7 +64,7 @@ def _noop() -> None:
 def start_master(arguments: list[str], controller: ControllerChannel | None = None) -> int:
     """Load the configuration, take the instance lock, run the master and return its exit code."""
     try:
-        start_directory = os.getcwd()
+        start_directory = find_start_directory()
     except OSError as error:
         raise KernelError(
             "getcwd", error.errno or 0, "", "start lowsuper from a directory that exists"
@@ -72,12 +72,12 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
     files = ConfigLoader(arguments, start_directory, controller)
     spec = files.load()
     try:
-        instance_lock = lock_instance(spec, os.environ, arguments)
+        instance_lock = lock_instance(spec, os.environ, arguments, start_directory)
     except AlreadyRunningError:
         if controller is None or not controller.rename(spec.name):
             raise
         spec = files.load()
-        instance_lock = lock_instance(spec, os.environ, arguments)
+        instance_lock = lock_instance(spec, os.environ, arguments, start_directory)
     try:
         if controller is not None:
             spec = controller.on_locked(spec, instance_lock)

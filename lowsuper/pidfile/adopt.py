@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.events import (
     LookupFailed,
     PidfileChanged,
@@ -83,6 +83,7 @@ class SmartDaemonManager:
         self._create_run, self._post, self._log_line = create_run, post, log_line
         self._domain_finder = KillDomainFinder(domains)
         self._entries: dict[str, SmartDaemonEntry] = {}
+        self._released: dict[tuple[str, str | None], str] = {}  # the paths of running daemons
         self._registry = PidfileRegistry(loop, watcher, post, log_line)
         self._launchers = LauncherTracker(loop, self._registry, post)
         self._identities: Mapping[str, UserIdentity] = {}
@@ -106,6 +107,8 @@ class SmartDaemonManager:
             spec.name,
         )
         self._smart = tuple(daemon for daemon in spec.daemons if daemon.pidfile is not None)
+        configured = {(daemon.name, daemon.pidfile) for daemon in self._smart}
+        self._released = {key: path for key, path in self._released.items() if key in configured}
 
     def open(self, spec: MasterSpec) -> None:
         """Open the state directory.
@@ -231,10 +234,27 @@ class SmartDaemonManager:
     def find_running(
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
-        """Check whether a smart daemon is running, and start watching it if so."""
+        """Check whether a smart daemon is running, and start watching it if so.
+
+        A running daemon keeps its relative pidfile when the working directory moves, also across a
+        reload. The path is resolved again before the next launch.
+        """
+        result = self._look_up(spec, run)
+        entry = self._entries[spec.name]
+        is_absent = isinstance(result, ProcessNotFound) and entry.daemon_run is None
+        with suppress(FileNotFoundError):  # the working directory was removed
+            if is_absent and entry.path != os.path.abspath(spec.pidfile or ""):
+                self.release(spec)
+                return self._look_up(spec, run)
+        return result
+
+    def _look_up(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         entry = self._entries.get(spec.name)
         if entry is None:
-            entry = self._entries[spec.name] = SmartDaemonEntry(spec)
+            path = self._released.pop((spec.name, spec.pidfile), "")
+            entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
         if entry.run != run:
             entry.run, entry.daemon_run = run, None
         try:
@@ -289,6 +309,7 @@ class SmartDaemonManager:
             except (LowsuperError, OSError) as error:
                 self._log_line(f"{spec.name}: {error}")
         elif not is_over:
+            self._released[spec.name, spec.pidfile] = entry.path
             try:
                 self._launchers.update(entry, is_released=True)
             except (LowsuperError, OSError) as error:

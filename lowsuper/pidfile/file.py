@@ -355,12 +355,13 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
 
 
 def write_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> set[str]:
-    """Write this process's pid to each path, log errors, and return the absolute paths written."""
+    """Write this process's pid to each path, log errors, and return the resolved paths written."""
     written = set()
     for path in paths:
         try:
             write_pidfile(path, os.getpid())
-            written.add(os.path.abspath(path))
+            directory, name = os.path.split(path)
+            written.add(os.path.join(os.path.realpath(directory), name))
         except KernelError as error:
             log_line(str(error))
     return written

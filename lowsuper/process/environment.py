@@ -3,12 +3,16 @@
 The configuration sets them at start-up and on each reload, and hooks can change them. Variables set
 by hooks survive a reload. A hook's directory change is undone on reload, so that relative paths
 resolve as before.
+
+The working directory is a path. If the path comes to name another directory, as when a release link
+is switched, the master moves there before it next starts anything.
 """
 
 from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.events import HookFinished
 from lowsuper.core.spec.hook import SetVariable
 from lowsuper.core.spec.values import EnvChange
@@ -48,19 +52,111 @@ def enter_working_directory(path: str, spec: MasterSpec | None) -> None:
         pathpolicy.change_directory(path, chdir_use(spec))
 
 
+class WorkingDirectory:
+    """The path of the working directory: a base, followed by the changes that hooks have made."""
+
+    def __init__(self, log_line: Callable[[str], None]) -> None:
+        self._log_line = log_line
+        self._spec: MasterSpec | None = None
+        self._start, self.start_owner = "", 0
+        self._last_problem = ""
+        self.changes: tuple[str, ...] = ()
+        self.on_moved: Callable[[], None] = lambda: None  # called in the base directory
+        with suppress(OSError):  # the directory was removed
+            self.set_start(os.getcwd())
+
+    def set_start(self, path: str) -> None:
+        """Set the base for configurations without `chdir`."""
+        self._start = path
+        with suppress(OSError):
+            self.start_owner = os.stat(path).st_uid
+
+    @property
+    def base(self) -> str:
+        """The absolute path of the directory before any hook changed it, or "" if unknown."""
+        return (self._spec and self._spec.chdir) or self._start
+
+    def resume(self, spec: MasterSpec, changes: tuple[str, ...]) -> None:
+        """Describe the directory that was inherited across a re-exec."""
+        self._spec, self.changes = spec, changes
+
+    def enter(self, spec: MasterSpec) -> None:
+        """Enter the base directory of a configuration.
+
+        Raises:
+            OSError: The `chdir` directory cannot be entered.
+        """
+        self._spec = spec
+        if spec.chdir is None:
+            self.reset()
+        else:
+            self.changes = ()
+            enter_working_directory(spec.chdir, spec)
+
+    def reset(self) -> None:
+        """Undo the changes of hooks, and return to the directory that the base names now."""
+        is_lost = bool(self.changes) and not os.path.isdir(self.base)  # this logs the reason
+        self.changes = ()
+        if is_lost or self._may_move(self.base):
+            self._try_enter(self.base)
+
+    def change(self, path: str) -> None:
+        """Change the directory for a hook, or raise OSError."""
+        enter_working_directory(path, self._spec)
+        self.changes += (path,)
+
+    def repeat(self, changes: tuple[str, ...]) -> None:
+        """Repeat the changes of hooks after `enter` or `reset`."""
+        self.changes = changes
+        if changes:
+            self._try_enter(os.path.join(self.base, *changes))
+
+    def follow(self) -> None:
+        """Move to the directory that the path names now. Stay if there is none."""
+        changes = self.changes
+        path = os.path.join(self.base, *changes)
+        if self._may_move(path) and self._try_enter(path):
+            self.reset()
+            try:
+                self.on_moved()
+            finally:
+                self.repeat(changes)
+
+    def _may_move(self, path: str) -> bool:
+        """Return whether a path names an acceptable directory other than the current one."""
+        try:
+            named = os.stat(path)
+            if os.path.samestat(named, os.stat(".")):
+                return False
+        except OSError:
+            return False
+        # Nobody chose the initial directory for its safety. In /tmp, any user can recreate it.
+        is_chosen = bool(self._spec and self._spec.chdir) or any(map(os.path.isabs, self.changes))
+        return is_chosen or named.st_uid in (0, os.geteuid(), self.start_owner)
+
+    def _try_enter(self, path: str) -> bool:
+        try:
+            enter_working_directory(path, self._spec)
+        except OSError as error:
+            problem = f"{pathpolicy.wrap('chdir', path, error)}; staying in the previous directory"
+            if problem != self._last_problem:
+                self._log_line(problem)
+            self._last_problem = problem
+            return False
+        return True
+
+
 class ExecContext:
     """The environment, working directory and umask for the master's next child process."""
 
     def __init__(self, log_line: Callable[[str], None]) -> None:
         """Capture the current environment and umask. Call `configure` or `restore` next."""
-        self._log_line = log_line
         self._inherited = dict(os.environ)
         self._umask = os.umask(0)
         os.umask(self._umask)  # there is no other way to read it
         self._user_variables: tuple[EnvChange, ...] = ()
         self._hook_variables: dict[str, EnvChange] = {}
-        self._return_directory: str | None = None
-        self._spec: MasterSpec | None = None
+        self.directory = WorkingDirectory(log_line)
         self.environment = Environment({})
 
     def configure(self, spec: MasterSpec) -> None:
@@ -69,22 +165,18 @@ class ExecContext:
         Raises:
             OSError: The `chdir` directory cannot be entered.
         """
-        self._spec = spec
-        self.restore(spec.env)
-        if spec.chdir is not None:
-            enter_working_directory(spec.chdir, spec)
+        self._set_environment(spec.env)
         os.umask(self._umask if spec.umask is None else spec.umask)
+        self.directory.enter(spec)
 
     def restore(self, env: tuple[EnvChange, ...]) -> None:
         """Rebuild the environment and undo any directory change made by a hook."""
+        self._set_environment(env)
+        self.directory.reset()
+
+    def _set_environment(self, env: tuple[EnvChange, ...]) -> None:
         changes = (*env, *self._user_variables, *self._hook_variables.values())
         self.environment = build_environment(self._inherited, changes)
-        if self._return_directory is not None:
-            try:
-                pathpolicy.change_directory(self._return_directory, "replace")
-            except OSError as error:
-                self._log_line(str(pathpolicy.wrap("chdir", self._return_directory, error)))
-            self._return_directory = None
 
     def export_hook_variables(self) -> None:
         """Apply the hooks' variable changes to `os.environ`."""
@@ -98,18 +190,28 @@ class ExecContext:
         """Return the state for `resume` after a re-exec."""
         return {
             "variables": [(each.name, each.value) for each in self._hook_variables.values()],
-            "return_directory": self._return_directory,
+            "return_directory": self.directory.base if self.directory.changes else None,
+            "directory": (self.directory.start_owner, list(self.directory.changes)),
             "umask": self._umask,
             "user": [(each.name, each.value) for each in self._user_variables],
         }
 
     def resume(self, spec: MasterSpec, saved: SavedEnvironment) -> None:
         """Rebuild the environment. The working directory and the umask are inherited."""
-        self._spec, self._umask = spec, saved["umask"]
+        self._umask = saved["umask"]
         self._user_variables = tuple(EnvChange(*each) for each in saved["user"])
+        self.restore_hook_variables(saved)
+        self._set_environment(spec.env)
+        changes: list[str] = []
+        if "directory" in saved:
+            self.directory.start_owner, changes = saved["directory"]
+        elif saved["return_directory"] is not None:  # earlier releases saved only the base
+            changes = [os.readlink("/proc/self/cwd")]
+        self.directory.resume(spec, tuple(changes))
+
+    def restore_hook_variables(self, saved: SavedEnvironment) -> None:
+        """Return to the variables that hooks had set earlier. Call `configure` next."""
         self._hook_variables = {name: EnvChange(name, value) for name, value in saved["variables"]}
-        self.restore(spec.env)
-        self._return_directory = saved["return_directory"]
 
     def set_user(self, identity: UserIdentity) -> None:
         """Set HOME, USER and LOGNAME after the master has switched user."""
@@ -125,10 +227,7 @@ class ExecContext:
             self.environment = change_environment(self.environment, (action.change,))
             return HookFinished(0)
         try:
-            before = os.getcwd()
-            enter_working_directory(action.path, self._spec)
+            self.directory.change(action.path)
         except OSError as error:
             return HookFinished(FAILED, str(pathpolicy.wrap("chdir", action.path, error)))
-        if self._return_directory is None:
-            self._return_directory = before
         return HookFinished(0)

@@ -9,7 +9,7 @@ import os
 from select import POLLRDHUP, poll
 
 from lowsuper.core.base.errors import KernelError, suppress
-from lowsuper.linux.listener import Listener, close_each, prebind
+from lowsuper.linux.listener import Listener, close_each, is_displaced, prebind
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class ListenSockets:
                 # A TCP socket can listen again, without the privilege that bind(2) may need.
                 with suppress(OSError):
                     listener.socket.listen(BACKLOG)
-            if _is_shut_down(listener) or _is_unlinked(listener):
+            if _is_shut_down(listener) or is_displaced(listener.path, listener.file):
                 with suppress(OSError):  # `find` reports a missing directory
                     listener.restore_directory()
                 before_close(listener.fd)
@@ -130,14 +130,3 @@ def _is_shut_down(listener: Listener) -> bool:
     poller = poll()
     poller.register(listener.fd, POLLRDHUP)
     return bool(poller.poll(0))
-
-
-def _is_unlinked(listener: Listener) -> bool:
-    """Return whether the socket file is known to have been removed or replaced."""
-    if listener.file is None:
-        return False
-    try:
-        status = os.lstat(listener.path)
-    except OSError as error:
-        return isinstance(error, FileNotFoundError | NotADirectoryError)
-    return (status.st_dev, status.st_ino) != listener.file

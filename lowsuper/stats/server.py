@@ -133,6 +133,10 @@ class StatsEndpoint:
             self._loop, watcher, log_line, key=self._key, listen=listen, on_client=self._accept
         )
 
+    def follow_path(self) -> None:
+        """Create the socket again if its path no longer names it."""
+        self._acceptor.follow_path()
+
     def set_page(self, page: StatsPage, *, http: bool) -> None:
         """Set the page to serve, and restart any rendering in progress."""
         self._page, self._http = page, http
@@ -308,6 +312,8 @@ class StatsServer:
                 continue
             if previous is None or previous[:2] != (endpoint, spec.socket_mode):
                 self._replace(option, endpoint, spec.socket_mode)
+            else:
+                previous[2].follow_path()
             self._choose_page(option, spec)
 
     def _choose_page(self, option: str, spec: MasterSpec) -> None:

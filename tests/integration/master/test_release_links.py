@@ -1,0 +1,135 @@
+"""A path means what it names now: switched links and replaced directories."""
+
+import os
+import shutil
+import signal
+
+import pytest
+
+from lowsuper.client import connect
+from tests.support.masters import needs_root, wait_file, wait_text
+from tests.support.polling import wait_until
+
+APP = "[daemon:app]\ncommand = ./app\n"
+
+
+@pytest.fixture
+def site(masters, monkeypatch):
+    """Create the releases `one` and `two`, and the link `current`."""
+    directory = masters.directory
+    monkeypatch.setenv("LOWSUPER_RUNTIME_DIR", f"{directory}/.run")
+    for name in ("one", "two"):
+        (directory / name / "sub").mkdir(parents=True)
+        (directory / name / "env").write_text(f"RELEASE={name}\n")
+        for app in (directory / name / "app", directory / name / "sub" / "app"):
+            label = app.parent.relative_to(directory)
+            app.write_text(f'#!/bin/sh\necho "ran {label} $RELEASE"\nexec sleep 1000\n')
+            app.chmod(0o755)
+    (directory / "current").symlink_to("one")
+    return directory
+
+
+def switch(site):
+    (site / "next").symlink_to("two")
+    (site / "next").rename(site / "current")
+
+
+def client(site):
+    return connect(str(site / "test.ini"))
+
+
+@pytest.mark.parametrize("option", ["chdir = site", "chdir2 = site", "hook-asap = cd:site"])
+def test_restart_uses_the_directory_that_replaced_the_old_one(masters, site, option):
+    (site / "one").rename(site / "site")
+    master = masters.start(f"{option}\n{APP}")
+    master.wait_output("ran one")
+    shutil.rmtree(site / "site")
+    (site / "two").rename(site / "site")
+    with client(site) as control:
+        control.restart(["app"])
+    master.wait_output("ran two")
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("rotation", ["", "log_maxsize = 1M"])
+def test_relative_paths_follow_the_link_across_a_reexec(masters, site, rotation):
+    master = masters.start(f"chdir = current\n{APP}envfile = env\nlog = ./log\n{rotation}\n")
+    wait_text(wait_file(site / "one/log"), "ran one one")
+    with client(site) as control:
+        control.reexec()
+    switch(site)
+    shutil.rmtree(site / "one")
+    with client(site) as control:
+        control.restart(["app"])
+    wait_text(wait_file(site / "two/log"), "ran two two")
+    assert master.stop() == 0
+
+
+def test_apply_keeps_the_directory_of_a_hook(masters, site):
+    options = "chdir = current\nchdir2 = sub\n"
+    master = masters.start(options + APP)
+    master.wait_output("ran one/sub")
+    switch(site)
+    masters.write(f"{options}{APP}env = RELEASE=new\n")
+    with client(site) as control:
+        control.apply()
+    master.wait_output("ran two/sub new")
+    assert master.stop() == 0
+
+
+def test_master_that_was_started_inside_the_link_follows_it(masters, site, monkeypatch):
+    (site / "one/test.ini").write_text(f"{APP}touch = env\n")
+    (site / "two/test.ini").write_text(f"{APP}env = RELEASE=new\n")
+    current = site / "current"
+    master = masters.launch("test.ini", cwd=current, env={"PWD": str(current)}).wait_ready()
+    master.wait_output("ran one")
+    with client(current) as control:
+        control.reexec()
+    switch(site)
+    master.wait_output("ran two")
+    monkeypatch.chdir(current)
+    monkeypatch.setenv("PWD", str(current))
+    with connect("test.ini") as control:
+        control.apply()
+    master.wait_output("ran two new")
+    assert master.stop() == 0
+
+
+@needs_root
+def test_initial_directory_is_not_left_for_that_of_another_user(masters, site):
+    master = masters.start(APP, cwd=site / "one")
+    master.wait_output("ran one")
+    (site / "one").rename(site / "old")
+    (site / "two").rename(site / "one")
+    shutil.chown(site / "one", "nobody")
+    with client(site) as control:
+        control.restart(["app"])
+    master.wait_output("ran one")
+    assert master.stop() == 0
+
+
+def test_running_smart_daemon_keeps_its_relative_pidfile(masters, site):
+    masters.allow_survivors()
+    daemon = "[daemon:app]\ncommand = sleep 1000 & echo $! >pid\npidfile = pid\n"
+    master = masters.start(f"chdir = current\n{daemon}")
+    pid = int(wait_text(site / "one/pid", r"\d+\n")[0])
+    switch(site)
+    master.signal(signal.SIGHUP)
+    master.wait_event("ReloadCompleted")
+    with client(site) as control:
+        assert control.status()["app"].pid == pid
+        os.kill(pid, signal.SIGKILL)
+        new = int(wait_text(wait_file(site / "two/pid"), r"\d+\n")[0])
+        wait_until(lambda: control.status()["app"].pid == new, "the new process is not adopted")
+    assert master.stop() == 0
+
+
+def test_reload_moves_the_files_of_the_master(masters, site):
+    names = ("stats", "master-fifo", "pidfile", "control-socket")
+    master = masters.start("".join(f"{name} = {site}/current/{name}\n" for name in names))
+    switch(site)
+    master.signal(signal.SIGHUP)
+    master.wait_event("ReloadCompleted")
+    assert {*names} <= {each.name for each in (site / "two").iterdir()}
+    assert master.stop() == 0
+    assert not list(site.glob("*/pidfile"))
