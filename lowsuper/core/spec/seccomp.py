@@ -16,7 +16,7 @@ from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable, Iterator
 
     from lowsuper.core.base.bpf import Code
 
@@ -51,8 +51,14 @@ _BY_CAPABILITY = (
 _DENIED_BY_STRICT = """
 add_key bdflush io_uring_enter io_uring_register io_uring_setup keyctl migrate_pages move_pages
 pciconfig_iobase pciconfig_read pciconfig_write pivot_root request_key userfaultfd
+afs_syscall break create_module ftime get_kernel_syms getpmsg gtty idle lock mpx nice oldfstat
+oldlstat oldolduname oldstat olduname prof profil putpmsg query_module readdir security sgetmask
+ssetmask stty tuxcall ulimit vserver
 """
-_MEMORY_POLICY = "get_mempolicy mbind set_mempolicy set_mempolicy_home_node"
+_STRICT_BY_CAPABILITY = (
+    ("sys_admin", "lsm_get_self_attr lsm_list_modules lsm_set_self_attr"),
+    ("sys_nice", "get_mempolicy mbind set_mempolicy set_mempolicy_home_node"),
+)
 
 _CONTAINER_CAP_NAMES = """
 chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service sys_chroot setfcap
@@ -77,11 +83,13 @@ _NO_NAMESPACES = (
     *bpf.EPERM,
     *bpf.ALLOW,
 )
+_AF_ALG = 38  # the kernel's cryptography, a recurring source of privilege escalations
 _AF_VSOCK = 40  # reaches the hypervisor from any network namespace
 _PERSONALITIES = (0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)  # PER_LINUX32, UNAME26, and the query
 _STRICT_ARGUMENTS: dict[str, Code] = {
     "socket": (
         (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT),
+        (bpf.EQUAL, 1, 0, _AF_ALG),
         (bpf.EQUAL, 0, 1, _AF_VSOCK),
         *bpf.EPERM,
         *bpf.ALLOW,
@@ -103,21 +111,22 @@ def syscall_names() -> frozenset[str]:
 
 def denied_by_default(caps: Collection[int] | None) -> frozenset[str]:
     """Return the system calls that the default policy denies, given `caps` (None: all)."""
-    denied = {*_DENIED_BY_DEFAULT.split()}
-    for capability_names, calls in _BY_CAPABILITY:
-        if caps is not None and not any(
-            CAPABILITIES.index(name) in caps for name in capability_names.split()
-        ):
-            denied.update(calls.split())
-    return frozenset(denied)
+    denied = frozenset(_DENIED_BY_DEFAULT.split())
+    return denied if caps is None else denied.union(_list_unavailable(_BY_CAPABILITY, caps))
+
+
+def _list_unavailable(table: Iterable[tuple[str, str]], caps: Collection[int]) -> Iterator[str]:
+    """Yield the calls of each row whose capabilities are all missing from `caps`."""
+    for capability_names, calls in table:
+        if not any(CAPABILITIES.index(name) in caps for name in capability_names.split()):
+            yield from calls.split()
 
 
 def denied_by_strict(caps: Collection[int] | None) -> frozenset[str]:
     """Return the calls that the strict policy denies, given `caps` (None: `CONTAINER_CAPS`)."""
     caps = CONTAINER_CAPS if caps is None else caps
-    denied = denied_by_default(caps).union(_DENIED_BY_STRICT.split())
-    has_nice = CAPABILITIES.index("sys_nice") in caps
-    return denied if has_nice else denied.union(_MEMORY_POLICY.split())
+    unavailable = _list_unavailable(_STRICT_BY_CAPABILITY, caps)
+    return denied_by_default(caps).union(_DENIED_BY_STRICT.split(), unavailable)
 
 
 def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine: str) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import subprocess
 from errno import ENOSYS, EPERM
 from struct import unpack
@@ -217,6 +218,7 @@ def test_strict_filter_does_not_depend_on_caps_being_set(architecture):
     assert {"io_uring_setup", "unshare", "mount", "keyctl", "bpf", "mbind"} <= refused
     assert not {"chroot", "socket", "personality", "clone", "ptrace"} & refused
     assert answers(NEWUTS)["clone"] == answers(40)["socket"] == answers(40)["personality"] == EPERM
+    assert answers(socket.AF_ALG)["socket"] == answers()["lsm_set_self_attr"] == EPERM
     assert answers(0xFFFFFFFF)["personality"] == ALLOWED
     assert answers(caps=caps_of("sys_admin"))["mount"] == ALLOWED
 
