@@ -17,9 +17,10 @@ from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, 
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
+from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import native, passwd
 from lowsuper.network.namespace import has_link
-from lowsuper.network.pasta_command import check_replacement, find_pasta
+from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import read_own_identity, resolve, resolve_identity, resolve_master
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.process.plan import UserIdentity
 
 
@@ -63,10 +65,13 @@ def validate_jail_root(spec: MasterSpec) -> None:
         return  # a bind mount will replace the user database
     passwd.use_files(passwd.read_files(jail.root))
     try:
-        resolve(spec)
+        identities = resolve(spec)
         resolve_master(spec)
     finally:
         passwd.use_files(None)
+    for daemon in spec.daemons:
+        if jail.users is not None and daemon.name in identities:
+            _require_ids(identities[daemon.name], jail.users[1], daemon.origin, daemon.name)
 
 
 def validate_replacement(
@@ -318,10 +323,7 @@ def find_network_problems(
         reason = "pyroute2 is required to create network interfaces, but is not installed"
         found.append(ConfigProblem(origins[LINK_OPTION], reason, "", "pip install pyroute2"))
     if spec.jail.published:
-        try:
-            find_pasta(spec.jail.published, exists)
-        except UnsupportedError as error:
-            found.append(ConfigProblem(origins["namespace-publish"], str(error)))
+        found += _check_pasta(spec.jail.published, origins["namespace-publish"], exists)
     path = spec.jail.netns
     if path is not None and not exists(path):
         reason = f"network namespace {path} does not exist"
@@ -332,6 +334,19 @@ def find_network_problems(
             ConfigProblem(origins["namespace-net"], reason, "", advice, is_error=missing_is_error)
         )
     return found
+
+
+def _check_pasta(
+    ports: Sequence[PublishedPort], origin: ConfigOrigin, exists: Callable[[str], bool]
+) -> list[ConfigProblem]:
+    try:
+        path = find_pasta(ports, exists)
+        faults = list_faults(path, ports, forwards_dns=bool(forwarded_server()))
+    except UnsupportedError as error:
+        return [ConfigProblem(origin, str(error))]
+    except OSError as error:
+        faults = [f"cannot determine the pasta version: {error}"]
+    return [ConfigProblem(origin, fault, is_error=False) for fault in faults]
 
 
 def split_jailed(spec: MasterSpec) -> tuple[MasterSpec, MasterSpec]:

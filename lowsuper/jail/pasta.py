@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.report.messages import format_status
@@ -18,7 +18,7 @@ from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal
-from lowsuper.network.pasta_command import build_command
+from lowsuper.network.pasta_command import build_command, find_pasta, list_faults
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,6 +57,9 @@ class PastaSupervisor:
         `netns_fd` is borrowed until `stop`.
         """
         self._ports, self._netns_fd, self._on_done, self._delay = ports, netns_fd, on_done, 0
+        with suppress(LowsuperError, OSError):  # `_spawn` reports the error
+            for fault in list_faults(find_pasta(), ports, forwards_dns=bool(forwarded_server())):
+                self._log_line(f"warning: {OPTION}: {fault}")
         self._spawn()
 
     def stop(self, on_done: Callable[[str], None]) -> None:

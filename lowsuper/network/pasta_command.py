@@ -22,6 +22,19 @@ _BIND_ADVICE = {
     EADDRINUSE: "stop the program that uses the port, or publish another port",
     EADDRNOTAVAIL: "use an address of this host",
 }
+_JUNE_2023, _AUGUST_2024, _OCTOBER_2024 = "2023_06_03", "2024_08_21", "2024_10_30"
+_NEW_OPTIONS = {
+    b"no-copy-routes": _JUNE_2023,
+    b"map-host-loopback": _AUGUST_2024,
+    b"host-lo-to-ns-lo": _OCTOBER_2024,
+}
+"""Options and the releases that introduced them. Debian's build reports no version."""
+_LOOPBACK_FAULT = (
+    "shows clients on this host as 127.0.0.1 or ::1, so a daemon that trusts loopback addresses, "
+    "such as the PostgreSQL image, admits every local user without a password"
+)
+_GREETING_FAULT = "stalls connections from other hosts if the server sends first, as in SMTP"
+_DNS_FAULT = "cannot forward DNS over TCP to the host's name server, so large responses are lost"
 
 
 def find_pasta(
@@ -44,16 +57,39 @@ def find_pasta(
 def _check_udp_mappings(path: str, ports: Sequence[PublishedPort]) -> None:
     """Reject a mapping to a lower UDP port if pasta is so old that it would lose the replies."""
     for port in ports:
-        if port.protocol == "udp" and port.port < port.host_port:
-            # Debian's build reports no version, so look for an option that is newer than the fix.
-            with open(path, "rb") as program:
-                if b"map-host-loopback" in program.read():
-                    return
+        is_lower = port.protocol == "udp" and port.port < port.host_port
+        if is_lower and _read_version(path) < _AUGUST_2024:
             raise UnsupportedError(
                 f"this pasta version cannot forward UDP port {port.host_port} to the lower port "
                 f"{port.port}; use the same port on both sides, or "
-                "install passt 2024_08_21 or later"
+                f"install passt {_AUGUST_2024} or later"
             )
+
+
+def _read_version(path: str) -> str:
+    """Return a lower bound for the version of pasta, or ""."""
+    with open(path, "rb") as program:
+        data = program.read()
+    return max((version for option, version in _NEW_OPTIONS.items() if option in data), default="")
+
+
+def list_faults(path: str, ports: Sequence[PublishedPort], *, forwards_dns: bool) -> list[str]:
+    """Return a warning for each known fault of a pasta program that affects a jail.
+
+    `forwards_dns` means that the host's name server is on its loopback interface.
+    """
+    is_reachable = any(port.protocol == "tcp" and not port.is_loopback for port in ports)
+    faults = (
+        (_OCTOBER_2024, True, _LOOPBACK_FAULT),
+        (_JUNE_2023, is_reachable, _GREETING_FAULT),
+        (_AUGUST_2024, forwards_dns, _DNS_FAULT),
+    )
+    version = _read_version(path)
+    return [
+        f"this pasta version {effect}; install passt {fixed} or later"
+        for fixed, applies, effect in faults
+        if applies and version < fixed
+    ]
 
 
 def build_command(ports: Sequence[PublishedPort]) -> list[str]:

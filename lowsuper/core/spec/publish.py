@@ -26,3 +26,8 @@ class PublishedPort(Record):
     def is_ipv6(self) -> bool:
         """Whether the address on the host is an IPv6 address."""
         return ":" in self.address
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only programs on the host can reach the port."""
+        return self.address.startswith("127.") or self.address == "::1"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -13,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from lowsuper.client import Client, ClientError
-from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
+from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER, PublishedPort
 from lowsuper.linux import mount
+from lowsuper.network.pasta_command import list_faults
 from tests.support.events import Event
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
@@ -188,6 +190,32 @@ def test_lower_udp_port_works_or_is_refused(site):
     else:
         server = site.listen(find_jail_init(master), "", 54, UDP)
         exchange(site.connect(site.host.pid, "127.0.0.1", 5300, UDP), server)
+
+
+def test_host_client_is_not_seen_as_loopback_unless_a_warning_says_so(site):
+    master = site.begin("8080:80").wait_ready()
+    web = site.listen(find_jail_init(master), "", 80)
+    site.connect(site.host.pid, "127.0.0.1", 8080)
+    connection, (peer, _) = web.accept()
+    connection.close()
+    assert (peer == "127.0.0.1") == ("127.0.0.1" in master.text)
+
+
+@pytest.mark.parametrize(
+    ("option", "address", "forwards_dns", "fixes"),
+    [
+        ("", "127.0.0.1", False, ["2024_10_30"]),
+        ("", "0.0.0.0", True, ["2024_10_30", "2023_06_03", "2024_08_21"]),
+        ("no-copy-routes", "0.0.0.0", True, ["2024_10_30", "2024_08_21"]),
+        ("map-host-loopback", "0.0.0.0", True, ["2024_10_30"]),
+        ("host-lo-to-ns-lo", "0.0.0.0", True, []),
+    ],
+)
+def test_faults_depend_on_the_pasta_version(tmp_path, option, address, forwards_dns, fixes):
+    (tmp_path / "pasta").write_text(option)
+    ports = [PublishedPort(address, 2525, 25)]
+    faults = list_faults(str(tmp_path / "pasta"), ports, forwards_dns=forwards_dns)
+    assert re.findall(r"\d{4}_\d\d_\d\d", " ".join(faults)) == fixes
 
 
 def test_busy_port_prevents_the_start(site):
