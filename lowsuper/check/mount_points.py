@@ -12,6 +12,7 @@ import stat
 from lowsuper.config.instance.jail import parse_keep_mount, parse_tmpfs
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.jail.standard_mounts import list_tmpfs
 from lowsuper.linux.mount import list_mounts
 
 TYPE_CHECKING = False
@@ -65,8 +66,9 @@ def _list_mounts(jail: JailSpec) -> Iterator[tuple[str, str]]:
     """Yield the target and source of each mount, in the order in which they are attached."""
     yield "/proc", _UNKNOWN
     binds = [each for each in jail.keeps if os.path.exists(each.source)]
-    standard = ("/run", "/sys", "/tmp") if jail.standard_mounts else ()  # noqa: S108
-    paths = sorted({*standard, *jail.tmpfs})
+    if jail.standard_mounts:
+        yield "/sys", _UNKNOWN
+    paths = list_tmpfs(jail, jail.root or "")
     bound = tuple(f"{bind.target}/" for bind in binds)
     yield from ((path, _UNKNOWN) for path in paths if not path.startswith(bound))
     for bind in binds:

@@ -11,19 +11,21 @@ import stat
 from errno import ENOENT
 
 from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import DIRECTORY, close_all
+from lowsuper.process.container import read_hosts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedImages
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _ADVICE = "image-dir needs free space on a file system that supports overlayfs; see lowsuper doctor"
 
@@ -72,13 +74,19 @@ class OverlayManager:
         self._overlays.append(Overlay(name, root, path, move_high(fd)))
         return path
 
-    def mount(self, name: str, root: str) -> str:
-        """Return a daemon's writable root, mounting it if necessary; or raise KernelError."""
+    def mount(self, daemon: DaemonSpec) -> str:
+        """Return a daemon's writable root, mounting it if necessary; or raise KernelError.
+
+        The daemon's /etc/hosts is the file `hosts` next to that directory.
+        """
+        name, root = daemon.name, daemon.root
+        assert root is not None
         for each in self._overlays:
             if each.is_current and (each.name, each.root) == (name, root):
                 return f"{each.path}/merged"
         path = self.create_scratch(name, root)
         try:
+            _write_hosts(f"{path}/hosts", daemon)
             _mount_overlay(root, path)
         except OSError as error:
             self._discard(self._overlays[-1:])
@@ -150,6 +158,12 @@ def _remove_all(paths: list[str], *, wait: bool) -> None:
     for path in paths:
         with suppress(OSError):  # left to the next sweep
             remove_scratch(path, wait=wait)
+
+
+def _write_hosts(path: str, daemon: DaemonSpec) -> None:
+    with open(path, "xb") as file:
+        os.fchmod(file.fileno(), 0o644)
+        file.write(read_hosts(list_host_entries(daemon)))
 
 
 def _mount_overlay(root: str, scratch: str) -> None:

@@ -9,14 +9,16 @@ from __future__ import annotations
 import os
 
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_SIGNAL
-from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
+from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import ImageCache, ImageError, normalize
 from lowsuper.image.settings import read_settings
 from lowsuper.linux import passwd
-from lowsuper.process.user import resolve_identity
+from lowsuper.process.container import find_linked_mount_point
+from lowsuper.process.user import identity_in_image, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -70,11 +72,18 @@ class _Resolver:
             self._images[reference] = None
             try:
                 if digest := self._find_digest(reference):
-                    settings = read_settings(self._cache.path_of(digest))
-                    self._images[reference] = self._cache.root_of(digest), settings
+                    self._images[reference] = self._inspect(digest)
             except (ImageError, OSError) as error:
                 self.problems.append(ConfigProblem(self._origin_of(reference), str(error)))
         return self._images[reference]
+
+    def _inspect(self, digest: str) -> tuple[str, ImageSettings]:
+        """Return the root and settings of a cached image, or raise ImageError if it is unsafe."""
+        root = self._cache.root_of(digest)
+        if path := find_linked_mount_point(root):
+            advice = "rebuild the image with a directory there"
+            raise ImageError(f"{path} in the image is a symbolic link; {advice}")
+        return root, read_settings(self._cache.path_of(digest))
 
     def _find_digest(self, reference: str) -> str | None:
         if os.geteuid() and not self._fetch:
@@ -133,6 +142,7 @@ class _Resolver:
                 each.replace(reason=f"{each.reason} in the image") for each in error.problems
             ]
             return daemon
+        ids = identity_in_image(identity)
         command = IMAGE_COMMAND
         if daemon.expand_command and daemon.command != IMAGE_COMMAND:
             prefix = _join(settings.entrypoint).replace("$", "$$")
@@ -143,8 +153,8 @@ class _Resolver:
             chdir=os.path.join(settings.directory, daemon.chdir or "").rstrip("/") or "/",
             user=str(identity.uid),
             group=str(identity.gid),
-            image_ids=(identity.uid, identity.gid, *identity.groups),
-            image_env=(EnvChange("HOME", identity.home or "/"), *settings.env),
+            image_ids=(ids.uid, ids.gid, *ids.groups),
+            image_env=(*settings.env, _find_home(settings.env, identity)),
             namespaces=tuple(dict.fromkeys((*daemon.namespaces, "ipc"))),
             seccomp=daemon.seccomp or (SECCOMP_STRICT,),
             standard_mounts=True,
@@ -165,9 +175,13 @@ class _Resolver:
         daemons = []
         for each in spec.daemons:
             daemon = self._apply(each, settings)
-            if settings.user and spec.user is None and spec.group is None:
-                user, group = _choose_user(root, daemon, spec, settings)
+            user, group = _choose_user(root, daemon, spec, settings)
+            if spec.user is None and spec.group is None and (settings.user or spec.caps is None):
                 daemon = daemon.replace(user=user, group=group)
+            with suppress(SpawnPlanError):  # a hook or a mount may provide the user
+                identity = _look_up(root, user, group, daemon)
+                home = _find_home((*settings.env, *spec.env), identity)
+                daemon = daemon.replace(image_env=(home,))
             if not keeps_root or spec.caps is not None:  # the master gives up CAP_SETPCAP
                 daemon = daemon.replace(bounding_caps=None)
             daemons.append(daemon)
@@ -175,6 +189,9 @@ class _Resolver:
             root=root,
             overlay=True,
             image_env=(EnvChange("HOME", "/root"), *settings.env),
+            hosts=tuple(
+                dict.fromkeys(line for each in daemons for line in list_host_entries(each))
+            ),
             seccomp=jail.seccomp or (SECCOMP_STRICT,),
         )
         chdir = spec.chdir or settings.directory
@@ -214,14 +231,24 @@ def _choose_user(
     user, group = daemon.user, daemon.group
     if user is None and group is None:
         user, group = spec.user, spec.group
+    image_group = ""
     if user is None:
         user, _, image_group = settings.user.partition(":")
         group = group or image_group or None
     user = "0" if user in ("", "root") else user
-    if group is None and user.isdecimal():
-        entry = next((u for u in passwd.read_files(root).users if u.pw_uid == int(user)), None)
+    users = passwd.read_files(root).users
+    if image_group:  # it replaces the supplementary groups, which a numeric user does not get
+        user = next((str(each.pw_uid) for each in users if each.pw_name == user), user)
+    elif group is None and user.isdecimal():
+        entry = next((each for each in users if each.pw_uid == int(user)), None)
         return (user, "0") if entry is None else (entry.pw_name, None)  # as container engines do
     return user, group
+
+
+def _find_home(env: Iterable[EnvChange], identity: UserIdentity) -> EnvChange:
+    """Return the last setting of HOME in `env`, or else the user's home directory."""
+    default = EnvChange("HOME", identity.home or "/")
+    return [default, *(each for each in env if each.name == "HOME")][-1]
 
 
 def _look_up(root: str, user: str, group: str | None, daemon: DaemonSpec) -> UserIdentity:

@@ -34,8 +34,9 @@ def read_settings(directory: str) -> ImageSettings:
         user, workdir, stop_signal = _strings(
             [config.get(key) or "" for key in ("User", "WorkingDir", "StopSignal")]
         )
+        entrypoint = _strings(config.get("Entrypoint"))
         return ImageSettings(
-            _strings(config.get("Entrypoint")),
+            () if entrypoint == ("",) else entrypoint,  # cancels the Entrypoint of a base image
             _strings(config.get("Cmd")),
             tuple(EnvChange(name, value) for name, value in env.items() if name),
             user,

@@ -95,6 +95,8 @@ def enter(
             private_trees += _private_filesystems(jail, on_resolver)
             trees += _clone_bind_sources(jail, userns_fd)
             _change_root(jail, userns_fd)
+        if jail.standard_mounts:
+            standard_mounts.reject_linked_mount_points()
         if jail.users is not None:
             # Host UID 0 is unmapped in the new root and could not create mount points there.
             mount.set_file_ids(jail.users[0], jail.users[0])
@@ -116,8 +118,9 @@ def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
         mount.unshare(flags)
         if jail.standard_mounts and jail.net:
             standard_mounts.refresh_sys(jail)
-    elif jail.standard_mounts:
-        standard_mounts.protect_proc()
+    if jail.standard_mounts:
+        # In a user namespace, a locked mount below /proc would prevent a daemon's own /proc.
+        standard_mounts.protect_kernel(jail)
 
 
 def _set_hostname(name: str) -> None:
@@ -300,8 +303,7 @@ def _attach_all(  # noqa: C901  # one loop per type of mount
         if (path, tree_fd) not in files:
             points.attach_private(tree_fd, path)
     points.own_mount_ids = read_mount_ids()
-    standard = ("/run", "/tmp") if jail.standard_mounts else ()  # noqa: S108
-    paths = sorted({*standard, *jail.tmpfs})  # parents first
+    paths = standard_mounts.list_tmpfs(jail, "")
     bound = tuple(f"{bind.target}/" for bind, _ in trees)
     for path in paths:
         if not path.startswith(bound):

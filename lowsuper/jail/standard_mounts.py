@@ -7,9 +7,17 @@ from __future__ import annotations
 
 import os
 import stat
+from errno import ELOOP
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.container import KERNEL_CONTROLS, TEMPORARY_DIRECTORIES, name_loopback
 from lowsuper.linux import mount, native
+from lowsuper.process.container import (
+    find_linked_mount_point,
+    list_masks,
+    list_missing_directories,
+    read_hosts,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -73,7 +81,7 @@ def _write_etc_files(
     owner = jail.users[0] if jail.users else 0
     directory = f"/proc/self/fd/{tree_fd}"
     with open(f"{directory}/hosts", "xb") as file:
-        file.write(_build_hosts(jail.hostname or os.uname().nodename))
+        file.write(_build_hosts(jail))
     with open(f"{directory}/resolv.conf", "xb") as file:
         on_resolver(file.fileno())
     for name in ("hosts", "resolv.conf") if jail.standard_mounts else ("resolv.conf",):
@@ -85,13 +93,27 @@ def _write_etc_files(
         yield f"/etc/{name}", file_fd
 
 
-def _build_hosts(hostname: str) -> bytes:
-    text = os.fsencode(f"127.0.0.1 localhost\n::1 localhost\n127.0.1.1 {hostname}\n")
-    try:
-        with open("/etc/hosts", "rb") as file:
-            return text + file.read()
-    except OSError:
-        return text
+def _build_hosts(jail: JailSpec) -> bytes:
+    if jail.image and not jail.net and jail.netns is None:
+        return read_hosts(jail.hosts)  # it has the host's name and addresses
+    return read_hosts((*jail.hosts, name_loopback(jail.hostname or os.uname().nodename)))
+
+
+def list_tmpfs(jail: JailSpec, root: str) -> list[str]:
+    """Return the mount points of a jail's tmpfs file systems, parents first.
+
+    A writable image keeps its own /run and /tmp. `root` is where the caller sees the jail's root.
+    """
+    standard = list(TEMPORARY_DIRECTORIES) if jail.standard_mounts else []
+    if standard and jail.image and not jail.read_only:
+        standard = list_missing_directories(root)
+    return sorted({*standard, *jail.tmpfs})
+
+
+def reject_linked_mount_points() -> None:
+    """Raise KernelError if /proc or /sys is a symbolic link, which defeats `protect_kernel`."""
+    if path := find_linked_mount_point(""):
+        raise KernelError("mount", ELOOP, path, "replace the symbolic link with a directory")
 
 
 def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:
@@ -100,7 +122,7 @@ def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:
     With `copy`, it reproduces the directories at `path`, because packages rely on their own
     directories in /run and /var.
     """
-    mode = "0755" if path == "/run" else "1777"
+    mode = TEMPORARY_DIRECTORIES.get(path, "1777")
     options = (("mode", mode), ("uid", str(owner)), ("gid", str(owner)))
     tree_fd = mount.create_filesystem("tmpfs", attributes=_RESTRICTED, options=options)
     mount.set_file_ids(0, 0)  # any other file system UID lacks CAP_CHOWN and CAP_DAC_OVERRIDE
@@ -133,15 +155,24 @@ def _copy_directories(source_fd: int, tree_fd: int, path: str) -> None:
         os.close(source_fd)
 
 
-def protect_proc() -> None:
-    """Make the files in /proc that control the host's kernel read-only."""
-    for path in filter(os.path.exists, mount.KERNEL_CONTROLS):
-        tree_fd = mount.clone_tree(path)
-        try:
-            mount.set_attributes(tree_fd, mount.ATTR_RDONLY, path)
-            mount.attach_at(tree_fd, path)
-        finally:
-            os.close(tree_fd)
+def protect_kernel(jail: JailSpec) -> None:
+    """Make the kernel's controls in /proc read-only, and mask the paths that reveal the host."""
+    if jail.users is None:  # otherwise the kernel protects them
+        for path in filter(os.path.exists, KERNEL_CONTROLS):
+            _cover(path, mount.clone_tree(path))
+    for path, is_directory in list_masks((*jail.tmpfs, *(bind.target for bind in jail.keeps))):
+        _cover(
+            path, mount.create_filesystem("tmpfs") if is_directory else mount.clone_tree(os.devnull)
+        )
+
+
+def _cover(path: str, tree_fd: int) -> None:
+    """Attach a mount read-only and close it."""
+    try:
+        mount.set_attributes(tree_fd, mount.ATTR_RDONLY, path)
+        mount.attach_at(tree_fd, path)
+    finally:
+        os.close(tree_fd)
 
 
 def refresh_sys(jail: JailSpec) -> None:

@@ -45,8 +45,6 @@ VOLATILE = ("volatile", "")
 
 _SET_FLAG, _SET_STRING, _SET_FD, _CREATE = 0, 1, 5, 6  # FSCONFIG_*
 
-KERNEL_CONTROLS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
-"""The parts of /proc through which root can change the host without any capability."""
 DEV_LINKS = {
     "fd": "/proc/self/fd",
     "stdin": "/proc/self/fd/0",

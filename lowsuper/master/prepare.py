@@ -19,8 +19,8 @@ from lowsuper.process.plan import (
     add_credentials,
     add_sockets,
     add_terminal,
-    build_environment,
     build_plan,
+    change_environment,
     find_settings,
     isolate,
     shared_fd_source,
@@ -159,7 +159,7 @@ class StartPreparer:
 
     def _prepare(self, spec: DaemonSpec, *, refresh: bool) -> PreparedStart:
         if spec.image is not None and spec.root is not None:
-            spec = spec.replace(root=self.get_overlays().mount(spec.name, spec.root))
+            spec = spec.replace(root=self.get_overlays().mount(spec))
         cached = self._cache.get(spec.name)
         if cached is not None and cached[0] is spec and not refresh:
             return cached[1]
@@ -214,9 +214,10 @@ class StartPreparer:
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = self._exec_context.environment
         if spec.image is not None:
-            environment = build_environment({}, spec.image_env)
+            environment = Environment({})
         elif spec.clean_env:
             environment = Environment({"PATH": DEFAULT_PATH})
+        environment = change_environment(environment, spec.image_env)
         if spec.legion is None or self._context.legions is None:
             return environment
         return self._context.legions.daemon_environment(spec, environment)
@@ -283,7 +284,7 @@ def _confine(plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None) -> SpawnP
     if caps is None and spec.bounding_caps is not None:
         caps = spec.bounding_caps
         plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
-    protects_proc = jail is not None and jail.standard_mounts and jail.users is None
+    protects_proc = jail is not None and jail.standard_mounts
     if has_private_mounts(spec) or (plan.own_proc and protects_proc):
         from lowsuper.process.private_mounts import add_private_mounts, protect_own_proc
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.spec.container import KERNEL_CONTROLS, TEMPORARY_DIRECTORIES
 from lowsuper.core.spec.protection import HOMES, TMP_DIRECTORIES, hides
-from lowsuper.linux.mount import DEV_LINKS, KERNEL_CONTROLS, NEWNS
+from lowsuper.linux.mount import DEV_LINKS, NEWNS
 from lowsuper.linux.native import lib
+from lowsuper.process.container import list_masks, list_missing_directories
 from lowsuper.process.plan import SpawnMount, encode
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import SpawnPlan
@@ -58,8 +60,10 @@ def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
 
 
 def protect_own_proc(plan: SpawnPlan) -> SpawnPlan:
-    """Return the plan with read-only kernel controls in the daemon's new /proc."""
-    return plan.replace(mounts=(*map(_protect, KERNEL_CONTROLS), *plan.mounts))
+    """Return the plan with the standard restrictions on the daemon's new /proc."""
+    masks = _list_masks(("/sys",))  # the jail has masked these paths
+    mounts = (*map(_protect, KERNEL_CONTROLS), *masks, *plan.mounts)
+    return plan.replace(mounts=mounts)
 
 
 def _mount(source: str, target: str, flags: int, *, read_only: bool = False) -> SpawnMount:
@@ -72,6 +76,12 @@ def _protect(path: str) -> SpawnMount:
 
 def _share(path: str, *, read_only: bool) -> SpawnMount:
     return _mount(path, path, _OPTIONAL | _CREATE, read_only=read_only)
+
+
+def _list_masks(targets: Iterable[str]) -> Iterator[SpawnMount]:
+    for path, is_directory in list_masks(targets):
+        source, flags = ("tmpfs", _NEW) if is_directory else (os.devnull, 0)
+        yield _mount(source, path, flags | _OPTIONAL, read_only=True)
 
 
 def _list_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
@@ -89,11 +99,24 @@ def _list_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
     if spec.private_devices or spec.standard_mounts:
         yield [*_list_dev(spec)]
     if spec.standard_mounts:
-        yield [_mount("proc", "/proc", _NEW | _CREATE), *map(_protect, KERNEL_CONTROLS)]
-        yield [_mount("sysfs", "/sys", _NEW | _CREATE, read_only=True)]
-        if all(os.path.normpath(bind.target) != "/etc" for bind in spec.mounts):
-            yield [_share("/etc/hosts", read_only=True)]
-            yield [_share("/etc/resolv.conf", read_only=True)]
+        yield from _list_image_trees(spec)
+
+
+def _list_image_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
+    """Yield the standard mounts for an overlay that `image.overlays` has mounted."""
+    assert spec.root is not None
+    targets = [os.path.normpath(bind.target) for bind in spec.mounts]
+    yield [_mount("proc", "/proc", _NEW | _CREATE), *map(_protect, KERNEL_CONTROLS)]
+    yield [_mount("sysfs", "/sys", _NEW | _CREATE, read_only=True)]
+    yield from ([each] for each in _list_masks(targets))
+    for path in list_missing_directories(spec.root):
+        yield [_mount(f"tmpfs,mode={TEMPORARY_DIRECTORIES[path]}", path, _NEW | _CREATE)]
+    if "/etc" not in targets:
+        hosts = f"{os.path.dirname(spec.root)}/hosts"
+        yield [
+            _mount(hosts, "/etc/hosts", _OPTIONAL | _CREATE, read_only=bool(spec.protect_system))
+        ]
+        yield [_share("/etc/resolv.conf", read_only=True)]
 
 
 def _list_dev(spec: DaemonSpec) -> Iterator[SpawnMount]:

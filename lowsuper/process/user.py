@@ -42,11 +42,18 @@ def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
         identity = resolve_identity(user, group, daemon.origin, daemon.name, groups)
         if identity is None:
             continue
+        if daemon.image_env:  # in a jail's image, which provides HOME
+            identity = identity_in_image(identity)
         if master is None or master.uid == 0:
             identities[daemon.name] = identity
         elif problems := check_switchable(daemon, identity, master):
             raise SpawnPlanError(*problems)
     return identities
+
+
+def identity_in_image(identity: UserIdentity) -> UserIdentity:
+    """Return an identity as container engines apply it: it adds nothing to the environment."""
+    return UserIdentity(identity.uid, identity.gid, identity.groups or (identity.gid,))
 
 
 def check_switchable(

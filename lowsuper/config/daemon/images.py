@@ -21,6 +21,9 @@ IMAGE_COMMAND = Command("", ("image",))
 IMAGE_SIGNAL = -1
 IMAGE_ROOT = "/nonexistent/image"
 
+_IMAGE_DEFAULTS = (("stopsignal", "stop_signal", IMAGE_SIGNAL), ("stop_group", "stop_group", False))
+"""The keys that have another default in an image, with their fields and that default."""
+
 
 def split_file_reference(reference: str) -> tuple[str, str, str]:
     """Return the transport, the path and the rest of a reference; the path is "" if it has none."""
@@ -78,8 +81,12 @@ def add_images(
         if daemon.image is not None:
             origins.append(find_origin(daemon.name, "image").replace(value=daemon.image))
             fields["root"] = IMAGE_ROOT
-        if (in_image or daemon.image) and find_origin(daemon.name, "stopsignal") == daemon.origin:
-            fields["stop_signal"] = IMAGE_SIGNAL
+        if in_image or daemon.image:
+            fields |= {
+                field: value
+                for key, field, value in _IMAGE_DEFAULTS
+                if find_origin(daemon.name, key) == daemon.origin
+            }
         daemons.append(daemon.replace(**fields))
     return spec.replace(daemons=tuple(daemons), origins=tuple(origins))
 

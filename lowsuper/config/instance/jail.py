@@ -371,7 +371,7 @@ def _read_keep_mounts(
             mounts.append(parse_keep_mount(option.value, jail.root or "/"))
         except ValueError as error:
             problems.append(ConfigProblem(option.origin, str(error)))
-    return tuple(mounts)
+    return tuple(sorted(mounts, key=lambda each: each.target.rstrip("/").count("/")))
 
 
 def add_jail(

@@ -29,7 +29,7 @@ class JailSpec(Record):
 
     root: str | None  # absolute path; None: keep the root of the host or of the joined master
     hostname: str | None = None  # None: the host's
-    keeps: tuple[BindMount, ...] = ()  # mounted in this order
+    keeps: tuple[BindMount, ...] = ()  # mounted in this order: parents first
     net: bool = False  # create a private network namespace
     overlay: bool = False  # keep writes to the root in memory, and discard them with the jail
     way: str = NAMESPACE
@@ -47,6 +47,7 @@ class JailSpec(Record):
     tmpfs: tuple[str, ...] = ()  # mount points of writable in-memory file systems
     image: str | None = None  # reference of the OCI image that provides `root`
     image_env: tuple[EnvChange, ...] = ()  # replaces the host's environment
+    hosts: tuple[str, ...] = ()  # additional lines for /etc/hosts in an image
     scratch: str | None = None  # the directory for the overlay's writes; None: in memory
     published: tuple[PublishedPort, ...] = ()  # requires `net`
 

@@ -1,0 +1,73 @@
+"""A host in private namespaces that runs one image, under the `image` key or in a jail."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.guides import Shell, Step
+from tests.support.images import build_image
+
+CACHE = "/run/images"
+IMAGE = "oci-archive:app.tar"
+LAYOUTS = {
+    "daemon": f"[daemon:app]\nimage = {IMAGE}\nmounts = /run/out:/out\n",
+    "jail": f"namespace-image = {IMAGE}\nnamespace-keep-mount = /run/out:/out\n[daemon:app]\n",
+}
+SERVICE = "cat /version /dirty >>/out/runs; echo dirty >/dirty; exec sleep 1000"
+in_both_layouts = pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+
+
+class Host(Shell):
+    def __init__(self, directory: Path):
+        super().__init__(directory, {"LOWSUPER_IMAGE_DIR": CACHE, "SECRET": "host"})
+        self.directory = directory
+
+    def __enter__(self) -> Host:
+        super().__enter__()
+        self.output("touch log; mkdir -m 777 /run/out")
+        return self
+
+    def output(self, command: str, status: int = 0) -> str:
+        actual, text = self.run(command)
+        assert actual == status, f"{command}\n{text}\n{self.run('cat log')[1]}"
+        return text
+
+    def wait(self, command: str, expected: str = "...") -> None:
+        try:
+            self.check(Step(command, expected, retry=True))
+        except AssertionError as error:
+            error.add_note((self.directory / "log").read_text())
+            raise
+
+    def build(self, *programs: str, **keywords) -> None:
+        build_image(self.directory / "app.tar", *programs, **keywords)
+
+    def build_service(self, version: str) -> None:
+        self.build(files={"/version": f"{version}\n"}, Cmd=["sh", "-c", SERVICE])
+
+    def write(self, text: str) -> None:
+        (self.directory / "app.ini").write_text(f"[uwsgi]\nkill-domain = shim\n{text}\n")
+
+    def start(self, text: str) -> None:
+        self.write(text)
+        self.output("lowsuper app.ini >>log 2>&1 & master=$!")
+        self.wait("test -S /run/lowsuper/app.sock")
+        self.wait("lowsuper is-ready app")
+
+    def stop(self) -> None:
+        self.output("kill $master; wait $master")
+        assert self.output(f"ls {CACHE}/scratch") == ""
+
+    def run_once(self, text: str) -> str:
+        """Run the last daemon of a configuration to completion, and return its output."""
+        self.write(f"logto = log\n{text}\ncontrol = true")
+        self.output("rm -f log /run/out/result; lowsuper app.ini")
+        return " ".join(self.output("cat /run/out/result").split())
+
+    def images(self) -> list[tuple[int, bool]]:
+        """Return the number of references of each image, and whether it is in use."""
+        images = json.loads(self.output("lowsuper image list --json"))["images"]
+        return sorted((len(each["references"]), each["used"]) for each in images)
