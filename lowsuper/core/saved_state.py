@@ -105,6 +105,14 @@ if TYPE_CHECKING:
         killed: bool
         ran: bool
 
+    class SavedSuccessor(TypedDict):
+        """The processes of a plain daemon that has handed over: see `master.successors`."""
+
+        main: tuple[int, int, int]  # the fields of a ProcessId
+        pidfd: Fd
+        exit_posted: bool
+        commands: list[tuple[Fd, Fd]]  # pidfd and channel of each shim
+
     class SavedNotifications(TypedDict):
         """The sd_notify sockets and what daemons have sent to them."""
 
@@ -170,6 +178,7 @@ if TYPE_CHECKING:
         relays: NotRequired[SavedRelays | None]
         told: SavedReadiness | None
         lives: dict[str, SavedRun]  # of plain daemons
+        successors: NotRequired[dict[str, SavedSuccessor]]
         smart: SavedSmart | None
         commands: NotRequired[SavedCommands | None]
         images: NotRequired[SavedImages | None]

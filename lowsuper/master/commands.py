@@ -27,6 +27,7 @@ from lowsuper.core.spec.lifecycle import (
     STOP_COMMAND,
     parse_lifecycle_command,
 )
+from lowsuper.core.spec.model import uses_notify
 from lowsuper.linux.pidfd import has_exited
 from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
@@ -69,6 +70,8 @@ class CommandJob:
 class LifecycleCommands:
     """The running lifecycle commands and the pending alerts of all daemons."""
 
+    on_reload: Callable[[DaemonSpec, CommandRun], None]  # a `reload_command` has been started
+
     def __init__(self, context: MasterContext, table: RunTable, preparer: StartPreparer) -> None:
         self._context, self._loop, self._table = context, context.loop, table
         self._planner = CommandPlanner(context, preparer)
@@ -89,9 +92,16 @@ class LifecycleCommands:
         environment = self._stop_environments.pop(spec.name, None)
         if key != PRE_START and spec.name in self._table.current:
             environment = self._planner.environment_of(spec)
+        if key == RELOAD_COMMAND and uses_notify(spec):
+            batch = batch.replace(variables=self._notify_variables(spec))
         job = self._add(batch.replace(environment=environment if key != PRE_START else None))
         job.waiters.extend(waiters)
         self._start(job)
+
+    def _notify_variables(self, spec: DaemonSpec) -> tuple[str, ...]:
+        """Return the sd_notify(3) variables that a successor of the daemon needs."""
+        variables = map(os.fsdecode, self._context.get_monitor().notifications.variables(spec))
+        return tuple(each for each in variables if not each.startswith("WATCHDOG_PID="))
 
     def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
         """Start a daemon's `reload_command`. The callback receives the error, or ""."""
@@ -209,6 +219,8 @@ class LifecycleCommands:
         daemon_run = self._table.current.get(name)
         if batch.pid and (daemon_run is None or _has_lost_main(daemon_run)):
             batch = batch.replace(pid=0)  # the process has exited, so its pid may be reused
+        elif batch.pid and daemon_run is not None:
+            batch = batch.replace(pid=daemon_run.known_pid)  # it may have handed over
         job.error, process = "", self._create_process(job)
         # Until the process enforces it, the deadline covers an internal error in its start.
         self._loop.set_timer(job.timer, batch.deadline, lambda: self._abort(job, "timed out"))
@@ -225,6 +237,8 @@ class LifecycleCommands:
             return
         self._track(job, process)
         self._context.log_line(f"{name}: running {batch.key}")
+        if batch.key == RELOAD_COMMAND:
+            self._loop.call_guarded(self.on_reload, batch.spec, process)
 
     def _remaining_lease(self, batch: CommandBatch) -> Ns | None:
         legions, legion = self._context.legions, batch.spec.legion
@@ -262,7 +276,7 @@ class LifecycleCommands:
         """
         batch, job.process = job.batch, None
         self._running_alerts.discard(job)
-        rest, error = commands.advance(batch, job.error, is_late=is_late)
+        rest, error = commands.advance(batch, job.error, is_late=is_late, is_set_up=is_set_up)
         if batch.key == ON_FAILURE and not is_set_up and not batch.is_fallback:
             rest, error = batch.replace(is_fallback=True), ""
         if job.error and not error:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.process.activation import SocketActivation
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
+    from lowsuper.sdnotify.receive import MainPidHandler
 
     class ResumableChannel(Protocol):
         """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
@@ -59,6 +60,8 @@ class MasterContext(ProcessRuntime):
     # Set under lowsuper-init.
     init_channel: ResumableChannel | None = None
     exit_source: ExitStatusSource | None = None  # for processes that are not children
+
+    on_main_pid: MainPidHandler  # set by `master.daemons`
 
     dropped = False  # whether the master has switched to its user: see `master.privileges`
 
@@ -137,4 +140,5 @@ class MasterContext(ProcessRuntime):
                 instance=lambda: self.domains.instance,
                 on_change=self._on_status,
             )
+            self.monitor.notifications.on_main_pid = self.on_main_pid
         return self.monitor

@@ -14,7 +14,12 @@ from lowsuper.core.events import (
     SpawnFailed,
     TimerExpired,
 )
-from lowsuper.core.spec.model import has_lifecycle_commands, has_smart_daemons, needs_monitoring
+from lowsuper.core.spec.model import (
+    has_lifecycle_commands,
+    has_smart_daemons,
+    needs_monitoring,
+    uses_notify,
+)
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.run_table import RunTable
 from lowsuper.master.signaller import RunSignaller
@@ -36,11 +41,13 @@ if TYPE_CHECKING:
         RunCommands,
     )
     from lowsuper.core.saved_state import SavedRuns
+    from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.commands import LifecycleCommands
     from lowsuper.master.context import MasterContext
     from lowsuper.master.smart import SmartDaemons
     from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.command_run import CommandRun
     from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 DAEMON_TIMER = "daemon"
@@ -62,6 +69,7 @@ class DaemonRunner:
             count_smart=lambda: 0 if self._smart is None else self._smart.manager.count,
             on_release=self._on_release,
         )
+        context.on_main_pid = self._on_main_pid
         self.preparer = StartPreparer(context)
         self.signaller = RunSignaller(context, self.table)
         self.starter = DaemonStarter(
@@ -74,7 +82,15 @@ class DaemonRunner:
             from lowsuper.master.commands import LifecycleCommands
 
             self.commands = LifecycleCommands(self._context, self.table, self.preparer)
+            self.commands.on_reload = self._on_reload_command
         return self.commands
+
+    def _on_main_pid(self, name: str, pidfd: int, process: ProcessInfo) -> None:
+        self.get_smart().successors.on_main_pid(name, pidfd, process)
+
+    def _on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
+        if spec.pidfile is not None or uses_notify(spec):  # otherwise it cannot name a successor
+            self.get_smart().successors.on_reload_command(spec, command)
 
     def get_smart(self) -> SmartDaemons:
         """Return the component for smart daemons, importing and creating it on first use."""
@@ -275,7 +291,7 @@ class DaemonRunner:
     def _on_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         if self._context.monitor is not None:
             self._context.monitor.forget(daemon_run.name, daemon_run)
-        if isinstance(daemon_run, DaemonRun) and daemon_run.name not in self.table.current:
+        if daemon_run.is_plain and daemon_run.name not in self.table.current:
             self.preparer.move_plan(daemon_run.name, None)
         self._collect_overlays()
 
@@ -306,6 +322,10 @@ class DaemonRunner:
     def save_state(self) -> SavedRuns:
         """Return the state for the `resume` methods of the next program."""
         self.table.release_all_finished()
+        runs = {name: run for name, run in self.table.current.items() if run.is_plain}
+        launches = {
+            name: run if isinstance(run, DaemonRun) else run.launch for name, run in runs.items()
+        }
         return {
             "told": None if self._context.monitor is None else self._context.monitor.save_state(),
             "smart": None if self._smart is None else self._smart.manager.save_state(),
@@ -316,9 +336,12 @@ class DaemonRunner:
             "checks": self._next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
-                name: daemon_run.save_state()
-                for name, daemon_run in self.table.current.items()
-                if isinstance(daemon_run, DaemonRun) and not daemon_run.over
+                name: run.save_state() for name, run in launches.items() if run and not run.over
+            },
+            "successors": {
+                name: run.save_state()
+                for name, run in runs.items()
+                if not isinstance(run, DaemonRun) and not run.over
             },
         }
 
@@ -344,6 +367,8 @@ class DaemonRunner:
         """Take over the descriptors and timers of a daemon after a re-exec."""
         run = state.run
         self.starter.resume(spec, run, saved)
+        if successor := saved.get("successors", {}).get(spec.name):
+            self.get_smart().successors.resume(spec, run, successor)
         if spec.listen:
             self.preparer.resume_sockets(spec)
         if isinstance(state, Up) and state.ready and spec.health is not None:

@@ -1,19 +1,15 @@
-"""Connects smart daemons to the `pidfile` package. Imported only if there is one."""
+"""Connects smart daemons to the `pidfile` package. Imported only for them or a handover."""
 
 from __future__ import annotations
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
-    Exited,
-    KillDomainEmpty,
     LookupFailed,
-    Reaped,
 )
-from lowsuper.core.report.log_events import DaemonReaped
 from lowsuper.core.spec.model import needs_monitoring
+from lowsuper.master.successors import Successors
 from lowsuper.pidfile.adopt import SmartDaemonManager
-from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import ChildProcess
 
@@ -23,12 +19,13 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import RunId
-    from lowsuper.core.events import DaemonEvent, PidfileLocked, ProcessFound, ProcessNotFound
+    from lowsuper.core.events import PidfileLocked, ProcessFound, ProcessNotFound
     from lowsuper.core.reexec import ReexecSnapshot
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.launch import PreparedStart
 
 
@@ -44,6 +41,7 @@ class SmartDaemons:
             create_run=self._create_run,
             post=context.post_daemon,
         )
+        self.successors = Successors(context, table, self.manager)
 
     def find_running(
         self, spec: DaemonSpec, run: RunId
@@ -95,26 +93,10 @@ class SmartDaemons:
     def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
         """Add a smart daemon run, still without a process, to the run table and return it."""
         name = spec.name
-
-        def post(event: DaemonEvent) -> None:
-            self._context.post_daemon(name, event)
-            if isinstance(event, Reaped):
-                self._context.log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))
-            elif daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
-                self._table.defer_release(daemon_run)
-
         previous = self._table.current.get(name)
         if previous is not None:
             self._table.defer_release(previous)
-        daemon_run = SmartDaemonRun(
-            self._loop,
-            name,
-            run,
-            post=post,
-            timeout=reap_timeout(spec),
-            status_source=self._context.exit_source,
-        )
-        self._table.current[name] = daemon_run
+        daemon_run = self.successors.create_run(spec, run)
         if needs_monitoring(spec):
             stale = self.manager.stale_ready_file(name)
             self._context.get_monitor().track_run(

@@ -24,6 +24,7 @@ from lowsuper.linux import procfs, statedir
 from lowsuper.pidfile import records
 from lowsuper.pidfile.domain import (
     CgroupKillDomain,
+    CommandKillDomain,
     KeeperKillDomain,
     KillDomainFinder,
     find_launched_pid,
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedSmart
-    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.identity import ProcessId, ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.inotify import FileSignature, FileWatcher
     from lowsuper.pidfile.manual_adopt import ManualAdoptions
@@ -274,7 +275,7 @@ class SmartDaemonManager:
         daemon_run = entry.daemon_run
         assert daemon_run is not None, "the daemon must be running"
         assert entry.run == run, "the pidfile must be checked before the launch"
-        pid = daemon_run.launched_pid or daemon_run.pid
+        pid = daemon_run.pid or daemon_run.launched_pid
         opened = procfs.open_process(pid) if pid else None
         if opened is None:
             return self._exited_result(run, daemon_run.known_pid, daemon_run)
@@ -440,6 +441,8 @@ class SmartDaemonManager:
         """Open the process in the pidfile. Return `recorded` itself if the pids are equal."""
         number = reading.pid
         is_inner = entry.spec.ns_pid and not entry.spec.daemonize
+        # A reload command may run outside the daemon's pid namespace.
+        is_inner = is_inner and not self._is_from_command(entry, number)
         if number and is_inner:
             keeper = self._domain_finder.find_keeper(entry.record)
             number = procfs.translate_pid(number, keeper) if keeper else 0
@@ -453,6 +456,12 @@ class SmartDaemonManager:
             os.close(opened[0])
             return None
         return opened
+
+    def _is_from_command(self, entry: SmartDaemonEntry, pid: int) -> bool:
+        """Return whether a process was started by the daemon's `reload_command`."""
+        if entry.daemon_run is None:
+            return self._domain_finder.is_from_command(entry.record, pid)
+        return any(command.contains(pid) for command in entry.daemon_run.commands)
 
     def _make_claim(
         self,
@@ -469,7 +478,8 @@ class SmartDaemonManager:
             zombie_parent = procfs.describe_zombie_parent(reading.pid) if is_outer else ""
             return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
         spec, daemon_run = entry.spec, entry.daemon_run
-        if daemon_run is not None and daemon_run.launched_pid == named[1].id.pid:
+        is_launched = daemon_run is not None and daemon_run.launched_pid == named[1].id.pid
+        if is_launched or self._is_from_command(entry, named[1].id.pid):
             in_domain, other = True, ""
         else:
             in_domain, other = self._domain_finder.classify(spec.name, entry.record, named[1])
@@ -539,7 +549,7 @@ class SmartDaemonManager:
             has_exited = entry.record is not None and entry.record.main is not None
             first = find_launched_pid(leaves) if entry.spec.daemonize and not has_exited else 0
             keeper, leaves = self._open_keeper(entry, leaves)
-            if leaves or keeper >= 0:
+            if leaves or keeper >= 0 or self._has_commands(entry):
                 self._start_adopted_run(entry, leaves, keeper)
             opened = procfs.open_process(first) if first else None
             if opened is not None:
@@ -594,10 +604,7 @@ class SmartDaemonManager:
         reason: str,
     ) -> ProcessFound:
         """Watch the process and record it."""
-        pidfd, process = opened
-        daemon_run.watch_main(process.id, pidfd)
-        if daemon_run.launched_pid != process.id.pid:
-            self._children[process.id.pid] = daemon_run.on_main_exit
+        found, process = self._watch(daemon_run, opened, reason), opened[1]
         before = entry.record or DaemonRecord(entry.path, "")
         record = before.replace(
             boot_id=records.boot_id(),
@@ -606,13 +613,41 @@ class SmartDaemonManager:
             stale_pid=None,
             launcher=None,
             launcher_status=None,
+            commands=_identify_commands(daemon_run),
         )
         self._launchers.forget(entry.path)
         if record != entry.record or not (entry.is_saved and entry.survives):
             self._registry.save(entry, record)
+        for command in daemon_run.commands:
+            if command.command is None:
+                command.let_survive()
+        return found
+
+    def accept_reported(
+        self, daemon_run: SmartDaemonRun, opened: OpenedProcess, reason: str
+    ) -> ProcessFound:
+        """Accept one of a run's own processes as its main process, taking ownership of the pidfd.
+
+        The run may be that of a plain daemon.
+        """
+        if daemon_run.is_plain:
+            return self._watch(daemon_run, opened, reason)
+        entry = self._entries[daemon_run.name]
+        if entry.spec.daemonize:
+            entry.written_pid = opened[1].id.pid
+            self._rewrite(entry)
+        return self._accept(entry, daemon_run, opened, reason)
+
+    def _watch(
+        self, daemon_run: SmartDaemonRun, opened: OpenedProcess, reason: str
+    ) -> ProcessFound:
+        pidfd, process = opened
+        daemon_run.watch_main(process.id, pidfd)
+        if daemon_run.launched_pid != process.id.pid:
+            self._children[process.id.pid] = daemon_run.on_main_exit
         started_at = procfs.monotonic_start_time(process.id.start)
         return ProcessFound(
-            entry.run,
+            daemon_run.run,
             process.id.pid,
             process.uid,
             process.gid,
@@ -620,6 +655,13 @@ class SmartDaemonManager:
             started_at,
             reason,
         )
+
+    def _has_commands(self, entry: SmartDaemonEntry) -> bool:
+        """Return whether the recorded shim of a reload command is still running."""
+        pidfds = self._domain_finder.open_commands(entry.record)
+        for pidfd in pidfds:
+            os.close(pidfd)
+        return bool(pidfds)
 
     def _drop_foreign(self, entry: SmartDaemonEntry, leaves: list[LeafCgroup]) -> list[LeafCgroup]:
         """Release the cgroups that are recorded for another pidfile and return the rest.
@@ -660,6 +702,10 @@ class SmartDaemonManager:
         daemon_run = entry.daemon_run = self._create_run(entry.spec, entry.run)
         entry.survives = True
         before = entry.record or DaemonRecord(entry.path, "")
+        daemon_run.commands += (
+            CommandKillDomain(self._loop, pidfd, -1, daemon_run.on_command_end)
+            for pidfd in self._domain_finder.open_commands(entry.record)
+        )
         if leaves:
             daemon_run.adopt(CgroupKillDomain(self._loop, leaves, daemon_run.on_domain))
             entry.record = before.replace(leaf=leaves[0].path, keeper_kind="", keeper=None)
@@ -670,6 +716,16 @@ class SmartDaemonManager:
         else:
             entry.record = before.replace(leaf="", keeper_kind="", keeper=None)
         entry.is_saved = entry.is_saved and entry.record == before
+
+
+def _identify_commands(daemon_run: SmartDaemonRun) -> tuple[ProcessId, ...]:
+    """Return the shims of the reload commands that have started a successor."""
+    shims = []
+    for command in daemon_run.commands:
+        if command.command is None and (opened := procfs.open_process(command.pid)):
+            os.close(opened[0])
+            shims.append(opened[1].id)
+    return tuple(shims)
 
 
 def _launch_record(entry: SmartDaemonEntry, ready_file: FileSignature) -> DaemonRecord:

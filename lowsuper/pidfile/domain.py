@@ -10,13 +10,16 @@ import os
 
 from lowsuper.cgroup import paths
 from lowsuper.cgroup.foreign import open_leaf
+from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.signals import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import proc, procfs
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.native import pid_of
 from lowsuper.linux.pidfd import has_exited, send_signal
 from lowsuper.pidfile import records
+from lowsuper.process import spawn
 from lowsuper.process.signals import list_descendants, signal_members
 
 TYPE_CHECKING = False
@@ -28,9 +31,11 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.identity import ProcessId, ProcessInfo
     from lowsuper.linux.loop import EventLoop
     from lowsuper.pidfile.verify import DaemonRecord
+    from lowsuper.process.command_run import CommandRun
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.signals import SignalRecipients
 
+MAX_MOVE_PASSES = 5
 NAMESPACE_INIT_NAME = "lowsuper-nsinit"  # set in csrc/helper/domain/nsinit.c by every release
 
 
@@ -55,6 +60,21 @@ class KillDomainFinder:
         if record is None or record.keeper is None or record.boot_id != records.boot_id():
             return -1
         return open_exact_process(record.keeper)
+
+    def open_commands(self, record: DaemonRecord | None) -> list[int]:
+        """Return pidfds for the recorded shims of reload commands. The caller closes them."""
+        if record is None or record.boot_id != records.boot_id():
+            return []
+        return [pidfd for pidfd in map(open_exact_process, record.commands) if pidfd >= 0]
+
+    def is_from_command(self, record: DaemonRecord | None, pid: int) -> bool:
+        """Return whether a process descends from the recorded shim of a reload command."""
+        is_found = False
+        for pidfd in self.open_commands(record):
+            shim = pid_of(pidfd)
+            is_found |= shim > 0 and procfs.is_descendant(pid, shim) and not has_exited(pidfd)
+            os.close(pidfd)
+        return is_found
 
     def open_leaves(
         self, name: str, record: DaemonRecord | None, path: str = ""
@@ -278,3 +298,67 @@ class KeeperKillDomain:
         """Stop watching the keeper process and leave it running."""
         self._loop.unwatch(self._pidfd)
         os.close(self._pidfd)
+
+
+class CommandKillDomain(KeeperKillDomain):
+    """The shim of a `reload_command`, whose descendants may include the daemon's successor."""
+
+    __slots__ = ("_channel_fd", "command")
+
+    def __init__(
+        self, loop: EventLoop, pidfd: int, channel_fd: int, on_change: Callable[[], None]
+    ) -> None:
+        """Take ownership of both descriptors. The channel of an earlier master's shim is -1."""
+        super().__init__(loop, "shim", pidfd, on_change)
+        self._channel_fd = channel_fd
+        self.command: CommandRun | None = None  # owns the processes until there is a successor
+
+    @property
+    def pid(self) -> int:
+        """The pid of the shim, or 0 if it has exited."""
+        return 0 if self.is_empty() else max(0, pid_of(self._pidfd))
+
+    def contains(self, pid: int) -> bool:
+        """Return whether a process is in the domain. The caller holds a pidfd for it."""
+        shim = self.pid
+        return bool(shim) and procfs.is_descendant(pid, shim) and not self.is_empty()
+
+    def move_into(self, leaf: LeafCgroup) -> bool:
+        """Move the shim's descendants into a cgroup; return whether all of them are in it."""
+        try:
+            for _ in range(MAX_MOVE_PASSES):  # they may fork meanwhile
+                outside = [pid for pid in self.members() if not leaf.contains(pid)]
+                if not outside:
+                    return True
+                for pid in outside:
+                    if self.contains(pid):
+                        write_at(leaf.directory_fd, "cgroup.procs", b"%d" % pid)
+        except OSError:
+            pass  # the shim keeps tracking them
+        return False
+
+    def let_survive(self) -> None:
+        """Allow the shim to outlive the master."""
+        if self._channel_fd >= 0:
+            spawn.send_survive(self._channel_fd)
+
+    def fence(self, until: Ns) -> bool:
+        """Set the kill deadline; return False if it cannot be enforced."""
+        return self._channel_fd >= 0 and spawn.send_fence(self._channel_fd, until)
+
+    def kill(self) -> None:
+        """Send SIGKILL to every process in the domain."""
+        if self._channel_fd >= 0:
+            spawn.send_kill(self._channel_fd)
+        else:
+            super().kill()
+
+    def save_state(self) -> tuple[int, int]:
+        """Return the constructor's descriptors for a re-exec."""
+        return InheritedFd(self._pidfd), InheritedFd(self._channel_fd)
+
+    def release(self) -> None:
+        """Stop watching the shim. Without `let_survive`, it then kills its descendants."""
+        super().release()
+        if self._channel_fd >= 0:
+            os.close(self._channel_fd)

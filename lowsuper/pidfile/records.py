@@ -39,6 +39,7 @@ END = "end"
 KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
 # Optional lines, in this order.
 READY_FILE, STALE_PID, LAUNCHER, STATUS = "ready_file", "stale_pid", "launcher", "launcher_status"
+COMMAND = "command"  # can be repeated
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
@@ -104,6 +105,7 @@ def render(recorded: DaemonRecord) -> str:
         lines.append(f"{LAUNCHER} {_format_process(recorded.launcher)}")
     if recorded.launcher_status is not None:
         lines.append(f"{STATUS} {recorded.launcher_status}")
+    lines += (f"{COMMAND} {_format_process(shim)}" for shim in recorded.commands)
     return "\n".join((*lines, END, ""))
 
 
@@ -121,6 +123,9 @@ def parse(text: str) -> DaemonRecord:
         )
     ready_file, stale_pid = _pop_numbers(lines, READY_FILE), _pop_numbers(lines, STALE_PID)
     launcher, status = _pop_value(lines, LAUNCHER), _pop_numbers(lines, STATUS)
+    commands = [
+        _parse_process(value or "") for value in iter(lambda: _pop_value(lines, COMMAND), None)
+    ]
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
     values = []
@@ -144,6 +149,7 @@ def parse(text: str) -> DaemonRecord:
         stale_pid=stale_pid[0] if stale_pid else None,
         launcher=_parse_process(launcher or ""),
         launcher_status=status[0] if status else None,
+        commands=tuple(filter(None, commands)),
     )
 
 

@@ -2,24 +2,36 @@
 
 A run starts either with a launch, tracked by `DaemonRun`, or with the adoption of a process whose
 kill domain an earlier master created. The main process need not be the master's child, and can
-change during the run (`watch_main`).
+change during the run (`watch_main`). A plain daemon's run is wrapped for that (`take_over`).
+
+While a `reload_command` runs, its shim counts as part of the kill domain. If the command starts the
+new main process, its processes move into the daemon's cgroup or, without one, the shim stays.
 """
 
 from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.signals import SIGCONT, SIGKILL
+from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import procfs
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, has_exited, may_report_status, signal_non_child
-from lowsuper.pidfile.domain import CgroupKillDomain, KeeperKillDomain
+from lowsuper.pidfile.domain import CgroupKillDomain, CommandKillDomain, KeeperKillDomain
 from lowsuper.process import spawn
 from lowsuper.process.daemon_run import discard_event
-from lowsuper.process.signals import leads_group, record_recipients
+from lowsuper.process.signals import (
+    SignalRecipients,
+    find_group_peers,
+    leads_group,
+    list_descendants,
+    record_recipients,
+    signal_members,
+    signal_snapshots,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,10 +41,11 @@ if TYPE_CHECKING:
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedSuccessor
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.command_run import CommandRun
     from lowsuper.process.daemon_run import DaemonRun
-    from lowsuper.process.signals import SignalRecipients
 
     class ExitStatusSource(Protocol):
         """Reports exit statuses of processes that init reaps; see `init.channel`."""
@@ -107,7 +120,10 @@ class SmartDaemonRun:
         "_status_pending",
         "_status_source",
         "_timeout",
+        "before_exit",
+        "commands",
         "identity",
+        "is_plain",
         "launcher_status",
         "name",
         "over",
@@ -148,6 +164,9 @@ class SmartDaemonRun:
         self._reaping = False  # waiting for its parent to reap it
         self._status_pending = False  # Reaped may follow, even after `release`
         self._released = False
+        self.is_plain = False  # see `take_over`
+        self.commands: list[CommandKillDomain] = []
+        self.before_exit: Callable[[], None] | None = None  # may call `watch_main`
         self.launcher_status: int | None = None  # of the launched process, once it has exited
         self.reaped_pid = 0  # the subject of the `Reaped` event
         self.over = False  # no process of the run remains
@@ -169,6 +188,37 @@ class SmartDaemonRun:
         """Take ownership of the launched run, which must post its events to `on_launch`."""
         self._launch = launch
 
+    def take_over(self, launch: DaemonRun) -> None:
+        """Take ownership of the run of a plain daemon, which may have been running for long."""
+        self._launch, self.is_plain = launch, True
+        self._exited = self._exit_posted = bool(launch.known_pid) and not launch.main_pid
+        launch.redirect(self.on_launch)
+
+    def report_start(self) -> None:
+        """Post the start event of the launched process now, if it is pending."""
+        if self._launch is not None and not self._launch.over:
+            self._launch.report_start()
+
+    def save_state(self) -> SavedSuccessor:
+        """Return what a plain daemon's run needs after a re-exec, in addition to its launch."""
+        return {
+            "main": (self.identity.pid, self.identity.start, self.identity.inode),
+            "pidfd": InheritedFd(self._pidfd),
+            "exit_posted": self._exit_posted,
+            "commands": [command.save_state() for command in self.commands],
+        }
+
+    def resume(self, saved: SavedSuccessor) -> None:
+        """Restore the state saved by `save_state`."""
+        self.is_plain, self.identity, self._pidfd = True, ProcessId(*saved["main"]), saved["pidfd"]
+        self._exited = self._exit_posted = saved["exit_posted"]
+        if self._pidfd >= 0 and not self._exited:
+            self._loop.watch(self._pidfd, READ, self.on_main_exit)
+        for pidfd, channel_fd in saved["commands"]:
+            self.commands.append(
+                CommandKillDomain(self._loop, pidfd, channel_fd, self.on_command_end)
+            )
+
     def adopt(self, domain: AdoptedKillDomain) -> None:
         """Take ownership of the kill domain of a daemon that is already running.
 
@@ -182,6 +232,7 @@ class SmartDaemonRun:
             os.close(pidfd)
             return
         self._unwatch_main()
+        self._loop.cancel_timer(("keeper", id(self)))
         if self._status_source is not None:
             self._status_source.forget(identity.pid)
         self.identity = identity
@@ -191,6 +242,32 @@ class SmartDaemonRun:
             return
         self._pidfd = pidfd
         self._loop.watch(pidfd, READ, self.on_main_exit)
+        for domain in tuple(self.commands):
+            if domain.command is not None and domain.contains(identity.pid):
+                self._keep_command(domain, domain.command)
+
+    def _keep_command(self, domain: CommandKillDomain, command: CommandRun) -> None:
+        """Keep the processes of the reload command that has started the main process."""
+        domain.command, leaf = None, self.leaf
+        # A pid namespace can have a cgroup for its limits, but is not tracked through it.
+        if leaf is not None and domain.move_into(leaf) and self.domain_type == "cgroup":
+            if self._launch is not None:
+                self._launch.on_leaf_entered()
+            domain.fence(0)
+            domain.let_survive()  # it only reaps them from now on
+            domain.release()
+            self.commands.remove(domain)
+        command.disown(self.pid)
+
+    @property
+    def launch(self) -> DaemonRun | None:
+        """The run of the launched process, if any."""
+        return self._launch
+
+    @property
+    def command_pids(self) -> tuple[int, ...]:
+        """The pids of the live shims of reload commands."""
+        return tuple(filter(None, (command.pid for command in self.commands)))
 
     @property
     def pid(self) -> int:
@@ -237,7 +314,7 @@ class SmartDaemonRun:
     @property
     def keeper_pid(self) -> int:
         """The pid of the shim or namespace init that this master launched, or 0."""
-        return 0 if self._launch is None else self._launch.keeper_pid
+        return 0 if self._launch is None or self._launch.over else self._launch.keeper_pid
 
     @property
     def leaf(self) -> LeafCgroup | None:
@@ -251,7 +328,9 @@ class SmartDaemonRun:
         """The kill domain type, or "process" if there is no domain."""
         if self._launch is not None:
             return self._launch.domain_type
-        return self._domain.domain_type if self._domain is not None else "process"
+        if self._domain is not None:
+            return self._domain.domain_type
+        return "shim" if self.commands else "process"
 
     # Event handlers.
 
@@ -259,6 +338,9 @@ class SmartDaemonRun:
         """Handle an event from the launched process."""
         if isinstance(event, Exited):
             self.launcher_status = event.status
+            event = event.replace(has_processes=event.has_processes or bool(self.command_pids))
+            if event.has_processes and self.before_exit is not None:
+                self.before_exit()
         match event:
             case Exited(has_processes=has_remaining) if self._exit_posted:
                 # The main process exited earlier; this is the launcher's exit.
@@ -275,7 +357,19 @@ class SmartDaemonRun:
             case _:
                 self._post(event)
 
+    def on_command_end(self) -> None:
+        """Handle the exit of a reload command's shim."""
+        ended = [each for each in self.commands if each.is_empty()]
+        if not self._has_remaining():
+            self._exit_posted |= self._launch is None and self._pidfd < 0  # as in `on_domain`
+            self._on_empty()
+        for command in ended:
+            self.commands.remove(command)
+            command.release()
+
     def _on_empty(self) -> None:
+        if self.command_pids:
+            return  # `on_command_end` follows
         if self._exit_posted:
             self._post_empty()
         elif self._exited and not self._reaping:
@@ -299,13 +393,17 @@ class SmartDaemonRun:
         """Handle the exit of the main process, if its pidfd confirms it."""
         if self._pidfd < 0 or self._exited or not has_exited(self._pidfd):
             return
+        if self.before_exit is not None:
+            self.before_exit()
+            if self._pidfd < 0 or not has_exited(self._pidfd):
+                return  # its last message named a successor
         status = exit_status(self._pidfd)  # if this raises, the loop retries
         self._exited = True
         self._loop.unwatch(self._pidfd)
         if self._is_keeper_busy():
             # If this was the last process, the keeper exits right after reaping it.
             at = self._loop.now() + KEEPER_TIMEOUT
-            self._loop.set_timer(("keeper", self.name), at, self._on_keeper_timeout)
+            self._loop.set_timer(("keeper", id(self)), at, self._on_keeper_timeout)
         elif status is None and self._timeout and self._can_get_status_later():
             self._reaping = True
             exited = self.identity
@@ -319,6 +417,8 @@ class SmartDaemonRun:
             self._post_exit(status)
 
     def _is_keeper_busy(self) -> bool:
+        if self.command_pids:
+            return True
         if self._launch is not None:
             return self._launch.channel_fd >= 0 and not self._launch.over
         return isinstance(self._domain, KeeperKillDomain) and not self._domain.is_empty()
@@ -377,6 +477,8 @@ class SmartDaemonRun:
     def _has_remaining(self) -> bool:
         """Return whether processes remain in the kill domain after the main process exited."""
         try:
+            if self.command_pids:
+                return True
             if self._launch is not None:
                 return self._launch.has_remaining_processes()
             return self._domain is not None and not self._domain.is_empty()
@@ -389,10 +491,13 @@ class SmartDaemonRun:
         """Signal the main process and optionally its group or, after its exit, the remainder."""
         if self._pidfd >= 0 and not self._exited:
             if group:
-                self._recipients = self._group_recipients(signal)
-            signal_non_child(self._pidfd, signal, group=group)
+                self._signal_group(signal)
+            else:
+                signal_non_child(self._pidfd, signal, group=False)
         elif self._exited and not self._exit_posted:
             pass  # the pending exit event signals the remaining processes; avoid doing it twice
+        elif self._exit_posted and self.commands:
+            signal_members(self._members, signal, self._recipients if group else None)
         elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
             self._launch.signal_remaining(signal, self._recipients if group else None)
@@ -408,16 +513,35 @@ class SmartDaemonRun:
         elif self._launch is not None:
             self._launch.wake()
 
-    def _group_recipients(self, signal: int) -> SignalRecipients | None:
-        """Return the recipients of a signal to the main process's group, or None if unknown."""
-        domain = self._launch or self._domain
-        if domain is None or not leads_group(self._pidfd):
-            return None
+    def _members(self) -> list[int]:
+        """Return the pids of all visible processes of the run."""
+        launch = None if self._launch is None or self._launch.over else self._launch
+        domains = (launch, self._domain, *self.commands)
+        return list({pid for domain in domains if domain is not None for pid in domain.members()})
+
+    def _signal_group(self, signal: int) -> None:
+        """Signal the main process and the other members of its process group.
+
+        If it does not lead the group, the signal goes only to the daemon's own processes, and not
+        to its ancestors: a wrapper script must be able to wait for it.
+        """
+        if leads_group(self._pidfd):
+            try:
+                pids = self._members()
+                self._recipients = record_recipients(signal, self.pid, pids) if pids else None
+            except OSError:
+                self._recipients = None  # signalling twice is better than not at all
+            signal_non_child(self._pidfd, signal)
+            return
         try:
-            pids = domain.members()
-            return record_recipients(signal, self.pid, pids) if pids else None
+            peers = find_group_peers(self.pid, self._members() or list_descendants(self.pid))
         except OSError:
-            return None  # signalling twice is better than not at all
+            peers = {}  # they are signalled as remaining processes
+        if has_exited(self._pidfd):  # the pid may have been reused
+            peers = {}
+        self._recipients = None if signal == SIGABRT else SignalRecipients(signal, peers)
+        signal_non_child(self._pidfd, signal, group=False)
+        signal_snapshots(peers, signal)
 
     def kill(self) -> None:
         """Send SIGKILL to the main process and the whole kill domain."""
@@ -425,6 +549,8 @@ class SmartDaemonRun:
             self._launch.kill()
         if self._domain is not None and not self.over:
             self._domain.kill()
+        for command in self.commands:
+            command.kill()
         if self._pidfd >= 0 and not self._exited:
             signal_non_child(self._pidfd, SIGKILL)
 
@@ -437,7 +563,14 @@ class SmartDaemonRun:
         if self.over:
             return True
         main_pid = self.pid if self._pidfd >= 0 and not self._exited else 0
-        if self._launch is not None:
+        kept = [each for each in self.commands if each.command is None and not each.is_empty()]
+        if not all(each.fence(until) for each in kept):
+            return False
+        if main_pid and any(each.contains(main_pid) for each in kept):
+            main_pid = 0
+        if self._launch is None and self._domain is None and kept:
+            is_enforced = not main_pid
+        elif self._launch is not None:
             is_enforced = self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))
         else:
             is_enforced = isinstance(self._domain, CgroupKillDomain) and self._domain.fence(
@@ -464,11 +597,13 @@ class SmartDaemonRun:
         """Close all descriptors and leave any remaining processes running."""
         self._unwatch_main()
         self._reaping = False
-        self._loop.cancel_timer(("keeper", self.name))
+        self._loop.cancel_timer(("keeper", id(self)))
         if self._launch is not None:
             self._launch.release()
         if self._domain is not None:
             self._domain.release()
+        while self.commands:
+            self.commands.pop().release()
         self._released = True
         self._drop_callback()
 

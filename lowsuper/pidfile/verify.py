@@ -33,6 +33,7 @@ class DaemonRecord(Record):
     # The start command and its wait status, until `main` is set: see `pidfile.launcher`.
     launcher: ProcessId | None = None
     launcher_status: int | None = None
+    commands: tuple[ProcessId, ...] = ()  # the shims of reload commands that started a successor
 
 
 class PidfileContents(Record):
@@ -214,9 +215,8 @@ def decide(
     """Choose the daemon's main process from the pidfile and the record.
 
     A live recorded process takes precedence, so removing a running daemon's pidfile starts nothing.
-    Only a process in the same kill domain can replace it, as during an upgrade of nginx or
-    gunicorn. Without a recorded process, the one in the pidfile is verified; a rejection is treated
-    like a missing pidfile.
+    Only a successor can replace it, as during an upgrade of nginx or HAProxy. Without a recorded
+    process, the one in the pidfile is verified; a rejection is treated like a missing pidfile.
 
     Args:
         path: The pidfile's path, for messages.
@@ -231,10 +231,11 @@ def decide(
     if recorded is not None:
         if named is not None and is_same_process(named.id, recorded.id):
             return AdoptionDecision("recorded", RECORDED)
-        if verdict is not None and verdict.trusted and claim.in_domain:
-            return AdoptionDecision("named", IN_DOMAIN)
-        if verdict is not None and verdict.trusted:
-            verdict = VerificationResult(False, "the process is not in the daemon's kill domain")
+        if named is not None and verdict is not None and verdict.trusted:
+            doubt = _doubt_succession(claim, named, recorded)
+            if not doubt:
+                return AdoptionDecision("named", verdict.reason)
+            verdict = VerificationResult(False, doubt)
         which, reason = "recorded", RECORDED
     elif verdict is not None and verdict.trusted:
         return AdoptionDecision("named", verdict.reason)
@@ -242,6 +243,19 @@ def decide(
         which, reason = "", ""
     finding = f"the pidfile {path} {_describe(claim, named, verdict)}"
     return AdoptionDecision(which, reason, finding, not claim.reading.missing)
+
+
+def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo) -> str:
+    """Return why a verified process cannot replace the running main process, or ""."""
+    is_older = named.id.start < main.id.start
+    if claim.in_domain:
+        # After a handover with MAINPID=, the pidfile may still name the predecessor.
+        is_outdated = is_older and 0 < claim.reading.changed < main.since
+        return "the file is older than the main process" if is_outdated else ""
+    is_same_program = not _find_mismatch(named, claim.program) or "" != named.exe == main.exe
+    if is_same_program and named.uid == main.uid and not is_older:
+        return ""
+    return "the process is not in the daemon's kill domain"
 
 
 def _describe(

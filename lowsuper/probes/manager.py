@@ -147,6 +147,11 @@ class ProbeManager:
         self._resumed = {name: tuple(mark) for name, mark in marks.items()}
         self._pending_baselines |= {name: (tuple(mark), None) for name, mark in marks.items()}
 
+    def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
+        """Keep the pre-start baseline of a run that another object tracks from now on."""
+        if name in self._baselines:
+            self._baselines[name] = daemon_run, self._baselines[name][1]
+
     def forget(self, name: str, daemon_run: TrackedRun) -> None:
         """Discard the pre-start baseline of a run."""
         if name in self._baselines and self._baselines[name][0] is daemon_run:

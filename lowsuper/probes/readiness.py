@@ -6,12 +6,12 @@ This module is only imported when a daemon uses one of them.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Starting
+from lowsuper.core.spec.model import uses_notify
 from lowsuper.probes.manager import ProbeManager
 from lowsuper.probes.runner import LaunchContext
 from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import FdSource
 from lowsuper.process.spawn import pack
-from lowsuper.sdnotify import receive
 from lowsuper.sdnotify.receive import NotifyServer
 
 TYPE_CHECKING = False
@@ -90,7 +90,7 @@ class ReadinessMonitor:
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        if not receive.uses_notify(spec):
+        if not uses_notify(spec):
             return plan
         variables = self.notifications.variables(spec)
         kept = (each for each in plan.envp if not each.startswith(_NOTIFY_VARIABLES))
@@ -122,7 +122,7 @@ class ReadinessMonitor:
         """Start monitoring a run. `adopted` means that another master started it."""
         if spec.ready is not None:
             self.probes.attach_run(spec, daemon_run, adopted=adopted, stale_file=stale_file)
-        if receive.uses_notify(spec):
+        if uses_notify(spec):
             self.notifications.register(spec, run, daemon_run, adopted=adopted)
 
     # Running daemons.
@@ -165,6 +165,11 @@ class ReadinessMonitor:
     def extended_deadline(self, name: str, run: RunId) -> Ns:
         """Return the time to which a run's start timeout has been extended, or 0."""
         return max(self.notifications.extended_deadline(name, run), self.probes.unknown_until(name))
+
+    def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
+        """Continue monitoring a run that another object tracks from now on."""
+        self.notifications.replace_run(name, daemon_run)
+        self.probes.replace_run(name, daemon_run)
 
     def forget(self, name: str, daemon_run: TrackedRun) -> None:
         """Stop monitoring a finished run."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.process.credentials import mount_credentials
@@ -94,7 +95,8 @@ class CommandRun:
         self._context, self._policy = context, policy
         self._on_result: Callable[[CommandResult], None] | None = on_result
         self._timer = TIMER, id(self)
-        self._is_killed = self._is_finished = False
+        self._is_killed = self._is_finished = self._is_disowned = False
+        self._grace: tuple[Ns, Callable[[], None]] | None = None  # see `spare_leftovers`
         self.has_exited = False  # the main process; a killed one may outlive its result
         self.result = CommandResult()  # as far as it is known
 
@@ -135,7 +137,22 @@ class CommandRun:
 
     def fence(self, until: Ns) -> bool:
         """Move the fence of a command under a shim; see `DaemonRun.fence`."""
-        return self._run.fence(until)
+        return self._is_disowned or self._run.fence(until)
+
+    @property
+    def shim(self) -> DaemonRun:
+        """The run that tracks the command's shim."""
+        return self._run
+
+    def spare_leftovers(self, grace: Ns, on_expiry: Callable[[], None]) -> None:
+        """After a success, wait up to `grace` for `disown` before the leftovers are killed."""
+        self._grace = grace, on_expiry
+
+    def disown(self, successor_pid: int) -> None:
+        """Leave the shim and its descendants to the daemon whose main process is among them."""
+        self._is_disowned = True
+        if not self._is_finished and (self.has_exited or self._run.main_pid == successor_pid):
+            self._finish()
 
     def signal(self, signal: int) -> None:
         """Signal the command's process group or, if the command has exited, its leftovers."""
@@ -144,6 +161,11 @@ class CommandRun:
     def kill(self) -> None:
         """Kill all processes of an unfinished command. A result follows even if they survive."""
         self._is_killed = True
+        if self._is_disowned:
+            if self._run.main_pid:
+                self._run.signal(SIGKILL, group=False)
+            self._finish()
+            return
         if self._policy.awaits_kill:
             loop = self._context.loop
             loop.set_timer(self._timer, loop.now() + KILL_TIMEOUT, self._abandon)
@@ -181,7 +203,14 @@ class CommandRun:
 
     def _handle_leftovers(self) -> None:
         leftovers, result = self._policy.leftovers, self.result
-        if leftovers == "detach" and not (result.status or result.failure or self._is_killed):
+        has_succeeded = not (result.status or result.failure or self._is_killed)
+        if self._is_disowned:
+            self._finish()
+        elif self._grace is not None and has_succeeded:
+            loop = self._context.loop
+            at = min(loop.now() + self._grace[0], loop.timer_deadline(self._timer))
+            loop.set_timer(self._timer, at, self._on_grace_expired)
+        elif leftovers == "detach" and has_succeeded:
             send_survive(self._run.channel_fd)
             self.result = result.replace(is_detached=True)
             self._finish()
@@ -189,6 +218,11 @@ class CommandRun:
             self._run.kill()
             if leftovers == "discard":
                 self._report()
+
+    def _on_grace_expired(self) -> None:
+        assert self._grace is not None
+        self._grace[1]()
+        self.kill()
 
     def _abandon(self) -> None:
         self.result = self.result.replace(is_abandoned=True)

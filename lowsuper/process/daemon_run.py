@@ -66,10 +66,13 @@ class DaemonRun:
         "_plan",
         "_post",
         "_recipients",
+        "before_exit",
         "name",
         "over",
         "run",
     )
+    is_plain = True
+    command_pids: tuple[int, ...] = ()
 
     def __init__(
         self,
@@ -93,6 +96,7 @@ class DaemonRun:
         self._main_status: int | None = None
         self._main_pid, self._main_pidfd = 0, -1
         self._recipients: SignalRecipients | None = None  # of the last stop signal
+        self.before_exit: Callable[[], None] | None = None  # may call `redirect`
         if child.error_fd >= 0:
             loop.watch(child.error_fd, HANGUP, self.on_exec_result)
         loop.watch(child.pidfd, READ, self.on_exit)
@@ -141,6 +145,22 @@ class DaemonRun:
     def use_plan(self, plan: SpawnPlan) -> None:
         """Set the plan that describes the outcome of a start that began before a re-exec."""
         self._plan = plan
+
+    def redirect(self, post: Callable[[DaemonEvent], None]) -> None:
+        """Send all further events to another callback."""
+        self._post, self.before_exit = post, None
+
+    def report_start(self) -> None:
+        """Post the start event now if it is pending. The program must be known to have run."""
+        self.on_exec_result()
+        if not self._main_pid:
+            self.on_channel()
+
+    def on_leaf_entered(self) -> None:
+        """Watch the leaf cgroup again after processes were moved into it."""
+        if self.over and self._leaf is not None:
+            self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+            self.over = False
 
     def on_exec_result(self) -> None:
         """Handle hangup of the error pipe: exec succeeded or a setup step failed."""
@@ -198,6 +218,8 @@ class DaemonRun:
             self.on_exec_result()
         self._main_gone = True
         oom = "" if self._leaf is None else self._leaf.find_oom()
+        if has_remaining and self.before_exit is not None:
+            self.before_exit()
         self._post(Exited(self.run, status, has_remaining, oom))
 
     def on_exit(self) -> None:

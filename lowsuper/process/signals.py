@@ -15,6 +15,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGABRT
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
+from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -64,6 +65,27 @@ def record_recipients(signal: int, group: int, pids: Iterable[int]) -> SignalRec
     return SignalRecipients(
         signal, {pid: snapshot for pid, snapshot in snapshots.items() if snapshot.group == group}
     )
+
+
+def find_group_peers(main_pid: int, pids: Iterable[int]) -> dict[int, ProcessSnapshot]:
+    """Return those of `pids` that share the main process's group and are not its ancestors."""
+    main = _snapshot(main_pid)
+    snapshots = {pid: _snapshot(pid) for pid in pids if pid not in (0, main_pid)}
+    return {
+        pid: snapshot
+        for pid, snapshot in snapshots.items()
+        if main and snapshot and snapshot.group == main.group and not is_descendant(main_pid, pid)
+    }
+
+
+def signal_snapshots(snapshots: dict[int, ProcessSnapshot], signal: int) -> None:
+    """Signal the processes that have not exited since their snapshots were taken."""
+
+    def list_unchanged() -> list[int]:
+        current = ((pid, _snapshot(pid)) for pid in snapshots)
+        return [pid for pid, now in current if now and now.start == snapshots[pid].start]
+
+    signal_members(list_unchanged, signal, None)
 
 
 def _snapshot(pid: int) -> ProcessSnapshot | None:

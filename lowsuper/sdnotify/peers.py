@@ -21,6 +21,11 @@ if TYPE_CHECKING:
         """The properties of a daemon run that identify its processes."""
 
         run: RunId
+        before_exit: Callable[[], None] | None  # called before the main process's exit is reported
+
+        @property
+        def command_pids(self) -> tuple[int, ...]:
+            """The pids of the live shims of reload commands, which count as part of the run."""
 
         @property
         def known_pid(self) -> int:
@@ -176,6 +181,9 @@ class NotifyPeerTable:
     def _find_by_ancestor(self, pid: int) -> NotifyPeer | None:
         """Return the daemon whose keeper or main process is an ancestor of `pid`."""
         keepers = {find_top_pid(peer.daemon_run): peer for peer in self._peers.values()}
+        keepers |= {
+            shim: peer for peer in self._peers.values() for shim in peer.daemon_run.command_pids
+        }
         keepers.pop(0, None)
         if not keepers:
             return None
@@ -198,6 +206,11 @@ def find_top_pid(daemon_run: TrackedRun) -> int:
         if daemon_run.known_pidfd >= 0 and not has_exited(daemon_run.known_pidfd)
         else 0
     )
+
+
+def is_from_command(daemon_run: TrackedRun, pid: int) -> bool:
+    """Return whether a process was started by the daemon's `reload_command`."""
+    return any(procfs.is_descendant(pid, shim) for shim in daemon_run.command_pids)
 
 
 def is_unreported_main(daemon_run: TrackedRun, pid: int) -> bool:

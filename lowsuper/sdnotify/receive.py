@@ -26,6 +26,7 @@ from lowsuper.sdnotify.peers import (
     NotifyPeer,
     NotifyPeerTable,
     find_top_pid,
+    is_from_command,
     is_main_process,
     is_unreported_main,
 )
@@ -37,9 +38,13 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedNotifications, SavedPeer
+    from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.sdnotify.peers import TrackedRun
+
+    MainPidHandler = Callable[[str, int, ProcessInfo], None]
+    """Receives a daemon's name, and a pidfd and the attributes of the process that it has named."""
 
 
 MAX_DATAGRAM = 4096  # bytes, as in systemd
@@ -48,6 +53,7 @@ MAX_STATUS = 200  # characters that are kept
 ITERATION_BUDGET: Ns = SECOND // 1000  # reading time per loop iteration
 WINDOW_BUDGET: Ns = SECOND // 200  # reading time per WINDOW: 10% of one CPU
 WINDOW: Ns = SECOND // 20
+EXIT_BUDGET: Ns = SECOND // 20  # reading time per WINDOW for the last messages of a process
 FLOOD_GRACE: Ns = SECOND  # extends a watchdog while reading is throttled
 LOG_INTERVAL: Ns = 60 * SECOND  # between log lines about unknown senders
 MAX_EXTENSION: Ns = 86_400 * SECOND  # per EXTEND_TIMEOUT_USEC= message
@@ -62,14 +68,10 @@ RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by 
 RELOADING, STOPPING = "reloading", "stopping"
 
 
-def uses_notify(spec: DaemonSpec) -> bool:
-    """Return whether a daemon is given a NOTIFY_SOCKET."""
-    by_ready = spec.ready is not None and spec.ready.kind == "notify"
-    return by_ready or spec.watchdog is not None or bool(spec.notify_access)
-
-
 class NotifyServer:
     """Handles the notifications and the watchdogs of one master's daemons."""
+
+    on_main_pid: MainPidHandler | None = None
 
     def __init__(
         self,
@@ -96,7 +98,7 @@ class NotifyServer:
         self._window: Ns = 0  # start of the current rate limit window
         self._spent: Ns = 0  # time spent reading in this window
         self._has_read_fds = False  # in this window
-        self._is_paused = False
+        self._is_paused = self._is_reading = False
         self._quiet_until: Ns = 0
         self._unidentified: set[tuple[int, int]] = set()  # pid and uid of senders of READY=1
         self._unidentified_at: Ns = 0  # when a sender last could not be identified
@@ -172,6 +174,7 @@ class NotifyServer:
             self._released.pop(spec.name, None)
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
+        daemon_run.before_exit = self._read_last_messages
         if spec.name in self._saved_peers:
             main, peer.interval, peer.is_ready, peer.status, peer.phase = self._saved_peers.pop(
                 spec.name
@@ -186,6 +189,12 @@ class NotifyServer:
                 self._set_watchdog_timer(
                     peer, max(last_ping + peer.interval, self._loop.now() + grace)
                 )
+
+    def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
+        """Accept notifications from a run that another object tracks from now on."""
+        peer = self._peers.get(name)
+        if peer is not None:
+            peer.daemon_run, daemon_run.before_exit = daemon_run, self._read_last_messages
 
     def forget(self, name: str, daemon_run: TrackedRun) -> None:
         """Stop accepting notifications from a finished run."""
@@ -328,6 +337,21 @@ class NotifyServer:
                 self._loop.unwatch(each.fileno())
             self._loop.set_timer(TIMER_KEY, self._window + WINDOW, self._on_pause_end)
 
+    def _read_last_messages(self) -> None:
+        """Read ahead of an exit event, because the process may have just named its successor."""
+        if self._is_reading:
+            return
+        started = self._loop.now()
+        if started - self._window >= WINDOW:
+            self._window, self._spent, self._has_read_fds = started, 0, False
+        self._peers.mark_stale()
+        for sock in self._sockets.bound.values():
+            while (
+                self._receive_one(sock) and self._loop.now() < started + EXIT_BUDGET - self._spent
+            ):
+                pass
+        self._spent += self._loop.now() - started
+
     def _on_pause_end(self) -> None:
         self._is_paused = False
         for sock in self._sockets.bound.values():
@@ -342,6 +366,7 @@ class NotifyServer:
 
     def _receive_one(self, sock: _socket.socket) -> bool:
         """Read and handle one datagram; return False if none is pending."""
+        self._is_reading = True
         try:
             result = discard.receive_datagram(sock, MAX_DATAGRAM + 1, self._dispatch)
         except KernelError as error:
@@ -351,13 +376,15 @@ class NotifyServer:
                 self._stall_quiet_until = now + LOG_INTERVAL
                 self._log_line(f"notifications are delayed: {error}")
             return False
+        finally:
+            self._is_reading = False
         self._has_read_fds |= result == discard.WITH_FDS
         return result != discard.EMPTY
 
     def _dispatch(self, pid: int, uid: int, pidfd: int, data: bytes) -> None:
         """Apply a datagram. Failure to identify its sender must not count against a daemon."""
         try:
-            peer = self._authenticate(pid, uid, pidfd)
+            peer = self._authenticate(pid, uid, pidfd, names_main=b"\nMAINPID=" in b"\n" + data)
         except OSError as error:
             now = self._unidentified_at = self._loop.now()
             if now >= self._quiet_until:
@@ -377,7 +404,9 @@ class NotifyServer:
 
     # Sender authentication.
 
-    def _authenticate(self, pid: int, uid: int, pidfd: int) -> NotifyPeer | None:
+    def _authenticate(
+        self, pid: int, uid: int, pidfd: int, *, names_main: bool
+    ) -> NotifyPeer | None:
         """Return the daemon of an authorized sender, or log the rejection and return None."""
         if pid <= 0:  # from outside of our pid namespace
             return None
@@ -398,6 +427,8 @@ class NotifyServer:
                 self._log_line(f"rejected notification from pid {pid} (uid {uid}): {reason}")
             return None
         if peer.access_all or is_unreported_main(peer.daemon_run, pid):
+            return peer
+        if names_main and is_from_command(peer.daemon_run, pid):
             return peer
         main = peer.main[0] or peer.daemon_run.known_pid
         self._log_once(
@@ -466,25 +497,30 @@ class NotifyServer:
                 pass
 
     def _apply_main_pid(self, peer: NotifyPeer, value: bytes) -> None:
-        """Apply MAINPID= if the process belongs to the daemon."""
+        """Apply MAINPID= if the process is in the daemon's kill domain or `reload_command`."""
         number = _parse_number(value) or 0
-        pid = procfs.translate_pid(number, find_top_pid(peer.daemon_run)) or number
-        if pid in (peer.daemon_run.known_pid, peer.main[0]):
+        daemon_run, pid = peer.daemon_run, number
+        if not is_from_command(daemon_run, number):  # commands may use the master's pid namespace
+            pid = procfs.translate_pid(number, find_top_pid(daemon_run)) or number
+        if pid == daemon_run.known_pid:
             return
         # Another user's process can block a read of its command line, so check the domain first.
-        is_candidate = pid > 1 and self._peers.find_by_domain(pid, -1) is peer
+        is_candidate = pid not in (0, 1, daemon_run.keeper_pid) and self._is_own(peer, pid, -1)
         opened = procfs.open_process(pid) if is_candidate else None
         if opened is not None:
             pidfd, process = opened
             try:
-                is_own = self._peers.find_by_domain(pid, pidfd) is peer and procfs.is_alive(pidfd)
+                if self._is_own(peer, pid, pidfd) and procfs.is_alive(pidfd):
+                    self._peers.set_main(peer, pid, process.id.inode)
+                    if self.on_main_pid is not None:
+                        self.on_main_pid(peer.name, pidfd, process)
+                    return
             finally:
                 os.close(pidfd)
-            if is_own:
-                self._peers.set_main(peer, pid, process.id.inode)
-                self._log_once(peer, "main", f"reported pid {pid} as its main process")
-                return
         self._log_once(peer, "foreign", f"ignored MAINPID={number}: not a process of this daemon")
+
+    def _is_own(self, peer: NotifyPeer, pid: int, pidfd: int) -> bool:
+        return self._peers.find_by_domain(pid, pidfd) is peer
 
     def _log_once(self, peer: NotifyPeer, kind: str, text: str) -> None:
         if kind not in peer.logged:

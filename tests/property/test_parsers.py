@@ -123,6 +123,7 @@ class Quiet:
     leaf = None
     known_pid = keeper_pid = 0
     known_pidfd = -1
+    command_pids = ()
 
     def now(self) -> int:
         return 1

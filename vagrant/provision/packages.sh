@@ -15,12 +15,12 @@ test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh
   iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross
   sudo skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
-  ruby-sqlite3 passt ruby-sidekiq'
+  ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init'
 test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
   $arm_packages"
 
-services='memcached redis-server nginx postgresql etcd docker-registry'
+services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d
 clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
 policy_mark='made by lowsuper/vagrant/provision.sh'

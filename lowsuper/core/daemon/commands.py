@@ -15,7 +15,12 @@ from lowsuper.core.report.log_events import (
     StartTimedOut,
     WatchdogExpired,
 )
-from lowsuper.core.spec.lifecycle import ON_FAILURE, POST_STOP, parse_lifecycle_command
+from lowsuper.core.spec.lifecycle import (
+    ON_FAILURE,
+    POST_STOP,
+    STOP_COMMAND,
+    parse_lifecycle_command,
+)
 from lowsuper.core.spec.model import has_succeeded, is_scheduled
 
 TYPE_CHECKING = False
@@ -82,13 +87,17 @@ def check_lease(batch: CommandBatch, *, is_held: bool) -> CommandBatch | None:
 
 
 def advance(
-    batch: CommandBatch, error: str, *, is_late: bool = False
+    batch: CommandBatch, error: str, *, is_late: bool = False, is_set_up: bool = True
 ) -> tuple[CommandBatch | None, str]:
     """Return the rest of a batch after its current command, or None and the batch's error.
 
     `is_late` says that the lease expired during the command. That does not end `post_stop`.
+    `is_set_up` is false if the command could not be started. Even the prefix "-" does not hide that
+    for the last `stop_command`, because the daemon must then be sent a signal.
     """
     rest = batch.commands[1:]
+    if batch.key == STOP_COMMAND and not (is_set_up or rest):
+        return None, error
     is_excused = is_late and batch.key == POST_STOP and bool(rest)
     if error and not (is_excused or parse_lifecycle_command(batch.commands[0]).may_fail):
         return None, error

@@ -12,6 +12,7 @@ from lowsuper.core.daemon import plain
 from lowsuper.core.daemon.states import Finished, Starting, Stopping
 from lowsuper.core.daemon.transitions import (
     complete_stop,
+    graceful_signal,
     on_stopped,
     report_failed_start,
     send_stop_signal,
@@ -95,8 +96,10 @@ def _step_stop_command(
             return on_stopped(spec, state, now)
         case CommandsFinished() if state.killed:
             return state.replace(command=""), ()
-        case CommandsFinished():
-            return send_stop_signal(spec, state.replace(command=""), "after stop_command", now)
+        case CommandsFinished(error=error):
+            signal = graceful_signal(spec) if error else spec.stop_signal
+            state = state.replace(command="")
+            return send_stop_signal(spec, state, signal, "after stop_command", now)
         case _:
             return None
 

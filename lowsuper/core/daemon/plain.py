@@ -35,6 +35,7 @@ from lowsuper.core.daemon.transitions import (
     enter_down,
     enter_post_stop,
     enter_up,
+    graceful_signal,
     handle_exit,
     kill_now,
     launch,
@@ -56,6 +57,7 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     KillProcesses,
     Log,
+    ProcessFound,
     Reload,
     ResetFailures,
     Restart,
@@ -72,6 +74,7 @@ from lowsuper.core.report.log_events import (
     DaemonKilled,
     DaemonStarted,
     DaemonStuck,
+    MainPidChanged,
     SpawnStalled,
     StartFailed,
 )
@@ -238,6 +241,9 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
             return _on_main_exit(spec, state, event, now)
         case KillDomainEmpty() if state.background:
             return handle_exit(spec, state, Exited(state.run, None, False), now)
+        case ProcessFound(pid=pid) if pid != state.pid:
+            changed = MainPidChanged(spec.name, state.pid, pid, event.reason)
+            return state.replace(pid=pid, background=False), (Log(changed),)
         case Stop():
             return stop_run(spec, state, "stop", DOWN, now)
         case Reload():
@@ -314,7 +320,8 @@ def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Send SIGKILL or, if that was already sent, report or abandon the stuck processes."""
     if not state.killed:
         if state.escalates and not state.main_exited:
-            return send_stop_signal(spec, state, "still running after reloadsignal", now)
+            reason = "still running after reloadsignal"
+            return send_stop_signal(spec, state, graceful_signal(spec), reason, now)
         return _kill(spec, state, now)
     waited = now - state.since
     if state.then == DOWN and state.stuck_logged:

@@ -10,6 +10,7 @@ for; see `ended_run`.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon.backoff import count_spawns, restart_delay
 from lowsuper.core.daemon.commands import start_timeout
@@ -287,6 +288,11 @@ def stop_timeout(spec: DaemonSpec) -> Ns:
     return spec.stop_timeout
 
 
+def graceful_signal(spec: DaemonSpec) -> int:
+    """Return the signal that requests a stop when `stop_command` has not done so; 0 for none."""
+    return spec.stop_signal or (SIGTERM if spec.stop_command else 0)
+
+
 def stop_run(
     spec: DaemonSpec,
     state: Up | AwaitingPidfile,
@@ -314,7 +320,7 @@ def stop_run(
             Log(DaemonStopping(spec.name, state.pid, 0, timeout, reason)),
             RunCommands(state.run, STOP_COMMAND, now + timeout, state.pid),
         )
-    signal = spec.stop_signal if signal is None else signal
+    signal = graceful_signal(spec) if signal is None else signal
     return stopping, (
         *report_failed_start(spec, state.first_attempt),
         SendSignal(state.run, signal, group=spec.stop_group, send_cont=True),
@@ -326,19 +332,20 @@ def stop_run(
 def stop_for_reload(spec: DaemonSpec, state: Up | AwaitingPidfile, now: Ns) -> Result:
     """Stop the daemon with its reload signal; the master then starts it again."""
     stopping, actions = stop_run(spec, state, "reload", RELOADED, now, signal=spec.reload_signal)
-    has_second_signal = spec.stop_signal and spec.reload_signal not in (None, spec.stop_signal)
+    second = graceful_signal(spec)
+    has_second_signal = second and spec.reload_signal not in (None, second)
     return stopping.replace(escalates=bool(has_second_signal) and spec.legion is None), actions
 
 
-def send_stop_signal(spec: DaemonSpec, state: Stopping, reason: str, now: Ns) -> Result:
-    """Send the stop signal as the second step of a stop. A legion's deadline never grows."""
+def send_stop_signal(
+    spec: DaemonSpec, state: Stopping, signal: int, reason: str, now: Ns
+) -> Result:
+    """Send a signal as the second step of a stop. A legion's deadline never grows."""
     deadline = now + stop_timeout(spec) if spec.legion is None else max(now, state.deadline)
     return state.replace(escalates=False, deadline=deadline), (
-        SendSignal(
-            state.run, spec.stop_signal, spec.stop_group or state.main_exited, send_cont=True
-        ),
+        SendSignal(state.run, signal, spec.stop_group or state.main_exited, send_cont=True),
         SetTimer(state.run, deadline),
-        Log(DaemonStopping(spec.name, state.pid, spec.stop_signal, deadline - now, reason)),
+        Log(DaemonStopping(spec.name, state.pid, signal, deadline - now, reason)),
     )
 
 
@@ -376,7 +383,7 @@ def stop_remaining(spec: DaemonSpec, ended: Stopping) -> Result:
     They may still hold the daemon's port, so they must exit before the next run starts.
     """
     deadline = ended.since + stop_timeout(spec)
-    actions = SendSignal(ended.run, spec.stop_signal), SetTimer(ended.run, deadline)
+    actions = SendSignal(ended.run, graceful_signal(spec)), SetTimer(ended.run, deadline)
     return ended.replace(deadline=deadline), actions
 
 

@@ -322,7 +322,7 @@ class PidfileWaitFailed(Record):
 
 
 class MainPidChanged(Record):
-    """The pidfile of a smart daemon now contains the pid of a new main process."""
+    """A daemon has named a new main process, in its pidfile or with MAINPID=."""
 
     wire_name = "DaemonMoved"
     wire_fields = (("old_pid", "old"), ("new_pid", "new"), ("reason", "why"))

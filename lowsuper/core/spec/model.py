@@ -416,6 +416,12 @@ def has_private_mounts(spec: DaemonSpec) -> bool:
     return bool(is_protected or spec.private_tmp or spec.private_devices or spec.standard_mounts)
 
 
+def uses_notify(spec: DaemonSpec) -> bool:
+    """Return whether a daemon is given a NOTIFY_SOCKET."""
+    by_ready = spec.ready is not None and spec.ready.kind == "notify"
+    return by_ready or spec.watchdog is not None or bool(spec.notify_access)
+
+
 def needs_monitoring(spec: DaemonSpec) -> bool:
     """Return whether a daemon uses readiness, health checks, a watchdog or sd_notify."""
     notifies = spec.ready is not None or spec.watchdog is not None or bool(spec.notify_access)

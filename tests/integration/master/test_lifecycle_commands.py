@@ -55,6 +55,18 @@ def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, e
     assert trace.read_text() == f"first v\nsecond\nreload v {pid}\nstop v {pid}\npost v\n"
 
 
+@pytest.mark.parametrize("command", ["/nonexistent", "exit 127;", "true", "-true"])
+def test_daemon_is_signalled_if_its_stop_command_cannot_run(masters, command):
+    (masters.directory / "work").mkdir()
+    keys = f"command = sleep 600\nchdir = work\nstop_command = {command}\nstopsignal = none"
+    with start(masters, f"{keys}\nstop_timeout = 10m") as (master, client):
+        client.wait("ready", "d")
+        if command.endswith("true"):
+            (masters.directory / "work").rmdir()
+        client.done("stop", "d")
+        master.wait_event("DaemonStopped", status=15)
+
+
 @needs_root
 def test_commands_run_if_no_daemon_uses_the_cgroup_kill_domain(masters, trace):
     keys = """command = sleep 600

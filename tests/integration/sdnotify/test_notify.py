@@ -117,7 +117,7 @@ def test_new_main_process_is_trusted_if_it_belongs_to_the_daemon(open_masters, p
     puppet.send(f"notify MAINPID={os.getpid()}")
     puppet.do(master, "main", "READY=1")
     expect_ready(master)
-    assert master.has_line(r"puppet: reported pid \d+ as its main process$")
+    assert master.has_event("MainPidChanged", name="puppet")
 
 
 def test_new_main_pid_is_relative_to_the_pid_namespace(open_masters, puppet):

@@ -31,7 +31,9 @@ def test_only_the_child_of_the_keeper_is_trusted(tmp_path, monkeypatch, sender, 
     monkeypatch.chdir(tmp_path)
     spec = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
     # This process takes the role of the keeper.
-    run = SimpleNamespace(run=1, known_pid=0, known_pidfd=-1, keeper_pid=os.getpid(), leaf=None)
+    run = SimpleNamespace(
+        run=1, known_pid=0, known_pidfd=-1, keeper_pid=os.getpid(), leaf=None, command_pids=()
+    )
     events = []
     with closing(EventLoop()) as loop:
         server = NotifyServer(

@@ -289,11 +289,14 @@ def test_event_of_another_run_is_ignored():
 
 
 @pytest.mark.parametrize("state", STATES)
-@pytest.mark.parametrize(
-    "event", [PidfileChanged(), ProcessFound(RUN, 7, 0, 0, "cgroup", BORN, "x")]
-)
-def test_plain_daemon_ignores_pidfile_events(state, event):
-    assert step(SPEC, STATES[state], event, NOW) == (STATES[state], ())
+def test_plain_daemon_ignores_pidfile_events(state):
+    assert step(SPEC, STATES[state], PidfileChanged(), NOW) == (STATES[state], ())
+
+
+@pytest.mark.parametrize("state", STATES.values())
+def test_only_a_running_daemon_follows_a_new_main_process(state):
+    after, _ = step(SPEC, state, ProcessFound(RUN, 7, 0, 0, "cgroup", BORN, "x"), NOW)
+    assert after == (state.replace(pid=7, background=False) if isinstance(state, Up) else state)
 
 
 def test_states_lists_every_class_that_a_state_can_hold():

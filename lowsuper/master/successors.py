@@ -1,0 +1,123 @@
+"""Lets a daemon hand over to a successor that it names with MAINPID= or starts in a reload.
+
+`SmartDaemonRun` tracks a main process other than the launched one. The run of a plain daemon is
+therefore wrapped in one when the need arises. Successors in a pidfile are found by `pidfile.adopt`.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
+from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
+from lowsuper.core.report.log_events import DaemonReaped
+from lowsuper.linux.pidfd import open_pidfd
+from lowsuper.pidfile.domain import CommandKillDomain
+from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
+from lowsuper.process.daemon_run import DaemonRun
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedSuccessor
+    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.run_table import RunTable
+    from lowsuper.pidfile.adopt import SmartDaemonManager
+    from lowsuper.process.command_run import CommandRun
+
+REPORTED = "reported with MAINPID="
+
+
+class Successors:
+    """Changes the main process of running daemons."""
+
+    def __init__(self, context: MasterContext, table: RunTable, smart: SmartDaemonManager) -> None:
+        self._context, self._table, self._smart = context, table, smart
+
+    def create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
+        """Make a new run, still without a process, the daemon's current run and return it."""
+        context = self._context
+
+        def post(event: DaemonEvent) -> None:
+            name, is_exit = daemon_run.name, isinstance(event, Exited | KillDomainEmpty)
+            if is_exit and spec.pidfile is None:
+                context.logs.flush_relays(name)
+            context.post_daemon(name, event)
+            if isinstance(event, Reaped):
+                context.log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))
+            elif daemon_run.over and is_exit:
+                self._table.defer_release(daemon_run)
+
+        daemon_run = self._table.current[spec.name] = SmartDaemonRun(
+            context.loop,
+            spec.name,
+            run,
+            post=post,
+            timeout=reap_timeout(spec),
+            status_source=context.exit_source,
+        )
+        return daemon_run
+
+    def _wrap(self, spec: DaemonSpec, daemon_run: DaemonRun | SmartDaemonRun) -> SmartDaemonRun:
+        """Return a run that can change its main process, replacing a plain run if necessary."""
+        if isinstance(daemon_run, SmartDaemonRun):
+            return daemon_run
+        wrapper = self.create_run(spec, daemon_run.run)
+        wrapper.take_over(daemon_run)
+        if self._context.monitor is not None:
+            self._context.monitor.replace_run(spec.name, wrapper)
+        return wrapper
+
+    def _find_run(self, spec: DaemonSpec) -> SmartDaemonRun | None:
+        """Return the run of a daemon that may hand over now, or None."""
+        daemon_run = self._table.current.get(spec.name)
+        state = self._context.supervisor.states[spec.name]
+        if daemon_run is None or daemon_run.over or daemon_run.run != state.run:
+            return None
+        if spec.kind == ONESHOT or not isinstance(state, Starting | AwaitingPidfile | Up):
+            return None
+        return self._wrap(spec, daemon_run)
+
+    def on_main_pid(self, name: str, pidfd: int, process: ProcessInfo) -> None:
+        """Make one of a daemon's own processes its main process. The caller closes `pidfd`."""
+        spec = self._context.supervisor.specs.get(name)
+        daemon_run = None if spec is None else self._find_run(spec)
+        if daemon_run is not None:
+            daemon_run.report_start()
+            found = self._smart.accept_reported(daemon_run, (os.dup(pidfd), process), REPORTED)
+            self._context.post_daemon(name, found)
+
+    def on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
+        """Count a running `reload_command` as part of its daemon, since it may start a successor.
+
+        Raises:
+            OSError: No descriptor is available.
+        """
+        daemon_run = self._find_run(spec)
+        if daemon_run is None:
+            return
+        pidfd = open_pidfd(command.shim.pid)
+        try:
+            channel_fd = os.dup(command.shim.channel_fd)
+        except OSError:
+            os.close(pidfd)
+            raise
+        domain = CommandKillDomain(self._context.loop, pidfd, channel_fd, daemon_run.on_command_end)
+        domain.command = command
+        daemon_run.commands.append(domain)
+        message = f"{spec.name}: reload_command left processes but named no successor; killing them"
+        command.spare_leftovers(spec.freq, lambda: self._context.log_line(message))
+
+    def resume(self, spec: DaemonSpec, run: RunId, saved: SavedSuccessor) -> None:
+        """Track the successor of a plain daemon after a re-exec, once its launch is resumed."""
+        launch = self._table.current.get(spec.name)
+        daemon_run = self.create_run(spec, run) if launch is None else self._wrap(spec, launch)
+        daemon_run.resume(saved)
+        if daemon_run.pid not in (0, daemon_run.launched_pid) and not daemon_run.has_exited:
+            self._context.children[daemon_run.pid] = daemon_run.on_main_exit
+        if launch is None and self._context.monitor is not None:
+            self._context.monitor.track_run(spec, run, daemon_run, adopted=False)

@@ -1,0 +1,185 @@
+"""A daemon hands over to a successor that it names in its pidfile or with MAINPID=."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import (
+    DAEMONS,
+    domain_type_options,
+    is_alive,
+    replace_file,
+    send,
+    wait_gone,
+    wait_text,
+)
+from tests.support.polling import wait_until
+
+PROGRAM = f"{sys.executable} -I -S {DAEMONS}/hands_over.py"
+DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
+
+
+def configure(masters, domain_type, how, *keys):
+    masters.allow_survivors()
+    lines = (
+        f"[uwsgi]\n{domain_type_options(domain_type)}chdir = {masters.directory}",
+        f"[daemon:d]\ncommand = {PROGRAM} {how}\nns_pid = {domain_type == 'pidns'}",
+        "ready = notify" if how == "notify" else "pidfile = pid",
+        "stop_timeout = 10m\nfreq = 10m",
+    )
+    return "\n".join((*lines, *keys, ""))
+
+
+def begin(masters, text):
+    master = masters.start(text)
+    return master, master.pid_of("d")
+
+
+def ask(masters, verb, *names):
+    with Client(socket_of(masters)) as client:
+        client.done(verb, *names)
+
+
+def expect_main(masters, pid):
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "d")
+        assert client.daemon("d")["pid"] == pid
+
+
+def stop(masters, master, *pids):
+    """Stop the daemon, which must reach all of its generations without SIGKILL."""
+    master.expect_no_event("DaemonDied")
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "d")
+        client.wait("stopped", "d")
+    assert not any(map(is_alive, pids))
+    assert master.stop() == 0
+
+
+@DOMAINS
+def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domain_type):
+    master, pid = begin(masters, configure(masters, domain_type, "notify"))
+    for _ in range(2):
+        master.signal(signal.SIGSTOP)
+        send(pid, signal.SIGUSR2)
+        wait_gone(pid)
+        master.signal(signal.SIGCONT)
+        pid = master.wait_moved("d")
+    ask(masters, "reexec")
+    expect_main(masters, pid)
+    master.expect_no_event("DaemonDied")
+    send(pid, signal.SIGKILL)
+    master.wait_event("DaemonDied", pid=pid)
+    master.wait_started("d")
+    assert master.stop() == 0
+
+
+@DOMAINS
+@pytest.mark.parametrize("how", ["notify", "pidfile"])
+def test_successor_from_reload_command_joins_the_daemon(masters, domain_type, how):
+    text = configure(masters, domain_type, how, f"reload_command = {PROGRAM} {how} $MAINPID")
+    master, first = begin(masters, text)
+    ask(masters, "reload", "d")
+    second = master.wait_moved("d")
+    wait_gone(first)
+    (masters.directory / "busy").touch()
+    ask(masters, "reexec")
+    ask(masters, "reload", "d")
+    third = master.wait_moved("d")
+    if how == "pidfile":
+        master.kill()
+        master = masters.start(text)
+    else:
+        ask(masters, "reexec")
+    expect_main(masters, third)
+    assert is_alive(second)
+    stop(masters, master, second, third)
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_plain_successor_dies_with_the_master(masters, domain_type):
+    reload = f"reload_command = {PROGRAM} notify $MAINPID"
+    master, _ = begin(masters, configure(masters, domain_type, "notify", reload))
+    ask(masters, "reload", "d")
+    pid = master.wait_moved("d")
+    master.kill()
+    wait_gone(pid)
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_predecessor_may_exit_before_the_pidfile_is_written(masters, domain_type):
+    (masters.directory / "late").touch()
+    reload = f"reload_command = {PROGRAM} pidfile $MAINPID"
+    master, _ = begin(masters, configure(masters, domain_type, "pidfile", reload))
+    ask(masters, "reload", "d")
+    pid = master.wait_moved("d")
+    expect_main(masters, pid)
+    stop(masters, master, pid)
+
+
+def test_leftovers_that_are_not_named_are_killed(masters):
+    keys = "reload_command = sleep 600 & echo $! >left", "freq = 100ms"
+    master = masters.begin(configure(masters, "shim", "pidfile", *keys))
+    pid = master.wait_started("d")
+    ask(masters, "reload", "d")
+    wait_gone(int((masters.directory / "left").read_text()))
+    expect_main(masters, pid)
+    stop(masters, master, pid)
+
+
+def test_outdated_pidfile_does_not_undo_main_pid(masters):
+    (masters.directory / "busy").touch()
+    command = f"command = echo $$ >pid; sleep 1; exec {PROGRAM} notify"
+    master, old = begin(masters, configure(masters, "shim", "notify", command, "pidfile = pid"))
+    send(old, signal.SIGUSR2)
+    new = master.wait_moved("d")
+    ask(masters, "reexec")
+    expect_main(masters, new)
+    stop(masters, master, old, new)
+
+
+def test_successor_that_was_started_by_hand_is_followed(masters):
+    (masters.directory / "busy").touch()
+    master, old = begin(masters, configure(masters, "shim", "pidfile"))
+    with subprocess.Popen([*PROGRAM.split(), "pidfile"], cwd=masters.directory) as new:
+        try:
+            assert master.wait_moved("d") == new.pid
+            stop(masters, master, old, new.pid)
+        finally:
+            new.kill()
+
+
+@pytest.mark.parametrize("how", ["notify", "pidfile"])
+def test_foreign_process_is_never_a_successor(masters, how):
+    with subprocess.Popen(["sleep", "600"]) as foreign:
+        try:
+            script = masters.directory / "lie.py"
+            source = (DAEMONS / "hands_over.py").read_text().partition("signal.pthread_sigmask")[0]
+            replace_file(script, f"{source}announce({foreign.pid})\ntime.sleep(0.2)\n")
+            reload = f"reload_command = {sys.executable} {script} {how}"
+            master, pid = begin(masters, configure(masters, "shim", how, reload))
+            ask(masters, "reload", "d")
+            expect_main(masters, pid)
+            stop(masters, master, pid)
+            assert foreign.poll() is None
+        finally:
+            foreign.kill()
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_workers_below_a_wrapper_get_the_stop_signal(masters, domain_type):
+    (masters.directory / "app").write_text(
+        "sleep 600 & trap '' TERM; echo $$ >pid; wait; echo clean >result\n"
+    )
+    text = configure(masters, domain_type, "pidfile", "command = sh app; sleep 600")
+    master, pid = begin(masters, text)
+    children = f"/proc/{pid}/task/{pid}/children"
+    with open(children) as file:
+        worker = int(file.read())
+    wait_until(lambda: os.readlink(f"/proc/{worker}/exe").endswith("sleep"), "no worker")
+    stop(masters, master, pid, worker)
+    wait_text(masters.directory / "result", "clean")
