@@ -10,13 +10,13 @@ from lowsuper.control import discovery
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import unix
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from lowsuper.client.daemon import Fields
-    from lowsuper.linux.primitives import _socket
 
 _RECV_SIZE = 1 << 18
 PROGRESS_INTERVAL = 1.0
@@ -147,6 +147,25 @@ class ControlConnection:
             text = f"{self._peer_label} closed the connection without responding"
             raise ClientError("gone", text)
         return line
+
+    def read_descriptors(self, limit: int) -> list[int]:
+        """Read a response, and return the descriptors that came with it. The caller closes them.
+
+        Raises:
+            ClientError: The request failed, or the connection was closed or timed out.
+        """
+        ancillary: list[tuple[int, int, bytes]] = []
+        try:
+            space = _socket.CMSG_SPACE(4 * limit)
+            self._buffer, ancillary, _, _ = self.socket.recvmsg(
+                _RECV_SIZE, space, _socket.MSG_CMSG_CLOEXEC
+            )
+        except TimeoutError:
+            raise self._time_out() from None
+        except ConnectionResetError:
+            pass  # reported as end of file
+        self.parse(self.read_response())
+        return unix.unpack_fds(ancillary)
 
     def wait_readable(self, timeout: float) -> bool:
         """Return whether the socket becomes readable within `timeout` seconds."""

@@ -30,7 +30,6 @@ FOREIGN_SUBCOMMANDS = {
     "ps": "status",
     "top": "tree",
     "down": "stop",
-    "exec": "enter",
     "up": "run",
     "enable": "start",
     "disable": "stop",

@@ -120,6 +120,8 @@ def _parse_arguments(
         for name, value in parser.parse(lambda arg: _expand_alias(subcommand, arg)):
             if name == OPERAND:
                 operands.append(value)
+                if subcommand == "exec" and len(operands) == 2:
+                    return options, operands + parser.remaining  # the command's own options
             elif parser.flag == "-n" and not value.isdigit():
                 options["instance"] = value  # `logs -n` means --lines only with a number
             else:

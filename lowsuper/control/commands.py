@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.control import describe
 from lowsuper.control.adopt import adopt
+from lowsuper.control.execute import execute
 from lowsuper.control.protocol import (
     FAILED,
     NOT_POSSIBLE,
@@ -114,6 +115,10 @@ class CommandHandler:
     def adopt(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Adopt a running process as a smart daemon."""
         return adopt(request, connection, self._context)
+
+    def execute(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Run a command in the context of a daemon."""
+        return execute(request, connection, self._context)
 
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the master down, or report the progress of a shutdown."""

@@ -30,9 +30,19 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
+    from lowsuper.process.exec_session import ExecSession
 
-    class ReloadCommands(Protocol):
-        """Runs `reload_command`; see `master.commands`. Callbacks receive an error, or ""."""
+    class DaemonCommands(Protocol):
+        """Runs commands for clients; see `master.commands`. Callbacks receive an error, or ""."""
+
+        def execute(
+            self,
+            spec: DaemonSpec,
+            request: ControlRequest,
+            uid: int,
+            on_outcome: Callable[[], None],
+        ) -> ExecSession:
+            """Start a command for the user `uid` in a running daemon's context."""
 
         def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
             """Start a daemon's command."""
@@ -43,7 +53,7 @@ if TYPE_CHECKING:
     class DaemonControl(Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
 
-        def get_commands(self) -> ReloadCommands:
+        def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""
 
         def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:

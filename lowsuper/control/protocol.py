@@ -89,6 +89,10 @@ class ControlRequest(Record):
     watch: bool = False  # report shutdown progress without requesting a shutdown
     rolling: bool = False  # restart one daemon at a time
     stderr: bool = False  # read the `log_stderr` file
+    argv: tuple[str, ...] = ()  # this and the following fields: see `process.exec_session`
+    streams: tuple[str, ...] = ()
+    term: str = ""
+    size: tuple[int, int] = (0, 0)
 
 
 # Requests.
@@ -128,6 +132,8 @@ def parse_request(line: bytes) -> ControlRequest:
         rolling=_parse_bool(fields, "rolling"),
         stderr=_parse_bool(fields, "stderr"),
     )
+    if command == "exec":
+        request = _parse_exec(request, fields)
     for field in REQUESTS[command].required:
         if not getattr(request, field):
             subject = command if field == command else f"{command}: {field}"
@@ -140,6 +146,28 @@ def parse_request(line: bytes) -> ControlRequest:
 
 def _invalid_field(key: str, reason: str) -> RequestError:
     return RequestError(BAD_REQUEST, f"{key}: {reason}")
+
+
+def _parse_exec(request: ControlRequest, fields: dict[str, object]) -> ControlRequest:
+    argv, streams = fields.get("argv", []), fields.get("streams", ["pipe"] * 3)
+    term = _parse_string(fields, "term")
+    if not isinstance(argv, list) or not all(isinstance(word, str) for word in argv):
+        raise _invalid_field("argv", "expected a list of strings")
+    try:
+        "".join((*argv, term)).encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError:
+        raise _invalid_field("argv", "invalid character") from None
+    if not (
+        isinstance(streams, list)
+        and len(streams) == 3
+        and all(each in ("pipe", "terminal", "stdout") for each in streams)
+        and "stdout" not in streams[:2]
+    ):
+        raise _invalid_field("streams", "expected pipe or terminal for each of three descriptors")
+    rows, columns = (_parse_integer(fields, key, 0xFFFF) or 0 for key in ("rows", "columns"))
+    return request.replace(
+        argv=tuple(argv), streams=tuple(streams), term=term, size=(rows, columns)
+    )
 
 
 def _parse_names(value: object) -> tuple[str, ...]:

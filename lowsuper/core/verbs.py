@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     Access = Literal["read", "write", "owner"]
     OperandCount = Literal["none", "any", "some", "one"]
-    RequiredField = Literal["names", "name", "pid", "signal"]
+    RequiredField = Literal["names", "name", "pid", "signal", "argv"]
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -100,6 +100,9 @@ DAEMON_VERBS = (
     Verb("adopt", "act.adopt", "adopt a running process as a smart (pidfile) daemon",
          ONE_OR_MORE, synopsis="NAME PID",
          handler="commands.adopt", required=("name", "pid")),
+    Verb("exec", "execute.execute", "run a command in the context of a running daemon",
+         ONE_OR_MORE, synopsis="NAME [-- COMMAND...]",
+         handler="commands.execute", access=OWNER, required=("name", "argv"), uses_files=True),
 )  # fmt: skip
 
 MASTER_VERBS = (

@@ -22,7 +22,12 @@ from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import (
+    EXIT_NOT_EXECUTABLE,
+    EXIT_NOT_FOUND,
+    KernelError,
+    LowsuperError,
+)
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
@@ -31,7 +36,7 @@ from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.spawn import wait_readable
-from lowsuper.process.terminal import monitor_command
+from lowsuper.process.terminal import EXIT_FAILED, monitor_command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,7 +56,6 @@ CLONE_FLAGS = (
     ("time", 0x00000080),
 )
 """Names in /proc/PID/ns, and the flags of setns(2)."""
-EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
 NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not log in
 DEFAULT_SHELL = "/bin/sh"
 

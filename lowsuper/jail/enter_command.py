@@ -8,11 +8,11 @@ import sys
 from lowsuper.config.read.files import load_config
 from lowsuper.control import discovery
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
-from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
-from lowsuper.process.terminal import TerminalJob
+from lowsuper.process.terminal import EXIT_FAILED, TerminalJob
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -143,8 +143,7 @@ def _run(process: TargetProcess, invocation: EnterCommand) -> int:
     finally:
         job.close()
     if status is None:
-        return enter.EXIT_FAILED
-    code = os.waitstatus_to_exitcode(status)
-    if code == -SIGKILL and wait_readable(process.pidfd, JAIL_EXIT_TIMEOUT_MS):
+        return EXIT_FAILED
+    if status == SIGKILL and wait_readable(process.pidfd, JAIL_EXIT_TIMEOUT_MS):
         sys.stderr.write(f"lowsuper: enter: the jail of process {process.pid} has exited\n")
-    return code if code >= 0 else 128 - code
+    return exit_code(status)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
+from lowsuper.control.protocol import NOT_PERMITTED, NOT_POSSIBLE, RequestError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
@@ -32,11 +33,14 @@ from lowsuper.linux.pidfd import has_exited
 from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
+from lowsuper.process.exec_session import ExecOptions, ExecSession
+from lowsuper.process.namespaces import NamespaceView
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from lowsuper.control.protocol import ControlRequest
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
     from lowsuper.core.events import DaemonAction
@@ -74,7 +78,7 @@ class LifecycleCommands:
 
     def __init__(self, context: MasterContext, table: RunTable, preparer: StartPreparer) -> None:
         self._context, self._loop, self._table = context, context.loop, table
-        self._planner = CommandPlanner(context, preparer)
+        self._preparer, self._planner = preparer, CommandPlanner(context, preparer)
         self._jobs: dict[str, CommandJob] = {}  # by daemon name
         self._alerts: dict[CommandJob, None] = {}  # an ordered set
         self._running_alerts: set[CommandJob] = set()
@@ -148,6 +152,32 @@ class LifecycleCommands:
                     job.process.fence(until)
                 except OSError as error:  # the shim keeps its previous deadline
                     self._context.log_line(f"{name}: cannot renew the legion deadline: {error}")
+
+    def execute(
+        self, spec: DaemonSpec, request: ControlRequest, uid: int, on_outcome: Callable[[], None]
+    ) -> ExecSession:
+        """Start the command of `lowsuper exec` for the user `uid`. The caller closes the session.
+
+        Raises:
+            RequestError: The user is not permitted, or the daemon has no main process.
+            OSError: No process was started.
+        """
+        # `control-owner` must not gain the privileges of another user.
+        if uid not in (0, os.geteuid(), self._context.users.uid_of(spec)):
+            raise RequestError(NOT_PERMITTED, f"{spec.name} does not run as uid {uid}; run as root")
+        daemon_run = self._table.current.get(spec.name)
+        if daemon_run is None or _has_lost_main(daemon_run):
+            raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")
+        options = ExecOptions(request.argv, request.streams, request.term, request.size)
+        view = NamespaceView(spec, daemon_run.known_pid)
+        session = ExecSession(self._context, on_outcome)
+        try:
+            session.start(self._preparer.plan_of(spec), view, options)
+        except BaseException:
+            session.close()
+            raise
+        self._context.log_line(f"{spec.name}: running a command for uid {uid}")
+        return session
 
     # Alerts.
 

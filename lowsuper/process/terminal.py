@@ -31,7 +31,7 @@ HANG_UP_MS = 2000  # from SIGHUP to SIGKILL after the caller has exited
 EXIT_FAILED = 125
 _PACKET_SIZE = 64
 _STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
-_FORWARDED = (
+FORWARDED_SIGNALS = (
     *(_signal.SIGHUP, _signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM),
     *(_signal.SIGUSR1, _signal.SIGUSR2, _signal.SIGTSTP),
 )
@@ -136,7 +136,9 @@ class TerminalJob:
     def __init__(self, *extra_signals: int) -> None:
         """Open the terminal and a signalfd for the forwarded signals and `extra_signals`."""
         self.mask: set[int] = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
-        self.signal_fd = native.signalfd_create((*_FORWARDED, _signal.SIGCONT, *extra_signals))
+        self.signal_fd = native.signalfd_create(
+            (*FORWARDED_SIGNALS, _signal.SIGCONT, *extra_signals)
+        )
         # Needed to call tcsetpgrp(3) from the background, and for `suspend`.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _STOPS)
         self._channel: _socket.socket | None = None

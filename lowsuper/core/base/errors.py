@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigProblem
 
 EXIT_INTERNAL_ERROR = 125
+EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127  # for a command, as in env(1)
 EXIT_CONFIG = 78
 
 

@@ -20,7 +20,7 @@ from lowsuper.jail.control import OuterRequestHandler
 
 ROOT = Path(__file__).resolve().parents[3]
 HANDLERS = {"queries": QueryHandler, "commands": CommandHandler, "reloads": ReloadHandler}
-FIELDS = {"names": ["web"], "name": "web", "pid": 2, "signal": "HUP"}
+FIELDS = {"names": ["web"], "name": "web", "pid": 2, "signal": "HUP", "argv": ["id"]}
 
 
 def parse(name, fields):

@@ -1,0 +1,60 @@
+"""The `exec` request, which runs a command in a daemon's context; see `process.exec_session`."""
+
+from __future__ import annotations
+
+from lowsuper.control import describe
+from lowsuper.control.protocol import (
+    FAILED,
+    NOT_POSSIBLE,
+    RequestError,
+    error_response,
+    quote,
+    success_response,
+)
+from lowsuper.control.server import PARK, SEND_FLAGS
+from lowsuper.core.daemon import AwaitingPidfile, Up
+from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.linux import unix
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.control.context import RequestContext
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.supervisor import Supervisor
+
+
+def execute(
+    request: ControlRequest, connection: ClientConnection, context: RequestContext
+) -> ResponseJob:
+    """Start the command, and send its descriptors with the response."""
+    context.require_running()
+    names = yield from context.resolve((request.name,))
+    spec = _choose(request.name, names, context.supervisor)
+    commands = context.master.runs.get_commands()
+    session = commands.execute(spec, request, connection.peer.uid, connection.wake)
+    try:
+        while session.is_pending:
+            yield PARK
+        if session.failure is not None:
+            code, message = session.failure
+            yield error_response(RequestError(FAILED, f"{spec.name}: {message}"), code=code)
+            return
+        response = success_response(name=spec.name)
+        sent = connection.socket.sendmsg([response], unix.pack_fds(session.fds), SEND_FLAGS)
+    finally:
+        session.close()
+    yield response[sent:]
+
+
+def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpec:
+    """Return the selected daemon or, for a replica set, its first running replica."""
+    specs, states = supervisor.specs, supervisor.states
+    if len(names) != 1 and {replica_set_of(specs[name]) for name in names} != {pattern}:
+        raise RequestError(NOT_POSSIBLE, f"{quote(pattern)} must select exactly one daemon")
+    for name in names:
+        if isinstance(states[name], Up | AwaitingPidfile):
+            return specs[name]
+    state = describe.describe(states[names[0]])
+    raise RequestError(NOT_POSSIBLE, f"{pattern} is not running: {state}")

@@ -1,0 +1,229 @@
+"""`lowsuper exec`, and the context that it shares with probes and lifecycle commands."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from tests.support.jails import make_root
+from tests.support.masters import DEADLINE, RUNTIME, needs_root, status_of, wait_gone, wait_text
+from tests.support.polling import wait_until
+from tests.support.terminals import Terminal
+
+LOWSUPER = (sys.executable, "-m", "lowsuper")
+DAEMON = "[uwsgi]\n[daemon:web]\ncommand = sleep 1000\n"
+NAMESPACES = ("pid", "mnt", "net", "ipc", "uts", "cgroup")
+PRIVILEGES = ("Uid", "Gid", "Groups", "CapPrm", "CapBnd", "CapAmb", "NoNewPrivs", "Seccomp")
+
+
+def environment(masters):
+    return {"PATH": os.environ["PATH"], RUNTIME: f"{masters.directory}/.run", "SECRET": "caller"}
+
+
+def lowsuper(masters, *words, text=""):
+    return subprocess.run(
+        [*LOWSUPER, *words],
+        input=text,
+        capture_output=True,
+        text=True,
+        env=environment(masters),
+        timeout=DEADLINE,
+        check=False,
+    )
+
+
+def shell(masters, script, name="web"):
+    result = lowsuper(masters, "exec", name, "--", "sh", "-c", script)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def begin(masters, script):
+    """Start a command and wait for its first line."""
+    process = subprocess.Popen(
+        [*LOWSUPER, "exec", "web", "--", "sh", "-c", script],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=environment(masters),
+    )
+    return process, process.stdout.readline().strip()
+
+
+def container(tmp_path):
+    root = make_root(tmp_path / "root")
+    (root / "proc").mkdir(exist_ok=True)
+    (root / "dev").mkdir(exist_ok=True)
+    (root / "dev/null").touch()  # the input of background jobs
+    (root / "tmp").chmod(0o1777)
+    return f"root = {root}\nnamespaces = pid,net,ipc,uts,cgroup\n"
+
+
+def test_command_gets_the_daemons_settings_and_the_callers_data(masters):
+    master = masters.start(DAEMON + "env = A=b\nchdir = /usr\nlisten = {T}/socket")
+    output = shell(masters, 'echo "$A $PWD $MAINPID $SECRET$LISTEN_FDS"; ls /proc/$$/fd; true')
+    assert output.split() == ["b", "/usr", str(master.pid_of("web")), "0", "1", "2"]
+    text = "line\n" * 100_000
+    result = lowsuper(masters, "exec", "web", "sh", "-c", "cat; echo error >&2; exit 3", text=text)
+    assert (result.returncode, result.stdout == text, result.stderr) == (3, True, "error\n")
+
+
+def test_exit_status_of_failures(masters):
+    masters.start(DAEMON + "[daemon:off]\ncommand = true\nstart = manual")
+    for words, status in (
+        (("web", "--", "sh", "-c", "kill -TERM $$"), 128 + signal.SIGTERM),
+        (("web", "--", "no-such-program"), 127),
+        (("web", "--", "/etc/passwd"), 126),
+        (("off", "--", "true"), 125),
+        (("*", "--", "true"), 125),
+        (("unknown", "--", "true"), 125),
+        (("--timeout", "0.2", "web", "--", "sleep", "1000"), 124),
+    ):
+        assert lowsuper(masters, "exec", *words).returncode == status, words
+
+
+def test_replica_is_selected_by_its_name_or_that_of_its_set(masters):
+    master = masters.start(DAEMON + "replicas = 2")
+    assert int(shell(masters, "echo $MAINPID", "web-2")) == master.pid_of("web-2")
+    assert int(shell(masters, "echo $MAINPID")) == master.pid_of("web-1")
+
+
+def test_session_survives_reexec_and_forwards_signals(masters):
+    masters.start(DAEMON)
+    process, _ = begin(masters, "trap 'exit 7' TERM; echo up; read line; echo $line; read line")
+    with process:
+        assert lowsuper(masters, "reexec").returncode == 0
+        print("still here", file=process.stdin, flush=True)
+        assert process.stdout.readline() == "still here\n"
+        process.terminate()
+        assert process.wait(DEADLINE) == 7
+
+
+def test_command_dies_with_the_client(masters):
+    masters.start(DAEMON)
+    process, pid = begin(masters, "sleep 1000 & echo $!; wait")
+    with process:
+        process.kill()
+    wait_gone(int(pid))
+
+
+@pytest.mark.parametrize(
+    "layout", ["plain", *(pytest.param(each, marks=needs_root) for each in ("container", "jail"))]
+)
+def test_command_gets_a_terminal_of_its_own(masters, tmp_path, layout):
+    keys = container(tmp_path) if layout == "container" else ""
+    if layout == "jail":
+        root = make_root(tmp_path / "root")
+        keys = f"[uwsgi]\nnamespace = {root}\n"
+    masters.start(DAEMON + keys)
+    script = "busybox stat -Lc dev=%d:%i /proc/self/fd/0"
+    command = shlex.join(("env", f"{RUNTIME}={masters.directory}/.run", *LOWSUPER, "exec", "web"))
+    with closing(Terminal()) as terminal:
+        size = "unset LINES COLUMNS; busybox stty size"
+        terminal.type(f"{script}; {command} -- sh -c '{script}; {size}; exec cat'\n")
+        outer, inner = (terminal.expect(r"dev=\d+:\d+\s")[0] for _ in range(2))
+        assert outer != inner
+        terminal.expect("33 77")
+        terminal.type("typed\n")
+        terminal.expect(r"typed\s+typed")
+        terminal.type("\x03")
+        terminal.expect(r"OUTER\$ ")
+        terminal.type("echo status=$?; stty -a\n")
+        terminal.expect(r"(?s)status=130.* icanon")
+
+
+@needs_root
+@pytest.mark.parametrize("keys", ["uid = 4321\ngid = 4321", "caps = sys_ptrace", "ns_init = false"])
+def test_command_joins_the_container_and_has_only_its_privileges(masters, tmp_path, keys):
+    master = masters.start(f"{DAEMON}{container(tmp_path)}{keys}\nseccomp = strict\nstopsignal = 9")
+    pid = master.pid_of("web")
+    script = f"for n in {' '.join(NAMESPACES)}; do busybox readlink /proc/self/ns/$n; done"
+    lines = shell(masters, f"{script}; cat /proc/$MAINPID/comm /proc/self/status").splitlines()
+    assert lines[:7] == [*(os.readlink(f"/proc/{pid}/ns/{n}") for n in NAMESPACES), "sleep"]
+    status, expected = dict(line.split(":", 1) for line in lines[7:]), status_of(pid)
+    for key in PRIVILEGES:
+        assert status[key].split() == expected[key].split(), key
+    leftover = shell(masters, "sleep 1000 & echo $!").strip()
+    wait_until(lambda: shell(masters, f"cat /proc/{leftover}/cmdline; true") == "")
+
+
+@needs_root
+def test_only_exec_and_probes_join_a_bare_pid_namespace(masters, tmp_path):
+    show = "echo $MAINPID $(readlink /proc/self/ns/pid) >{T}/"
+    keys = f"ns_pid = true\nready = exec:{show}probe\nreload_command = {show}reload"
+    pid = masters.start(DAEMON + keys).pid_of("web")
+    inside = ["2", os.readlink(f"/proc/{pid}/ns/pid")]
+    assert shell(masters, "echo $MAINPID $(readlink /proc/self/ns/pid)").split() == inside
+    assert (tmp_path / "probe").read_text().split() == inside
+    assert lowsuper(masters, "reload", "web").returncode == 0
+    assert (tmp_path / "reload").read_text().split() == [str(pid), os.readlink("/proc/self/ns/pid")]
+
+
+@needs_root
+def test_lifecycle_commands_of_a_container(masters, tmp_path):
+    keys = """pre_start = cat /proc/1/comm >>/tmp/trace
+reload_command = cat /proc/$MAINPID/comm >>/tmp/trace
+reload_command = +cat /proc/$MAINPID/comm >>{T}/root/tmp/trace
+stop_command = kill $MAINPID; sleep 1000
+post_stop = echo stopped $MAINPID >>/tmp/trace"""
+    master = masters.start(DAEMON + container(tmp_path) + keys)
+    assert lowsuper(masters, "reload", "web").returncode == 0
+    master.stop()
+    trace = (tmp_path / "root/tmp/trace").read_text()
+    assert trace.split() == ["lowsuper-nsinit", "sleep", "sleep", "stopped"]
+    assert not master.has_event("DaemonCommandFailed", key="stop_command"), master.text
+
+
+@needs_root
+def test_file_probe_follows_links_inside_the_root(masters, tmp_path):
+    master = masters.begin(DAEMON + container(tmp_path) + "ready = file:/etc/link/up")
+    master.wait_started("web")
+    wait_until(lambda: lowsuper(masters, "is-active", "web").returncode == 0)
+    shell(masters, "busybox ln -s /tmp /etc/link; echo >/tmp/up")
+    master.wait_ready()
+
+
+@needs_root
+def test_mounts_of_a_daemons_own_user_namespace_are_not_joined(masters, tmp_path):
+    """Set-user-ID programs would trust the files that the daemon has mounted."""
+    command = "unshare -Urm sh -c 'mount -t tmpfs none /mnt; : >/mnt/x; echo up; exec sleep 1000'"
+    master = masters.start(f"[uwsgi]\n[daemon:web]\ncommand = {command}\nprotect_system = yes")
+    master.wait_output("up$")
+    assert shell(masters, "test -e /mnt/x || test -w /usr || echo rebuilt") == "rebuilt\n"
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("rule", "uid", "is_allowed"),
+    [
+        ("control-allow = 4321 all", 4321, False),
+        ("control-owner = 4321", 0, False),
+        ("control-owner = 4321", 4321, True),
+    ],
+)
+def test_other_users_gain_nothing(masters, rule, uid, is_allowed):
+    masters.start(f"{DAEMON}uid = {uid}\ngid = {uid}\n[uwsgi]\n{rule}")
+    script = """import os, socket
+os.chdir(os.environ["LOWSUPER_RUNTIME_DIR"])
+path = f"/proc/self/fd/{os.open('test.sock', os.O_PATH)}"
+os.seteuid(4321)
+client = socket.socket(socket.AF_UNIX)
+client.connect(path)
+client.send(b'{"do": "exec", "name": "web", "argv": ["true"]}\\n')
+print(client.recv(999).decode())"""
+    response = subprocess.check_output(
+        [sys.executable, "-c", script], env=environment(masters), text=True, timeout=DEADLINE
+    )
+    assert ('"ok":true' if is_allowed else "not-permitted") in response
+
+
+def test_file_named_exec_is_a_configuration(masters):
+    masters.write("attach-daemon = sh -c 'echo >{T}/ran; exec sleep 1000'", "exec")
+    masters.launch("exec").wait_ready()
+    wait_text(masters.directory / "ran", "\n")
