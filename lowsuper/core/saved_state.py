@@ -164,6 +164,7 @@ if TYPE_CHECKING:
 
         jobs: list[tuple[Plain, str, SavedRun | None]]  # CommandBatch, error so far, process
         histories: dict[str, Plain]  # FailureHistory by daemon name
+        tmp: NotRequired[dict[str, list[Fd]]]  # see `process.shared_tmp`
 
     class SavedImages(TypedDict):
         """The locks on images and overlays: see `image.overlays`."""

@@ -20,6 +20,7 @@ from lowsuper.process.namespaces import (
     is_contained,
 )
 from lowsuper.process.plan import FdSource
+from lowsuper.process.shared_tmp import SharedTmp
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ class CommandPlanner:
 
     def __init__(self, context: MasterContext, preparer: StartPreparer) -> None:
         self._context, self._preparer, self._logs = context, preparer, context.logs
+        self.shared_tmp = preparer.shared_tmp = SharedTmp()
 
     def environment_of(self, spec: DaemonSpec) -> tuple[str, ...] | None:
         """Return the environment that a daemon was started with, or None if it is unknown."""
@@ -76,10 +78,10 @@ class CommandPlanner:
             input_fd = self._open_last_output(batch.spec, plan.uid, stack)
             plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
         opened: list[int] = []
-        plan = self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
-        for fd in opened:
-            stack.callback(os.close, fd)
-        return plan
+        stack.callback(_close_all, opened)
+        if batch.key != ON_FAILURE:
+            plan = self.shared_tmp.add(spec, plan, opened)
+        return self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
 
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
         spec = spec.replace(listen=(), tty=None, pidfile=None, expand_command="")
@@ -103,6 +105,11 @@ class CommandPlanner:
             if uid is not None:
                 os.fchown(read_fd, uid, -1)  # allows the command to open /dev/stdin
         return read_fd
+
+
+def _close_all(fds: list[int]) -> None:
+    for fd in fds:
+        os.close(fd)
 
 
 def uses_pid_namespace(spec: DaemonSpec) -> bool:

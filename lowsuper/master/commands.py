@@ -13,7 +13,7 @@ from lowsuper.control.protocol import NOT_PERMITTED, NOT_POSSIBLE, RequestError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import commands
+from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Up, commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
 from lowsuper.core.events import CommandsFinished, RunCommands
 from lowsuper.core.report.log_events import DaemonCommandFailed
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.daemon import Up
+    from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonAction
     from lowsuper.core.saved_state import SavedCommands
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -92,6 +92,8 @@ class LifecycleCommands:
         """Start the commands of a key; CommandsFinished follows."""
         self.kill(spec.name)
         key = action.key
+        if key == PRE_START:
+            self._planner.shared_tmp.discard(spec.name)
         batch = CommandBatch(spec, action.run, key, getattr(spec, key), action.deadline, action.pid)
         environment = self._stop_environments.pop(spec.name, None)
         if key != PRE_START and spec.name in self._table.current:
@@ -143,6 +145,13 @@ class LifecycleCommands:
         """Kill a daemon's running command, if any. Alerts are not affected."""
         if name in self._jobs:
             self._abort(self._jobs[name], "was cancelled")
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Kill a `reload_command` that has lost its daemon, and release a finished run's /tmp."""
+        if self.find_reload(name) and not isinstance(state, Up | AwaitingPidfile):
+            self.kill(name)
+        if isinstance(state, Down | Finished | Backoff):
+            self._planner.shared_tmp.discard(name)
 
     def fence(self, legion: str, until: Ns) -> None:
         """Arrange for a legion's commands to be killed by a CLOCK_BOOTTIME deadline."""
@@ -333,6 +342,8 @@ class LifecycleCommands:
             self._log_failure(batch, job.error)
         if batch.key == STOP_COMMAND and batch.spec.post_stop:
             self._stop_environments[batch.spec.name] = batch.environment
+        if batch.key == POST_STOP:
+            self._planner.shared_tmp.discard(batch.spec.name)
         if batch.key == ON_FAILURE:
             del self._alerts[job]
         else:
@@ -363,11 +374,13 @@ class LifecycleCommands:
                 )
                 for job in (*self._jobs.values(), *self._alerts)
             ],
+            "tmp": self._planner.shared_tmp.save_state(),
             "histories": {name: to_plain(each) for name, each in self._histories.items()},
         }
 
     def resume(self, saved: SavedCommands) -> None:
         """Take over the running commands, their deadlines and the rate limits of alerts."""
+        self._planner.shared_tmp.resume(saved.get("tmp", {}))
         classes = find_classes((commands, model, values))
         for batch, error, saved_run in saved["jobs"]:
             job = self._add(from_plain(batch, classes))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.daemon import AwaitingPidfile, Up
+from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
     LookupFailed,
     SpawnFailed,
@@ -258,12 +258,8 @@ class DaemonRunner:
             self._next_checks.pop(name, None)
         if self._context.monitor is not None:
             self._context.monitor.on_state_change(name, state)
-        if (
-            self.commands
-            and self.commands.find_reload(name)
-            and not isinstance(state, Up | AwaitingPidfile)
-        ):
-            self.commands.kill(name)
+        if self.commands is not None:
+            self.commands.on_state_change(name, state)
         if self.starter.spares is not None:
             self.starter.spares.on_state_change(name, state)
 

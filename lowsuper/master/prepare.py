@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.process.listen import ListenSockets
     from lowsuper.process.plan import SpawnLimit, SpawnPlan
+    from lowsuper.process.shared_tmp import SharedTmp
 
 
 _INHERITED_OUTPUT = FdSource(1, 1), FdSource(2, 2)
@@ -48,6 +49,7 @@ class StartPreparer:
 
     _sockets: ListenSockets | None = None  # created on first use
     overlays: OverlayManager | None = None  # created on first use
+    shared_tmp: SharedTmp | None = None  # set if a daemon has lifecycle commands
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._logs, self._users = context, context.logs, context.users
@@ -100,11 +102,21 @@ class StartPreparer:
             self.started[spec.name] = plan
         return self.started[spec.name]
 
+    def share_tmp(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
+        """Return a starting daemon's plan with the /tmp of its commands; see `SharedTmp.add`."""
+        if self.shared_tmp is None:
+            return plan
+        if not spec.pre_start:  # otherwise the run has begun with that command
+            self.shared_tmp.discard(spec.name)
+        return self.shared_tmp.add(spec, plan, opened)
+
     def move_plan(self, name: str, new_name: str | None) -> None:
         """Keep a running daemon's plan under a new name, or with None discard it."""
         plan, saved = self.started.pop(name, None), self._resumed.pop(name, None)
         if new_name is not None and self.overlays is not None:
             self.overlays.rename(name, new_name)
+        if new_name is not None and self.shared_tmp is not None:
+            self.shared_tmp.rename(name, new_name)
         if new_name is not None and plan is not None:
             self.started[new_name] = plan
         if new_name is not None and saved is not None:

@@ -102,6 +102,7 @@ class DaemonStarter:
         plan = self._preparer.started[spec.name] = start.plan
         if spec.stdin == STDIN_PIPE:
             plan = self.inputs.add(plan, opened, survives=start.survives)
+        plan = self._preparer.share_tmp(spec, plan, opened)
         if spec.credentials:
             from lowsuper.process.credentials import mount_credentials
 

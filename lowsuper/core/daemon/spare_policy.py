@@ -46,12 +46,13 @@ def supports_spare(spec: DaemonSpec) -> bool:
     """
     restarts = spec.restart != "never" and not spec.control and spec.kind != "oneshot"
     has_run_resources = spec.legion or spec.credentials or spec.listen or spec.stdin == STDIN_PIPE
+    shares_tmp = spec.private_tmp and spec.post_stop
     has_ready_pipe = spec.ready is not None and spec.ready.kind in ("fd", "log")
     is_plain = spec.pidfile is None and not spec.ns_pid and not is_scheduled(spec)
     return bool(
         restarts
         and is_plain
-        and not has_run_resources
+        and not (has_run_resources or shares_tmp)
         and not has_ready_pipe
         and not restart_delay(spec, 1, QUICK_EXIT + 1)
     )

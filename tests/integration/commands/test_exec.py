@@ -227,3 +227,20 @@ def test_file_named_exec_is_a_configuration(masters):
     masters.write("attach-daemon = sh -c 'echo >{T}/ran; exec sleep 1000'", "exec")
     masters.launch("exec").wait_ready()
     wait_text(masters.directory / "ran", "\n")
+
+
+@needs_root
+def test_private_tmp_lasts_from_pre_start_to_post_stop(masters, tmp_path):
+    keys = """private_tmp = true
+mounts = {T}:/mnt
+pre_start = ls -A /var/tmp >>/mnt/trace; touch /var/tmp/before
+post_stop = ls /var/tmp >>/mnt/trace"""
+    master = masters.start(DAEMON + keys)
+    assert os.readlink(f"/proc/{master.pid}/cwd") == str(masters.directory)
+    assert shell(masters, "ls /var/tmp; touch /var/tmp/during") == "before\n"
+    for words in (("reexec",), ("restart", "web"), ("stop", "web")):
+        assert lowsuper(masters, *words).returncode == 0
+    assert (tmp_path / "trace").read_text().split() == ["before", "during", "before"]
+    links = subprocess.run(["ls", "-l", f"/proc/{master.pid}/fd"], capture_output=True, check=False)
+    assert b"socket:[" in links.stdout
+    assert b"mnt:[" not in links.stdout
