@@ -248,6 +248,7 @@ class Client:
         do: str,
         timeout: float | None = None,
         meanwhile: Callable[[], None] | None = None,
+        **fields: object,
     ) -> Fields:
         """Send a request that reads the configuration files, using a new connection.
 
@@ -255,7 +256,7 @@ class Client:
         cannot read the files.
         """
         with self.open_another() as connection:
-            return connection.request(do, patience=timeout, meanwhile=meanwhile)
+            return connection.request(do, patience=timeout, meanwhile=meanwhile, **fields)
 
     def _reconnect_to_jail(self) -> None:
         """Replace the connection to a jailed master, since it closes when the jail is recreated.
@@ -357,12 +358,13 @@ class Client:
         """Reload the master's configuration, or send the named daemons their reload signal.
 
         Raises:
-            ClientError: The configuration is invalid and was not loaded (code `failed`).
+            ClientError: The configuration is invalid, or a hook or the setup of a jail failed
+                (code `failed`). The previous configuration stays active.
         """
         if names:
             self.request("reload", patience=None, names=_list(names))
         else:
-            self._config_request("reload")
+            self._config_request("reload", wait=True)
             self._reconnect_to_jail()
 
     def apply(

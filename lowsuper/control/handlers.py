@@ -86,8 +86,18 @@ class RequestHandler:
         """Publish a log event to subscribers. `name` is None for master events."""
         if name is not None:
             self._queries.invalidate(name)
+        else:
+            self._reloads.on_log_event(event)
         if self._events.has_subscribers:
             self._events.publish(name, event)
+
+    def on_settled(self) -> None:
+        """Notify waiting clients that the supervisor has processed all queued events."""
+        self._reloads.on_settled()
+
+    def on_restored(self) -> None:
+        """Clear the status cache, because a failed reload has been undone."""
+        self._queries.invalidate_all()
 
     def on_loading(self) -> None:
         """Record that the master has started to reread the configuration."""

@@ -11,9 +11,12 @@ from lowsuper.control.protocol import (
     success_response,
 )
 from lowsuper.control.server import LATER
-from lowsuper.control.worker import ReloadResult, ReloadWaiters, WorkerPool, preview
-from lowsuper.core.master import ENDED, STOPPING, is_inactive
+from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
+from lowsuper.core.master import ENDED, STOPPING, is_inactive, may_revert
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.reload import changes, names
+from lowsuper.core.report.log_events import HookFailed
+from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.master.states import Daemons
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
@@ -36,6 +40,7 @@ class ReloadHandler:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
         self._workers, self._commands = workers, commands
         self._waiters = ReloadWaiters()
+        self._hook_run: HookRun | None = None  # of the latest reload, until it is over
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reload the named daemons, or else the master's configuration."""
@@ -44,8 +49,11 @@ class ReloadHandler:
             return
         self._context.require_running()
         result = yield from self._load("reload", connection)
-        if result is not None:
-            yield success_response()
+        if result is None:
+            return
+        if request.wait and result.hooks is not None:
+            yield from result.hooks.wait(connection)
+        yield success_response()
 
     def apply(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reread the configuration, apply the differences and respond with them."""
@@ -102,7 +110,27 @@ class ReloadHandler:
             and each.legion in (None, *master.lord_of)
             and (starts_with_master(each) or _is_rolled(each, states))
         )
-        self._waiters.notify(ReloadResult(differences, lines, runs))
+        if self._hook_run is not None:
+            self._hook_run.finish()
+        self._hook_run = HookRun() if spec.hooks else None
+        self._waiters.notify(ReloadResult(differences, lines, runs, self._hook_run))
+
+    def on_log_event(self, event: LogEvent) -> None:
+        """Record the failure of a hook that undoes the current reload."""
+        run = self._hook_run
+        if run is not None and isinstance(event, HookFailed) and event.fatal:
+            run.failure = f"{format_log_event(event)}; the previous configuration is active again"
+
+    def on_settled(self) -> None:
+        """Respond to the clients of a reload once it has no hooks left. No event is queued."""
+        run, state = self._hook_run, self._supervisor.master
+        if run is None or may_revert(state):
+            return
+        is_stopping = state.phase in (STOPPING, ENDED)
+        if is_stopping and find_hooks(self._supervisor.spec, "as-root", "as-user"):
+            run.failure = "the master is stopping; see its log"
+        self._hook_run = None
+        run.finish()
 
     def _load(
         self, command: str, connection: ClientConnection

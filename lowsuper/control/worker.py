@@ -186,12 +186,38 @@ def _timer_key(connection: ClientConnection) -> tuple[str, int]:
 # Configuration reloads.
 
 
+class HookRun:
+    """The hooks and the jail setup of one reload, and the clients that wait for them."""
+
+    def __init__(self) -> None:
+        self._is_over, self.failure = False, ""
+        self._waiters: set[ClientConnection] = set()
+
+    def wait(self, connection: ClientConnection) -> ResponseJob:
+        """Wait until no hook is left; raise RequestError if the reload has failed."""
+        self._waiters.add(connection)
+        try:
+            while not self._is_over:
+                yield PARK
+        finally:
+            self._waiters.remove(connection)
+        if self.failure:
+            raise RequestError(FAILED, self.failure)
+
+    def finish(self) -> None:
+        """Record that no hook is left, and wake the clients."""
+        self._is_over = True
+        for connection in self._waiters:
+            connection.wake()
+
+
 class ReloadResult(Record):
     """The result of rereading the configuration."""
 
     changes: ConfigDiff | None  # None if the configuration is invalid
     lines: list[str]  # errors and warnings
     runs: tuple[tuple[str, RunId], ...] = ()  # the previous run ID of each daemon that will start
+    hooks: HookRun | None = None
 
 
 class ReloadWaiters:

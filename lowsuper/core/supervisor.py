@@ -197,8 +197,8 @@ if TYPE_CHECKING:
             The returned iterator performs the work in short steps.
             """
 
-        def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
-            """Undo the last `activate_config`, fail the reload command and raise an alert."""
+        def restore_config(self, spec: MasterSpec) -> Iterator[None]:
+            """Undo the last `activate_config`, and raise an alert."""
 
         def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
             """Write the master's pidfiles that are due before or after dropping privileges."""
@@ -592,8 +592,8 @@ class Supervisor:
                 effects.load_config(incremental=incremental)
             case CancelLoad():
                 effects.cancel_load()
-            case RestoreConfig(reason=reason):
-                self._activation = self._restore(reason)
+            case RestoreConfig():
+                self._activation = self._restore()
             case WritePidfiles(dropped=dropped):
                 effects.write_pidfiles(self.spec, dropped)
             case DropPrivileges():
@@ -633,9 +633,9 @@ class Supervisor:
         reloaded = ConfigReloaded(successions, changed)
         self._followups.append((None, loaded if incremental else reloaded))
 
-    def _restore(self, reason: str) -> Iterator[None]:
+    def _restore(self) -> Iterator[None]:
         """Return to the previous configuration in short steps, like `_activate`."""
-        yield from self._effects.restore_config(self._previous, reason)
+        yield from self._effects.restore_config(self._previous)
         self._install_spec(self._previous)
         self._followups.appendleft((None, ConfigRestored()))
 

@@ -46,8 +46,10 @@ MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 ATTRIBUTES = 0xF  # ro, nosuid, nodev, noexec: the same bits in mount(2) and mount_setattr(2)
 
 
-def run_in_worker(action: FileAction) -> int:
+def run_in_worker(action: FileAction, *, is_repeated: bool = False) -> int:
     """Perform an action, write any error or warning to the channel, and return the exit code."""
+    if is_repeated and _is_done(action):
+        return 0
     try:
         text, status = perform_action(action), 0
     except LowsuperError as error:
@@ -57,6 +59,13 @@ def run_in_worker(action: FileAction) -> int:
     if text:
         os.write(CHANNEL_FD, text.encode("utf-8", "surrogateescape")[:RESULT_BYTES])
     return status
+
+
+def _is_done(action: FileAction) -> bool:
+    """Return whether an action would fail only because its effect is already there."""
+    if isinstance(action, MakeDirectory):
+        return os.path.isdir(action.path)
+    return isinstance(action, Unlink) and not os.path.lexists(action.path)
 
 
 def perform_action(action: FileAction) -> str:

@@ -37,7 +37,7 @@ class PhaseAbortedError(LowsuperError):
     """A hook failed or requested that lowsuper exit."""
 
     def __init__(self, text: str, code: int) -> None:
-        """Store the log message and the exit code."""
+        """Store the exit code, and the message of a failure. A requested exit has none."""
         super().__init__(text)
         self.exit_code = code
 
@@ -91,7 +91,8 @@ class _PhaseRunner:
             if step.hook is None:
                 return
             if step.exit_code is not None:
-                raise PhaseAbortedError(f"{format_jail_hook(step.hook)}: exit", step.exit_code)
+                self._log.put(f"jail: {format_jail_hook(step.hook)}: exit")
+                raise PhaseAbortedError("", step.exit_code)
             failure = check(step.hook, self._run_hook(step.hook))
             if failure is not None:
                 line = format_jail_hook_failure(step.hook, failure)

@@ -55,7 +55,7 @@ class HookRunner:
             case ChangeDirectory() | SetVariable() | Print() | Exit():
                 raise AssertionError(f"action must run in the master process: {action}")
             case _:
-                self._fork(action)
+                self._fork(action, is_repeated=hook.is_repeated)
 
     def kill(self) -> None:
         """Kill the running hook, if any. A result is reported within 5 s even if it survives."""
@@ -113,9 +113,9 @@ class HookRunner:
 
     # File and mount actions.
 
-    def _fork(self, action: FileAction) -> None:
+    def _fork(self, action: FileAction, *, is_repeated: bool) -> None:
         try:
-            child = fork(lambda: run_in_worker(action))
+            child = fork(lambda: run_in_worker(action, is_repeated=is_repeated))
         except KernelError as error:
             self._finish(-1, str(error))
             return

@@ -4,11 +4,12 @@ Messages consist of NUL-separated fields and may carry descriptors. EOF means th
 exited.
 
 The jail sends `place PATH DEVICE INODE KIND` (a mount point was created), `hold` (a descriptor to
-keep open until the jail exits), `entered`, `ready`, `reload`, `applied`, `failed CODE TEXT`,
+keep open until the jail exits), `entered`, `accepted` (the hooks have succeeded), `ready`,
+`reloadable FLAG`, `reload`, `applied NUMBER`, `stopped NAME FLAG`, `failed CODE TEXT`,
 `finished CODE` and `front FIELDS`.
 
 The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
-`jail.control`) and `daemons` (daemon specifications from a new configuration).
+`jail.control`) and `daemons NUMBER` (daemon specifications from a new configuration).
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from __future__ import annotations
 import os
 
 from lowsuper.control.permissions import ClientIdentity
+from lowsuper.core.master.hooks import EXIT_HOOK
+from lowsuper.core.report.messages import format_log_event
 from lowsuper.linux import discard, unix
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.control.server import ControlServer
+    from lowsuper.core.report.log_events import HookFailed
 
 MAX_MESSAGE_SIZE = 8192
 EXIT_FAILED = 125
@@ -64,12 +68,15 @@ class InnerChannel:
         "_channel",
         "_daemons",
         "_may_start",
+        "_offer",
         "cgroup_fd",
         "fd",
         "name",
         "on_redirect",
         "pid",
+        "reload_failed",
         "server",
+        "stopped",
     )
 
     def __init__(self, channel: _socket.socket, name: str, pid: int) -> None:
@@ -78,7 +85,9 @@ class InnerChannel:
         self.server: Callable[[], ControlServer] | None = None  # returns the control server
         self.on_redirect: Callable[[], None] = lambda: None  # called after the log is replaced
         self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
-        self._may_start, self._daemons = False, b""
+        self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
+        self.reload_failed = False  # this jail replaces one whose configuration failed
+        self._may_start, self._daemons, self._offer = False, b"", ""
 
     def send(self, *fields: str, fds: tuple[int, ...] = ()) -> None:
         """Send a message to the outer process, or exit if that process is gone."""
@@ -86,6 +95,21 @@ class InnerChannel:
             send(self._channel, *fields, fds=fds)
         except ConnectionError:
             os._exit(EXIT_FAILED)
+
+    def report_stopped(self, names: tuple[str, ...]) -> None:
+        """Report changes to the daemons that an operator has stopped, for the next jail."""
+        if names is not self.stopped:
+            current, self.stopped, known = set(names), names, set(self.stopped)
+            for name in current ^ known:
+                self.send("stopped", name, str(int(name in current)))
+
+    def report_hook_failure(self, event: HookFailed) -> None:
+        """Report that this jail is about to exit because a hook has failed."""
+        self.send("failed", str(EXIT_HOOK), f"jail: {format_log_event(event)}")
+
+    def confirm_daemons(self) -> None:
+        """Report that the daemons from `take_daemons` are now the active configuration."""
+        self.send("applied", self._offer)
 
     def wait_for_start(self) -> None:
         """Block until the outer process allows the master to start."""
@@ -105,8 +129,8 @@ class InnerChannel:
                 self.on_redirect()
             case ["client", pid, uid, subcommands]:
                 self._adopt_client(int(pid), int(uid), subcommands, *fds)
-            case ["daemons"]:
-                self._daemons = _read(fds[0])
+            case ["daemons", number]:
+                self._daemons, self._offer = _read(fds[0]), number
             case _:
                 os._exit(EXIT_FAILED)  # the outer process has exited
 

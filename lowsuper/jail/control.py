@@ -26,6 +26,7 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
 from lowsuper.control.worker import (
+    HookRun,
     ReloadResult,
     ReloadWaiters,
     WorkerPool,
@@ -59,8 +60,12 @@ if TYPE_CHECKING:
     class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""
 
-        offered: MasterSpec | None  # sent to the jailed master but not yet applied
-        last_setup: tuple[int, str]  # the number of the last finished attempt, and its error or ""
+        @property
+        def last_setup(self) -> tuple[int, str]:
+            """The number of the last finished attempt to create the jail, and its error if any."""
+
+        def offer(self, spec: MasterSpec) -> str:
+            """Keep a configuration until the jailed master has applied it; return its number."""
 
         @property
         def creations(self) -> int:
@@ -156,8 +161,8 @@ class OuterRequestHandler:
         self._waiters: dict[ClientConnection, ControlRequest] = {}  # see `_must_hold`
         self._workers = WorkerPool(loop)
         self._reload_waiters = ReloadWaiters()
-        self._setup_waiters: set[ClientConnection] = set()  # waiting for the result of a setup
         self._replaced = 0  # the number of the jail that the latest reload replaces
+        self._outcome: HookRun | None = None  # of the latest reload, until it is over
 
     @property
     def is_settled(self) -> bool:
@@ -205,10 +210,12 @@ class OuterRequestHandler:
     ) -> None:
         """Report a reload's result to waiting clients; `spec` is None if the reload failed."""
         if spec is not None:
-            self._replaced = self._outer.creations
-        self._reload_waiters.notify(
-            ReloadResult(None if spec is None else changes.ConfigDiff(), lines)
-        )
+            if self._outcome is not None:
+                self._outcome.failure = self._outcome.failure or "superseded by another reload"
+                self._outcome.finish()
+            self._replaced, self._outcome = self._outer.creations, HookRun()
+        differences = None if spec is None else changes.ConfigDiff()
+        self._reload_waiters.notify(ReloadResult(differences, lines, hooks=self._outcome))
 
     def hello(self, _request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the name, pid, version and phase of the outer process."""
@@ -251,9 +258,7 @@ class OuterRequestHandler:
 
     def wake_waiters(self) -> None:
         """Resume requests once the jail has been created, or never will be."""
-        if self._has_setup_result:
-            for connection in self._setup_waiters:
-                connection.wake()
+        self._report_setup()
         for connection, request in self._waiters.items():
             if not self._must_hold(request):
                 connection.wake()
@@ -311,8 +316,7 @@ class OuterRequestHandler:
         file = BytesIO(data)
         daemons = config_reader.load(file)
         new = yield from config_reader.unpack(file, current)
-        self._send(["daemons"], daemons)
-        outer.offered = new
+        self._send(["daemons", outer.offer(new)], daemons)
         yield FORWARD
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -331,28 +335,29 @@ class OuterRequestHandler:
             return
         # A jail with `setns` waits indefinitely for another master.
         joins = outer.spec.jail is not None and outer.spec.jail.joins is not None
-        if request.wait and result.changes is not None and not joins:
-            yield from self._wait_for_setup(connection)
+        if request.wait and result.hooks is not None and not joins:
+            yield from result.hooks.wait(connection)
         yield success_response()
 
-    @property
-    def _has_setup_result(self) -> bool:
-        outer = self._outer
-        return outer.last_setup[0] > self._replaced or outer.phase in ("stopping", "ended")
-
-    def _wait_for_setup(self, connection: ClientConnection) -> ResponseJob:
-        """Wait for the first attempt to create the new jail; raise RequestError if it fails."""
-        self._setup_waiters.add(connection)
-        try:
-            while not self._has_setup_result:
-                yield PARK
-        finally:
-            self._setup_waiters.remove(connection)
-        attempt, failure = self._outer.last_setup
-        if attempt <= self._replaced:
+    def _report_setup(self) -> None:
+        """Respond to a reload once its jail is set up, or the previous one has been tried again."""
+        outcome, (attempt, failure) = self._outcome, self._outer.last_setup
+        if outcome is None:
+            return
+        if self._outer.phase in ("stopping", "ended") and attempt <= self._replaced:
             failure = "cannot recreate the jail: the master is stopping; see its log"
-        if failure:
-            raise RequestError(FAILED, failure)
+            outcome.failure = outcome.failure or failure
+        elif attempt <= self._replaced:
+            return
+        elif outcome.failure and failure:
+            outcome.failure += f"; the previous configuration has failed too: {failure}"
+        elif outcome.failure:
+            outcome.failure += "; the previous configuration is active again"
+        elif failure:
+            self._replaced, outcome.failure = attempt, failure
+            return
+        self._outcome = None
+        outcome.finish()
 
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the jail down; the jailed master reports the progress."""

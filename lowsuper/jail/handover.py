@@ -45,5 +45,4 @@ def take_daemons(
     except SpawnPlanError as error:  # the jail's user database can differ from the one validated
         log_line(f"{error.problem.daemon}: {error.problem.reason}; nothing was changed")
         return None
-    channel.send("applied")
     return spec

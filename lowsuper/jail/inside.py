@@ -86,7 +86,7 @@ def run_jail(
     except SpawnPlanError as error:
         text, code = _format_problem(error.problem), error.exit_code
     except LowsuperError as error:
-        text, code = f"jail: {error}", error.exit_code
+        text, code = str(error) and f"jail: {error}", error.exit_code
     except OSError as error:
         text, code = f"jail: {error}", EXIT_FAILED
     except Exception as error:  # a bug

@@ -16,6 +16,7 @@ from lowsuper.core.events import (
     Boot,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ExitMaster,
     FifoCommand,
     HookFinished,
@@ -23,13 +24,14 @@ from lowsuper.core.events import (
     LoadConfig,
     LogStats,
     ReloadFileTouched,
+    RestoreConfig,
     RunHook,
     SignalReceived,
     WritePidfiles,
 )
 from lowsuper.core.master import hooks, throttle
 from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
-from lowsuper.core.report.log_events import ActionThrottled, RequestIgnored
+from lowsuper.core.report.log_events import ActionThrottled, ReloadFailed, RequestIgnored
 from lowsuper.core.report.messages import (
     format_jail_hook,
     format_jail_hook_failure,
@@ -77,6 +79,10 @@ class JailEntered(Record):
     """The jail's mounts are set up, and its master is waiting for permission to start."""
 
 
+class JailAccepted(Record):
+    """The jailed master has run its hooks, so the configuration has proved usable."""
+
+
 class JailReady(Record):
     """The jailed master has started every daemon once."""
 
@@ -96,6 +102,7 @@ class JailExiting(Record):
 
     code: int
     shared: bool = False  # as in `JailExited`
+    failure: str = ""  # likewise
 
 
 class JailExited(Record):
@@ -192,7 +199,9 @@ class JailState(Record):
     forced_reload: bool = False  # reload by killing the daemons instead of stopping them
     code: int | None = None  # overrides the jail's exit code
     network: Literal["", "creating", "created", "removing"] = ""  # "": the jail has no links
-    failure: str = ""  # error message if the links could not be created
+    failure: str = ""  # why the jail is being killed during its setup
+    last_setup: tuple[int, str] = (0, "")  # the last finished creation, and its error if any
+    may_revert: bool = False  # no jail has accepted the reloaded configuration yet
     deferred_exit: JailExited | None = None  # exit event, deferred until the links are removed
 
 
@@ -201,6 +210,7 @@ if TYPE_CHECKING:
 
     JailEvent = (
         JailEntered
+        | JailAccepted
         | JailReady
         | JailReloadable
         | JailReloadRequested
@@ -270,7 +280,11 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
         case JailReloadRequested():
             return _reload(spec, state, "SIGHUP in the jail", False, now)
         case ConfigReloaded():
-            return _loaded(spec, state, now)
+            return _loaded(spec, state.replace(may_revert=True), now)
+        case ConfigRestored() if state.phase == WAITING and state.goal == RUN:
+            return _prepare_soon(spec, state.replace(spawns=0), now)
+        case JailAccepted() if state.goal == RUN:
+            return state.replace(may_revert=False, last_setup=(state.creations, "")), ()
         case ConfigRejected():
             return state, ()
         case NetworkCreated(problem=problem):
@@ -297,8 +311,8 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _allow_reloads(spec, state, now)
         case JailReloadable():
             return state.replace(reloadable=state.ready), ()
-        case JailExiting(code=code, shared=shared) if state.goal == STOP or (
-            state.goal == RUN and _is_final(spec, state, JailExited(0, code, shared=shared))
+        case JailExiting(code=code, shared=shared, failure=failure) if state.goal == STOP or (
+            state.goal == RUN and _is_final(spec, state, JailExited(0, code, failure, shared))
         ):
             return state.replace(goal=STOP), (StopWatching(),)
         case JailExited():
@@ -340,6 +354,13 @@ def _prepare(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     return _advance(spec, state, now)
 
 
+def _prepare_soon(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    """Create the next jail without a restart delay, but not before a killed hook has exited."""
+    if state.hook is not None:
+        return state, (SetJailTimer(Ns(now + SECOND)),)
+    return _prepend_actions([SetJailTimer(None)], _prepare(spec, state, now))
+
+
 def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     """Run the next hook; after the last one, create the jail or start its master."""
     step = hooks.advance(state.pending_hooks)
@@ -353,7 +374,11 @@ def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
         return state.replace(hook=step.hook), (*queued, log_line, RunHook(step.hook))
     if state.phase == ALIVE:
         return state.replace(master_started=True), (*queued, StartJailedMaster())
-    state = state.replace(
+    return _count_creation(state, now), (*queued, CreateJail())
+
+
+def _count_creation(state: JailState, now: Ns) -> JailState:
+    return state.replace(
         phase=ALIVE,
         ready=False,
         reloadable=False,
@@ -361,7 +386,6 @@ def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
         spawns=state.spawns + 1,
         creations=state.creations + 1,
     )
-    return state, (*queued, CreateJail())
 
 
 def _abort(state: JailState, code: int) -> Result:
@@ -385,8 +409,22 @@ def _hook_finished(spec: MasterSpec, state: JailState, event: HookFinished, now:
     failure = hooks.check(hook, event)
     if failure is None:
         return _advance(spec, state, now)
-    state, actions = _abort(state, hooks.EXIT_HOOK) if failure.fatal else _advance(spec, state, now)
-    return state, (LogLine(format_jail_hook_failure(hook, failure)), *actions)
+    line = format_jail_hook_failure(hook, failure)
+    if not failure.fatal:
+        return _prepend_actions([LogLine(line)], _advance(spec, state, now))
+    return _hook_failed(spec, state, line, now)
+
+
+def _hook_failed(spec: MasterSpec, state: JailState, line: str, now: Ns) -> Result:
+    """Exit if a hook fails at the first start. Later, that is a failure of the jail's setup."""
+    if state.creations <= (1 if state.phase == ALIVE else 0):  # the first start
+        return _prepend_actions([LogLine(line)], _abort(state, hooks.EXIT_HOOK))
+    if state.phase == ALIVE:
+        return state.replace(failure=line, pending_hooks=()), (KillJail(),)
+    # An attempt that ends before the jail exists counts like one that ends in it.
+    return _jail_exited(
+        spec, _count_creation(state, now), JailExited(0, hooks.EXIT_HOOK, line), now
+    )
 
 
 def _on_request(spec: MasterSpec, state: JailState, request: Request | None, now: Ns) -> Result:
@@ -474,8 +512,7 @@ def _loaded(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     if state.deferred_exit is not None:
         return state.replace(goal=RELOAD if state.goal == RUN else state.goal), ()
     if state.phase == WAITING:
-        state, actions = _prepare(spec, state.replace(spawns=0), now)
-        return state, (SetJailTimer(None), *actions)
+        return _prepare_soon(spec, state.replace(spawns=0), now)
     if state.phase != ALIVE or state.goal != RUN:
         return state, ()
     state = state.replace(goal=RELOAD)
@@ -517,8 +554,6 @@ def _defer_exit(state: JailState, event: JailExited) -> Result:
     queued: list[Action] = [SetJailTimer(None)]
     if state.hook is not None:
         queued.append(KillHook())
-    if state.failure:
-        event = event.replace(code=EXIT_FAILED, failure=state.failure)
     state = state.replace(
         phase=WAITING, master_started=False, pending_hooks=(), deferred_exit=event
     )
@@ -531,7 +566,7 @@ def _network_removed(spec: MasterSpec, state: JailState, problem: str, now: Ns) 
     event = state.deferred_exit
     assert event is not None
     log_line: list[Action] = [LogLine(problem)] if problem else []
-    state = state.replace(network="", failure="", deferred_exit=None)
+    state = state.replace(network="", deferred_exit=None)
     return _prepend_actions(log_line, _jail_exited(spec, state, event, now))
 
 
@@ -540,9 +575,11 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
     queued: list[Action] = [SetJailTimer(None)]
     if state.hook is not None:  # a post-jail hook is still running
         queued.append(KillHook())
+    if state.failure:
+        event = event.replace(code=EXIT_FAILED, failure=state.failure)
     if event.failure:
         queued.append(LogLine(event.failure))
-    state = state.replace(phase=WAITING, master_started=False, pending_hooks=())
+    state = state.replace(phase=WAITING, master_started=False, pending_hooks=(), failure="")
     code = exit_code(event.status) if event.code is None else event.code
     if state.goal == STOP:
         if state.code is not None:
@@ -554,6 +591,19 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
         return _prepend_actions(queued, _prepare(spec, state.replace(goal=RUN, spawns=0), now))
     if _is_final(spec, state, event):
         return _finish(state, code, queued)
+    return _recover(spec, state, event, queued, now)
+
+
+def _recover(
+    spec: MasterSpec, state: JailState, event: JailExited, queued: list[Action], now: Ns
+) -> Result:
+    """Replace a failed jail, from the previous configuration if the new one has never worked."""
+    if state.last_setup[0] < state.creations:
+        state = state.replace(last_setup=(state.creations, event.failure or "jail setup failed"))
+    if state.may_revert:
+        reason = "the jail could not be set up"
+        queued.append(LogLine(format_log_event(ReloadFailed(reason))))
+        return state.replace(may_revert=False), (*queued, RestoreConfig(reason))
     return _recreate(spec, state, event, queued, now)
 
 
@@ -582,7 +632,7 @@ def _recreate(
 
 def _is_final(spec: MasterSpec, state: JailState, event: JailExited) -> bool:
     """Return whether a jail that exited on its own should stay stopped."""
-    if event.code is None or (event.failure and state.creations > 1):
+    if event.code is None or (event.failure and (state.creations > 1 or state.may_revert)):
         return False
     # A jail that shuts down sends SIGTERM to its whole PID namespace, including joined jails.
     control = any(daemon.control for daemon in spec.daemons)

@@ -204,6 +204,15 @@ class LifecycleCommands:
             for text in texts:
                 self._schedule(self._add(batch.replace(commands=(text,), is_global=is_global)))
 
+    def alert_failed_reload(self, master: MasterSpec) -> None:
+        """Schedule the master's `on-failure` commands for a failure that concerns no daemon."""
+        now, origin = self._loop.now(), values.ConfigOrigin("", 0, ON_FAILURE, "")
+        variables = commands.alert_variables("", commands.FailureAlert("reload-failed", None, now))
+        for text in master.on_failure:
+            spec = model.DaemonSpec("(master)", parse_lifecycle_command(text).command, origin)
+            batch = CommandBatch(spec, 0, ON_FAILURE, (text,), now, variables=variables)
+            self._schedule(self._add(batch.replace(is_global=True)))
+
     def configure(self, spec: MasterSpec) -> None:
         """Discard the failure histories of removed daemons."""
         for name in self._histories.keys() - {each.name for each in spec.daemons}:

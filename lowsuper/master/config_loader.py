@@ -117,7 +117,7 @@ class ConfigLoader:
         return self._adapt(self.read(fetch=False))
 
     def accept(self, spec: MasterSpec) -> MasterSpec:
-        """Return a reloaded configuration with overrides, and apply its log settings.
+        """Return a reloaded configuration with overrides.
 
         Raises:
             LowsuperError: The running master cannot switch to this configuration.
@@ -125,11 +125,18 @@ class ConfigLoader:
         spec = self._adapt(spec)
         if (spec.jail is not None) != self._is_jailed:
             raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
+        return spec
+
+    def configure_log(self, spec: MasterSpec) -> None:
+        """Apply the settings of the master's log.
+
+        Raises:
+            KernelError: The log cannot be opened. Nothing has changed.
+        """
         self._log.use = master_log_use(spec)
         path = self._log_path or spec.logto2 or spec.logto
         path = path and os.path.join(os.path.realpath(self.start_directory), path)
         self._log.configure(path, spec.log_date, spec.log_format)
-        return spec
 
     def _adapt(self, spec: MasterSpec) -> MasterSpec:
         return spec if self._controller is None else self._controller.adapt(spec)
@@ -218,6 +225,7 @@ class ConfigReloader:
     """Reloads the configuration in a worker process, without blocking the event loop."""
 
     _reader: ConfigReader | None = None  # created on first use
+    _current: MasterSpec  # when the latest read began
 
     def __init__(
         self,
@@ -225,6 +233,7 @@ class ConfigReloader:
         interfaces: MasterInterfaces,
         source: ConfigLoader | InnerChannel,
         *,
+        validate: Callable[[MasterSpec], None],
         prepare: Callable[[MasterSpec], None],
         on_loaded: Callable[[MasterSpec | None, bool], None],
     ) -> None:
@@ -232,14 +241,17 @@ class ConfigReloader:
 
         Args:
             source: The loader or, inside a jail, the channel to the outer process.
-            prepare: Acquires the resources of a new configuration. Raises LowsuperError or OSError
-                to reject the configuration.
+            validate: Checks a new configuration against the host, and changes nothing. Raises
+                LowsuperError or OSError to reject the configuration.
+            prepare: Switches to the resources of a configuration, or raises like `validate`. It is
+                then called with the current configuration again.
             on_loaded: Receives the new configuration (None on failure) and whether the request was
                 `apply` rather than `reload`.
         """
         self._loop, self._log = runtime.loop, runtime.log
         self._interfaces, self._source = interfaces, source
-        self._prepare, self._on_loaded = prepare, on_loaded
+        self._validate, self._prepare, self._on_loaded = validate, prepare, on_loaded
+        self._attempt = runtime.attempt
         self.applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []
         """The lines logged while the configuration was last loaded."""
@@ -265,7 +277,7 @@ class ConfigReloader:
             started: The specification that each daemon was last started with, by name.
             applies: Apply only the differences instead of reloading everything.
         """
-        self.applies = applies
+        self.applies, self._current = applies, current
         self._interfaces.notify_reloading()
         if isinstance(self._source, ConfigLoader):
             if self._reader is None:
@@ -309,8 +321,25 @@ class ConfigReloader:
         self._on_loaded(spec, self.applies)
 
     def _finalize(self, spec: MasterSpec) -> MasterSpec:
-        """Apply overrides to a new configuration and acquire its resources."""
-        if isinstance(self._source, ConfigLoader):
-            spec = self._source.accept(spec)
-        self._prepare(spec)
+        """Apply overrides to a new configuration and acquire its resources, or change nothing."""
+        source = self._source
+        if isinstance(source, ConfigLoader):
+            spec = source.accept(spec)
+        self._validate(spec)
+        try:
+            self._prepare(spec)
+            if isinstance(source, ConfigLoader):
+                source.configure_log(spec)
+            else:
+                source.confirm_daemons()
+        except (LowsuperError, OSError):
+            self.restore(self._current)
+            raise
         return spec
+
+    def restore(self, spec: MasterSpec) -> None:
+        """Return to the resources and the log of a configuration that was accepted earlier."""
+        source = self._source
+        self._attempt(lambda: self._prepare(spec))
+        if isinstance(source, ConfigLoader):
+            self._attempt(lambda: source.configure_log(spec))

@@ -111,6 +111,11 @@ class DaemonRunner:
         """Schedule the `on_failure` commands if the actions of a step call for an alert."""
         self.get_commands().check_failure(spec, actions)
 
+    def alert_failed_reload(self, spec: MasterSpec) -> None:
+        """Schedule the master's `on-failure` commands, because a reload has been undone."""
+        if spec.on_failure:
+            self.get_commands().alert_failed_reload(spec)
+
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
         if spec.pidfile is None:  # otherwise it must start where `find_running` has looked

@@ -9,17 +9,19 @@ from lowsuper.core.events import (
     KillProcesses,
     LoadConfig,
 )
+from lowsuper.core.report.log_events import HookFailed
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.linux.loop import format_traceback
 from lowsuper.master.runtime import finish_startup
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonAction, MasterAction
     from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedEnvironment
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
@@ -40,6 +42,8 @@ class MasterEffects:
 
     _hook_effects: SavedEnvironment  # before the latest activation
 
+    log_event: Callable[[LogEvent], None]
+
     def bind(self, master: MasterProcess) -> None:
         """Set the master. It is created later, because its supervisor needs this object."""
         self._master = master
@@ -49,7 +53,16 @@ class MasterEffects:
             master.context.report.log_event,
             master.context.report.log_states,
         )
+        if master.context.jail_channel is not None:
+            self.log_event = self._log_in_jail
         self.cancel_load = master.reloader.cancel
+
+    def _log_in_jail(self, event: LogEvent) -> None:
+        """Log an event. A failed hook counts as a failure of the jail's setup."""
+        context = self._master.context
+        context.report.log_event(event)
+        if isinstance(event, HookFailed) and event.fatal and context.jail_channel is not None:
+            context.jail_channel.report_hook_failure(event)
 
     def now(self) -> Ns:
         """Return CLOCK_MONOTONIC in nanoseconds."""
@@ -113,10 +126,14 @@ class MasterEffects:
         changes = exec_context.directory.changes if self._master.reloader.applies else ()
         yield from self._configure(spec, changes)
 
-    def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
+    def restore_config(self, spec: MasterSpec) -> Iterator[None]:
         """Return to the configuration that a failed reload replaced."""
         self._master.context.exec_context.restore_hook_variables(self._hook_effects)
+        self._master.reloader.restore(spec)
         yield from self._configure(spec, tuple(self._hook_effects["directory"][1]))
+        if self._master.request_handler is not None:
+            self._master.request_handler.on_restored()
+        self._master.context.attempt(lambda: self.runs.alert_failed_reload(spec))
 
     def _configure(self, spec: MasterSpec, directory_changes: tuple[str, ...]) -> Iterator[None]:
         attempt = self._master.context.attempt  # a failed step must not prevent the other steps

@@ -18,12 +18,14 @@ from lowsuper.core.events import (
     Boot,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ExitMaster,
     HookFinished,
     KillHook,
     LoadConfig,
     ReloadFileTouched,
     ReopenLogs,
+    RestoreConfig,
     RunHook,
     SelectFifo,
     WritePidfiles,
@@ -60,7 +62,8 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.control.instance_lock import InstanceLock
-    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.saved_state import SavedEnvironment
+    from lowsuper.core.spec.hook import Hook, HookAction
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.image.overlays import OverlayManager
@@ -74,6 +77,8 @@ if TYPE_CHECKING:
     from lowsuper.master.jail_network import JailNetwork
 
 TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
+MAX_OFFERS = 8  # configurations of concurrent `apply` requests
+MAX_STOPPED = 100_000  # limits what a compromised jail can make this process store
 CLEANUP_TIMEOUT = 2 * SECOND  # for the remaining processes of a dead master to exit
 
 
@@ -85,13 +90,13 @@ class JailSupervisor:
     # the master has exited, but other processes remain
     _pending_exit: tuple[JailProcess, lifecycle.JailExited] | None = None
     _joiner: NamespaceClient | None = None
-    offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
+    _previous: tuple[MasterSpec, SavedEnvironment]  # before the reload that may still fail
     _overlays: OverlayManager | None = None
     _jail_network: JailNetwork | None = None
     _cgroups: OuterCgroups | None = None
     _handler: OuterRequestHandler | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
-    last_setup = (0, "")  # see `OuterProcessView`
+    _reload_failed = False  # the next jail that comes up must raise an alert
 
     def __init__(
         self,
@@ -122,6 +127,10 @@ class JailSupervisor:
         self._state = lifecycle.JailState()
         self._queue: list[Event] = []
         self._exit_code: int | None = None
+        self._offers: list[tuple[str, MasterSpec]] = []  # sent for `apply`, and not confirmed yet
+        self._last_offer = 0
+        self._stopped: set[str] = set()  # daemons that an operator has stopped
+        self._attempted: set[HookAction] = set()  # the hooks of earlier jails
         self._runtime = ProcessRuntime(
             log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
         )
@@ -134,7 +143,8 @@ class JailSupervisor:
             self._runtime,
             self._interfaces,
             loader,
-            prepare=self._prepare_reload,
+            validate=self._validate_reload,
+            prepare=lambda spec: update_master_cgroup(self._cgroup, spec),
             on_loaded=self._on_config_loaded,
         )
         self._configure(spec)
@@ -181,11 +191,12 @@ class JailSupervisor:
         while self._queue:
             event = self._queue.pop(0)
             now = self._loop.now()
-            if isinstance(event, lifecycle.JailExited) and self._state.goal == lifecycle.RUN:
-                self._record_setup(self._state.failure or event.failure or "jail setup failed")
-            elif isinstance(event, ConfigReloaded | ConfigRejected):
+            if isinstance(event, ConfigReloaded | ConfigRejected):
                 self._is_loading = False
-            self._state, actions = lifecycle.step(self._spec, self._state, event, now)
+            last_setup = self.last_setup
+            self._state, actions = lifecycle.step(self._mark_repeated(), self._state, event, now)
+            if self.last_setup != last_setup:
+                self._on_setup_finished()
             for action in actions:
                 try:
                     self._perform(action)
@@ -198,10 +209,20 @@ class JailSupervisor:
         elif self._state.ready and self._state.goal == lifecycle.RUN:
             self._interfaces.notify_status("ready", " in a jail")
 
-    def _record_setup(self, failure: str) -> None:
-        """Record the first result of the current attempt to create the jail."""
-        if self.last_setup[0] < self.creations:
-            self.last_setup = self.creations, failure
+    def _mark_repeated(self) -> MasterSpec:
+        """Return the configuration, marking the hooks that an earlier jail may have run."""
+        hooks = self._spec.hooks
+        marked = (each.replace(is_repeated=each.action in self._attempted) for each in hooks)
+        return self._spec.replace(hooks=tuple(marked))
+
+    def _on_setup_finished(self) -> None:
+        """Record an attempt to create the jail, whether or not it has succeeded."""
+        self._attempted.update(each.action for each in self._spec.hooks)
+        if not self.last_setup[1]:
+            self._reload_failed = False
+            self._stopped &= {each.name for each in self._spec.daemons}
+        if self._handler is not None:
+            self._handler.wake_waiters()  # the next attempt may finish in this iteration too
 
     def _on_action_error(self, action: Action, error: Exception) -> None:
         """Log an action's unexpected error, then retry the action or post its failure event."""
@@ -262,19 +283,28 @@ class JailSupervisor:
             case ["entered"]:
                 jail_process.is_entered = True
                 self._queue.append(lifecycle.JailEntered())
+            case ["accepted"]:
+                self._queue.append(lifecycle.JailAccepted())
+            case ["stopped", name, "0"]:
+                self._stopped.discard(name)
+            case ["stopped", name, _]:
+                if len(self._stopped) < MAX_STOPPED:
+                    self._stopped.add(name)
             case ["ready"]:
                 self._queue.append(lifecycle.JailReady())
             case ["reloadable", flag]:
                 self._queue.append(lifecycle.JailReloadable(flag == "1"))
             case ["reload"]:
                 self._queue.append(lifecycle.JailReloadRequested())
-            case ["applied"]:  # a restarted jail must use the applied configuration too
-                self._spec, self.offered = self.offered or self._spec, None
+            case ["applied", number]:  # a restarted jail must use the applied configuration too
+                self._spec = dict(self._offers).get(number, self._spec)
             case ["failed", code, text]:
                 jail_process.failure, jail_process.code = text, int(code)
             case ["finished", code]:
                 jail_process.code = int(code)
-                self._queue.append(lifecycle.JailExiting(int(code), jail_process.is_shared))
+                self._queue.append(
+                    lifecycle.JailExiting(int(code), jail_process.is_shared, jail_process.failure)
+                )
                 if jail_process.resolver is not None:
                     jail_process.resolver.prepare_close()
             case ["front", "stopping"] if self._state.goal == lifecycle.RELOAD:
@@ -362,10 +392,10 @@ class JailSupervisor:
                 )
             case LoadConfig():
                 self._load_config()
+            case RestoreConfig():
+                self._restore_config()
             case AnnounceReady():
-                finish_startup()
-                self._log.flush()
-                self._on_started()
+                self._announce_ready()
             case WritePidfiles():
                 spec = self._spec
                 self._interfaces.write_pidfiles((spec.pidfile, spec.pidfile2, spec.safe_pidfile))
@@ -380,6 +410,11 @@ class JailSupervisor:
                 self._exit_code = code
             case _:
                 raise AssertionError(action)
+
+    def _announce_ready(self) -> None:
+        finish_startup()
+        self._log.flush()
+        self._on_started()
 
     def _start_jail(self) -> None:
         """Create the jail, first waiting for any namespaces that it joins."""
@@ -420,8 +455,14 @@ class JailSupervisor:
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
             inner.cgroup_fd = cgroup_fd
+            inner.stopped = tuple(x.name for x in self._spec.daemons if x.name in self._stopped)
+            inner.reload_failed = self._reload_failed
             run_jail(
-                self._spec.replace(jail=jail_spec), inner, outer_pidfd, self._supervise, joined
+                self._mark_repeated().replace(jail=jail_spec),
+                inner,
+                outer_pidfd,
+                self._supervise,
+                joined,
             )
 
         try:
@@ -460,7 +501,6 @@ class JailSupervisor:
         return self._cgroups.mount_fd
 
     def _send_proceed(self) -> None:
-        self._record_setup("")
         self._log.flush()  # our log lines must precede those of the jailed master
         try:
             self.send(["go"])
@@ -489,11 +529,10 @@ class JailSupervisor:
         self._is_loading = True
         self._reloader.start(self._spec, {each.name: each for each in self._spec.daemons})
 
-    def _prepare_reload(self, spec: MasterSpec) -> None:
-        """Check a new configuration against the host, then update the jail's cgroup."""
+    def _validate_reload(self, spec: MasterSpec) -> None:
+        """Check a new configuration against the host."""
         created = self._jail_process.mount_points if self._jail_process is not None else ()
         validate_replacement(self._spec, spec, {(each.device, each.inode) for each in created})
-        update_master_cgroup(self._cgroup, spec)
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
         """Apply a reloaded configuration, or report a failed reload if `spec` is None."""
@@ -502,11 +541,26 @@ class JailSupervisor:
             return
         if self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(spec, None, [])
+        if not self._state.may_revert:
+            self._previous = self._spec, self._runtime.exec_context.save_state()
+        self._reconfigure(spec)
+        self._queue.append(ConfigReloaded())
+
+    def _restore_config(self) -> None:
+        """Return to the last configuration that a jail has accepted."""
+        spec, environment = self._previous
+        self._queue.insert(0, ConfigRestored())
+        self._reload_failed = True
+        self._runtime.exec_context.restore_hook_variables(environment)
+        self._reloader.restore(spec)
+        self._reconfigure(spec)
+
+    def _reconfigure(self, spec: MasterSpec) -> None:
+        self._offers.clear()
         self._configure(spec)
         self._interfaces.configure(spec)
         self._interfaces.follow_paths(spec)
         self._send_log_fd()
-        self._queue.append(ConfigReloaded())
 
     def _configure(self, spec: MasterSpec) -> None:
         self._spec = spec
@@ -597,6 +651,17 @@ class JailSupervisor:
     def creations(self) -> int:
         """The number of attempts to create the jail."""
         return self._state.creations
+
+    @property
+    def last_setup(self) -> tuple[int, str]:
+        """The number of the last finished attempt to create the jail, and its error if any."""
+        return self._state.last_setup
+
+    def offer(self, spec: MasterSpec) -> str:
+        """Keep a configuration until the jailed master has applied it; return its number."""
+        self._last_offer += 1
+        self._offers = [*self._offers, (str(self._last_offer), spec)][-MAX_OFFERS:]
+        return str(self._last_offer)
 
     @property
     def is_open(self) -> bool:

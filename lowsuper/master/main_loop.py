@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import monotonic_ns
 
 from lowsuper.core.daemon import Up
-from lowsuper.core.master import BOOTING, STOPPING, is_replacing, only_awaits_readiness
+from lowsuper.core.master import BOOTING, RUNNING, STOPPING, is_replacing, only_awaits_readiness
 from lowsuper.core.master.pacing import EventPacer
 from lowsuper.master.effects import FatalMasterError
 
@@ -24,6 +24,7 @@ class MainLoop:
         self._master, self._context, self._supervisor = master, master.context, master.supervisor
         self._pacer = EventPacer()
         self._is_reloadable = False  # as last reported to the outer process of the jail
+        self._is_accepted = False  # the jail's hooks have succeeded
 
     def run(self) -> int:
         """Run the event loop until the master has stopped, and return the exit code.
@@ -81,14 +82,29 @@ class MainLoop:
             attempt(self._master.runs.release_finished)
             if not is_replacing(supervisor.master):
                 self._master.runs.table.reserve.release()
-            if self._context.jail_channel is not None and supervisor.master.phase == BOOTING:
-                attempt(self._report_reloadable)
+            if self._master.request_handler is not None:
+                attempt(self._master.request_handler.on_settled)
+            if self._context.jail_channel is not None:
+                attempt(self._report_to_outside)
         phase = self._supervisor.master.phase
         self._context.domains.is_shutting_down = phase == STOPPING
         if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
+
+    def _report_to_outside(self) -> None:
+        """Report to the outer process what it needs to replace this jail."""
+        channel, state = self._context.jail_channel, self._supervisor.master
+        assert channel is not None
+        channel.report_stopped(state.manually_stopped)
+        if not self._is_accepted and state.phase in (BOOTING, RUNNING) and state.hook is None:
+            self._is_accepted = True
+            channel.send("accepted")
+            if channel.reload_failed:
+                self._master.runs.alert_failed_reload(self._supervisor.spec)
+        if state.phase == BOOTING:
+            self._report_reloadable()
 
     def _report_reloadable(self) -> None:
         """Report whether the jail's startup only awaits readiness, so that a reload may begin.

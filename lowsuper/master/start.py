@@ -185,6 +185,8 @@ def _supervise(
         instance_lock=claim,
     )
     effects.bind(master)
+    if not isinstance(files, ConfigLoader):
+        supervisor.master = supervisor.master.replace(manually_stopped=files.stopped)
     master.initialize(spec, None if controller is None else controller.early)
     prepared()
     if controller is not None:

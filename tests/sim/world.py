@@ -604,8 +604,8 @@ class SimulatedMaster:
         self.done.append(("use", spec))
         yield
 
-    def restore_config(self, spec: MasterSpec, reason: str) -> Iterator[None]:
-        self.done.append(("restore", reason))
+    def restore_config(self, spec: MasterSpec) -> Iterator[None]:
+        self.done.append(("restore", spec))
         yield from self.activate_config(spec, None)
 
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:

@@ -73,7 +73,7 @@ class ConfigReader:
         self._options: list[Option] = []
         self._first: dict[str, Option] = {}  # by original and normalized name
         self._problems: list[ConfigProblem] = []
-        self._files: dict[str, bool] = {}  # in read order; True if not empty
+        self._files: dict[str, bool] = {}  # in read order; False: see `MasterSpec.empty`
         self._used: set[str] = set()
         self._mentioned: set[str] = set()
         self._stray: list[Option] = []  # block markers with a value, outside a block
@@ -384,12 +384,14 @@ class ConfigReader:
             self._error(option.origin, f"include cycle: {chain}")
             return
         if source.path:
-            self._files[source.path] = bool(source.text.strip())
+            self._files.setdefault(source.path, False)
         self._chain.append(file_section)
         magic = yield from self._build_magic(path, section, source, is_template=is_template)
         kind = FORMATS.get(options.normalize(option.name)) or find_format(path)
         parsed = self._parse(kind, source.text, magic, section)
         if parsed is not None:
+            if source.path and _has_content(source.text, parsed, section):
+                self._files[source.path] = True
             yield from self._add_file(option, file_section, parsed, fixed=inherited)
         self._inner_chain = tuple(self._chain)
         self._chain.pop()
@@ -693,3 +695,12 @@ class ConfigReader:
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
     origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
     return Option(line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed)
+
+
+def _has_content(text: str, parsed: ParsedFile, section: str) -> bool:
+    """Return whether a file has a section that lowsuper reads, or consists of comments."""
+    wanted = (section,) if section else _SECTIONS
+    if any(name in wanted or is_daemon_or_machine(name) for _, name in parsed.headers):
+        return True
+    lines = [line.lstrip() for line in text.splitlines() if line.strip()]
+    return bool(lines) and all(line.startswith(("#", ";")) for line in lines)

@@ -41,16 +41,22 @@ def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
     """Return the new configuration, unless one of its files has become empty.
 
     A file is briefly empty while cp(1) or an editor writes it, and stays empty on a full disk.
-    Loading it would stop all daemons that it defined.
+    Loading it would stop all daemons that it defined. A file with no section that lowsuper reads,
+    such as the error page of a download, counts as empty.
 
     Raises:
         ConfigError: The main file or a previously loaded file is newly empty.
     """
     previous = {*before.files, *after.files[:1]} - {*before.empty}
-    emptied = [path for path in after.empty if path in previous]
+    # Earlier releases only warned about a file without a section. Such a file may stay as it is.
+    warned = {each.origin.value.rpartition("/")[2] for each in before.notices}
+    emptied = [x for x in after.empty if x in previous and x.rpartition("/")[2] not in warned]
     if emptied:
         reason = "empty file: loading it would stop the daemons that it previously defined"
-        advice = "restore the file, or add a comment line if this is intended"
+        advice = (
+            "the file has no section that lowsuper reads; restore it, or leave only a comment "
+            "line if this is intended"
+        )
         raise ConfigError(
             [
                 ConfigProblem(ConfigOrigin(path, 0, "", ""), reason, advice=advice)

@@ -194,3 +194,4 @@ class Hook(Record):
     origin: ConfigOrigin  # its key and value identify the hook in the log
     private: bool = False  # keep the value out of the log
     path: str = ""  # the file that is watched, for `touch`
+    is_repeated: bool = False  # it has run for an earlier jail, and its effect may have remained

@@ -247,7 +247,7 @@ class MasterSpec(Record):
     socket_mode: int | None = None  # for stats, metrics and `listen` sockets; None: by umask
     on_failure: tuple[str, ...] = ()  # commands that report the failure of any daemon
     exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
-    empty: tuple[str, ...] = ()  # the entries of `files` that are empty
+    empty: tuple[str, ...] = ()  # the entries of `files` with no section that lowsuper reads
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images

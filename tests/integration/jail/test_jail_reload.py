@@ -44,10 +44,11 @@ def test_new_log_pattern_may_need_further_modules(masters, jail, pattern):
 def test_reload_reports_a_failed_setup(masters, jail, mistake):
     master = masters.start(jail)
     masters.write(f"{jail}exec-pre-jail = true\n{mistake}\n")  # the hook disables the checks
-    for _ in range(2):  # first with a running jail, then without
+    for _ in range(2):
         result = ctl(masters, "reload")
         assert result.returncode == 1
         assert "missing" in result.stderr
+        assert ctl(masters, "list").returncode == 0
     assert ctl(masters, "reload", "--no-block").returncode == 0
     masters.write(jail)
     assert ctl(masters, "reload").returncode == 0
@@ -55,9 +56,46 @@ def test_reload_reports_a_failed_setup(masters, jail, mistake):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("phase", ["pre-jail", "post-jail"])
-def test_reload_fails_if_a_hook_stops_the_master(masters, jail, phase):
+@pytest.mark.parametrize("phase", ["pre-jail", "post-jail", "as-user"])
+def test_failed_hook_brings_back_the_previous_jail(masters, jail, phase):
+    before = f"{jail}exec-pre-jail = echo built\non-failure = echo alert $FAILED_REASON\n"
+    master = masters.start(f"{before}[daemon:old]\ncommand = /bin/sleep 1000\n")
+    master.wait_output("^built")
+    masters.write(f"{jail}exec-{phase} = exit 7\n")
+    result = ctl(masters, "reload")
+    assert result.returncode == 1
+    assert f"exec-{phase}" in result.stderr
+    master.wait_output("^built")
+    master.wait_output("^alert reload-failed")
+    assert ctl(masters, "wait", "old").returncode == 0
+    assert ctl(masters, "diff").stdout.startswith("- old")
+    assert master.stop() == 0
+
+
+def test_previous_jail_is_retried_until_its_hook_succeeds(masters, jail):
+    master = masters.start(f"{jail}exec-pre-jail = test ! -e {{T}}/broken\n")
+    (masters.directory / "broken").touch()
+    assert ctl(masters, "reload").returncode == 1
+    assert ctl(masters, "list").returncode != 0
+    (masters.directory / "broken").unlink()
+    assert master.wait_ready().stop() == 0
+
+
+@pytest.mark.parametrize("phase", ["pre-jail", "as-user"])
+def test_exit_hook_of_a_reload_stops_the_master(masters, jail, phase):
     master = masters.start(jail)
-    masters.write(f"{jail}exec-{phase} = false\n")
+    masters.write(f"{jail}hook-{phase} = exit:3\n")
     assert ctl(masters, "reload").returncode != 0
-    assert master.wait() == 1
+    assert master.wait() == 3
+
+
+def test_reload_repeats_mkdir_and_keeps_stopped_daemons_stopped(masters, jail):
+    daemons = "".join(f"[daemon:{name}]\ncommand = /bin/sleep 1000\n" for name in ("db", "web"))
+    master = masters.start(f"{jail}hook-asap = mkdir:{{T}}/made\n{daemons}")
+    assert ctl(masters, "stop", "db", "web").returncode == 0
+    assert ctl(masters, "start", "web").returncode == 0
+    for _ in range(2):
+        assert ctl(masters, "reload").returncode == 0
+        assert ctl(masters, "wait", "web").returncode == 0
+        assert ctl(masters, "is-active", "db").stdout == "stopped\n"
+    assert master.stop() == 0

@@ -11,11 +11,13 @@ from lowsuper.core.events import (
     Boot,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ExitMaster,
     FifoCommand,
     HookFinished,
     KillHook,
     LoadConfig,
+    RestoreConfig,
     RunHook,
     SignalReceived,
     WritePidfiles,
@@ -369,6 +371,8 @@ def test_deferred_reload_runs_after_a_failed_setup():
     play.do(SignalReceived(SIGHUP), ConfigReloaded(), JailExited(0, 0))
     assert play.do(SignalReceived(SIGHUP)) == []
     failed = JailExited(125 << 8, 125, "jail: missing mount source")
+    assert isinstance(play.do(failed)[-1], RestoreConfig)
+    assert play.do(ConfigRestored()) == [SetJailTimer(None), CreateJail()]
     assert play.do(failed)[-1] == LoadConfig()
     assert play.do(ConfigReloaded()) == [SetJailTimer(None), CreateJail()]
     assert LoadConfig() not in play.do(failed)
