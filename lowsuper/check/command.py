@@ -7,6 +7,7 @@ from importlib.util import find_spec
 
 from lowsuper.check import facts as machine
 from lowsuper.check.devices import check_devices
+from lowsuper.check.effects import effect_warnings
 from lowsuper.check.facts import read_privileges
 from lowsuper.check.jail import (
     JailSystemFacts,
@@ -115,6 +116,7 @@ def read_and_check(
         if spec.caps or any(daemon.caps for daemon in spec.daemons):
             found += _check_capabilities(spec)
         found += timing_warnings(spec)
+        found += effect_warnings(spec, facts)
         if any(daemon.devices for daemon in spec.daemons):
             found = check_devices(spec, found)
         if spec.legions:

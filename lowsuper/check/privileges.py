@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigOrigin
 
 AS_ROOT = "run lowsuper as root, or remove this setting"
+GRANT = "grant the capability to the container or service, or remove this setting"
 
 
 class Privileges(Record):
@@ -40,10 +41,11 @@ def privilege_warnings(
         privileges: Those of the current process, assumed to match the master's.
         check_writable: Returns an error message if a path is not writable, else "".
     """
+    advice = AS_ROOT if privileges.uid else GRANT
     if spec.jail is not None and "sys_admin" not in privileges.caps:
         origin = next((each for each in spec.origins if each.key.startswith("namespace")), None)
         if origin is not None:
-            yield _warning(origin, _describe_missing(privileges, "sys_admin"), advice=AS_ROOT)
+            yield _warning(origin, _describe_missing(privileges, "sys_admin"), advice=advice)
     paths = {"logto": spec.logto, "logto2": spec.logto2, "daemonize": spec.daemonize}
     paths |= {"pidfile": spec.pidfile, "pidfile2": spec.pidfile2, "safe-pidfile": spec.safe_pidfile}
     for origin in spec.origins:
@@ -53,7 +55,7 @@ def privilege_warnings(
         for key, value, cap in _required_capabilities(daemon, privileges):
             if cap not in privileges.caps:
                 origin = daemon.origin.of_key(key, value)
-                yield _warning(origin, _describe_missing(privileges, cap), daemon.name, AS_ROOT)
+                yield _warning(origin, _describe_missing(privileges, cap), daemon.name, advice)
         for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if log is not None and log.kind == "file" and (reason := check_writable(log.path)):
                 yield _warning(daemon.origin.of_key(key, log.path), reason, daemon.name)

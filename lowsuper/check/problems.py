@@ -5,6 +5,7 @@ This module performs no I/O; all queries go through `SystemFacts`.
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from posixpath import normpath
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
@@ -135,10 +136,26 @@ class _ConfigChecker:
         self._spec = spec
         self._facts = facts
         self._problems: list[ConfigProblem] = []
-        # A missing path is only a warning if a hook might create it.
-        self._missing_is_error = all(hook.origin.key in LOG_FILE_HOOKS for hook in spec.hooks)
+        has_hooks = any(hook.origin.key not in LOG_FILE_HOOKS for hook in spec.hooks)
+        # What might create a missing path before it is used. Without one, that is an error.
+        self._creator = "a hook" if has_hooks else ""
+        self._after_oneshots = _find_after_oneshots(spec.daemons)
         self._file = spec.files[0] if spec.files else "command line"
         self._master_uid = 0  # after the privilege drop
+
+    @property
+    def _missing_is_error(self) -> bool:
+        return not self._creator
+
+    @contextmanager
+    def _preceded_by(self, creator: str, condition: object) -> Iterator[None]:
+        """If the condition holds, assume in the block that `creator` may create missing paths."""
+        before = self._creator
+        self._creator = creator if condition else before
+        try:
+            yield
+        finally:
+            self._creator = before
 
     def check(self) -> list[ConfigProblem]:
         """Run all checks and return the problems found."""
@@ -154,7 +171,8 @@ class _ConfigChecker:
         if spec.legions:
             self._check_legions()
         for daemon in spec.daemons:
-            self._check_daemon(daemon, user)
+            with self._preceded_by("a oneshot", daemon.name in self._after_oneshots):
+                self._check_daemon(daemon, user)
         if any(daemon.pidfile is not None for daemon in spec.daemons):
             self._check_state_directory(None if spec.master_as_root else user)
         return self._problems
@@ -247,7 +265,7 @@ class _ConfigChecker:
     ) -> None:
         if not self._missing_is_error:
             advice = "; ".join(
-                text for text in (advice, "ignore this if a hook creates it") if text
+                text for text in (advice, f"ignore this if {self._creator} creates it") if text
             )
         self._report(origin, reason, daemon, advice, is_error=self._missing_is_error)
 
@@ -308,7 +326,9 @@ class _ConfigChecker:
                 self._check_numeric_uid(daemon)
         directory = self._spec.chdir or ""
         self._check_daemon_paths(daemon, 0 if identity is None else identity.uid)
-        self._check_isolation(daemon)
+        # Without the prefix "+", `pre_start` itself needs the daemon's mounts and log.
+        with self._preceded_by(PRE_START, _has_privileged_pre_start(daemon)):
+            self._check_isolation(daemon)
         self._check_limits(daemon)
         if daemon.chdir is not None and daemon.root is None:
             directory = join_path(directory, daemon.chdir)
@@ -317,8 +337,10 @@ class _ConfigChecker:
                 self._report_missing(origin, "not a directory", daemon.name)
                 return
         self._check_touch(daemon)
-        self._check_log(daemon)
-        self._check_pidfile(daemon, identity, master)
+        with self._preceded_by(PRE_START, _has_privileged_pre_start(daemon)):
+            self._check_log(daemon)
+        with self._preceded_by(PRE_START, daemon.pre_start):
+            self._check_pidfile(daemon, identity, master)
         self._check_compound(daemon)
         self._check_timezone(daemon)
         if daemon.root is not None:
@@ -335,9 +357,11 @@ class _ConfigChecker:
                 self._report(origin, reason, daemon.name, advice, is_error=False)
             else:
                 problem = problem[0], f"{reason}; {advice}"
-        if problem is not None:
-            # One of the daemon's mounts may provide the program.
-            self._report(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
+        if problem is not None and daemon.mounts:  # one of them may provide the program
+            self._report(origin, problem[0], daemon.name, problem[1], is_error=False)
+        elif problem is not None:
+            with self._preceded_by(PRE_START, daemon.pre_start):
+                self._report_missing(origin, problem[0], daemon.name, problem[1])
 
     def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
         is_root = not uid if daemon.image is None else daemon.user in (None, "0", "root")
@@ -494,6 +518,7 @@ class _ConfigChecker:
         if (
             not daemon.command.compound
             or daemon.kind == "oneshot"
+            or daemon.expand_command  # the template is split without a shell
             or ends_with_exec(daemon.command)
         ):
             return
@@ -530,7 +555,7 @@ class _ConfigChecker:
             else:  # many programs create the directory of their pidfile
                 advice = (
                     "ignore this if the program "
-                    f"{'' if self._missing_is_error else 'or a hook '}creates it"
+                    f"{'' if self._missing_is_error else f'or {self._creator} '}creates it"
                 )
                 self._report(origin, reason, daemon.name, advice, is_error=False)
             return
@@ -613,6 +638,25 @@ class _ConfigChecker:
             return None
         advice = "add #!/bin/sh as the first line" if reason == BAD_EXECUTABLE_FORMAT else ""
         return f"{path}: {reason}", advice
+
+
+def _has_privileged_pre_start(daemon: DaemonSpec) -> bool:
+    return any(parse_lifecycle_command(text).privileged for text in daemon.pre_start)
+
+
+def _find_after_oneshots(daemons: Sequence[DaemonSpec]) -> set[str]:
+    """Return the names of the daemons that start after a oneshot, directly or indirectly."""
+    dependents: dict[str, list[str]] = {}
+    for daemon in daemons:
+        for name in (*daemon.requires, *daemon.wants, *daemon.after):
+            dependents.setdefault(name, []).append(daemon.name)
+    found: set[str] = set()
+    pending = [daemon.name for daemon in daemons if daemon.kind == "oneshot"]
+    while pending:
+        later = dependents.pop(pending.pop(), [])
+        found.update(later)
+        pending += later
+    return found
 
 
 def join_path(directory: str, path: str) -> str:

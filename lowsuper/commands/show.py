@@ -173,12 +173,12 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         last += f", {ago}" if ago else ""
     if reasons.next_try is not None:
         next_try = f"in {format_seconds(reasons.next_try - now)}"
-    process = "" if not reasons.pid else f"pid {reasons.pid}, uid {reasons.uid}, gid {reasons.gid}"
-    domain = reasons.kill_domain or ""
+    ids = {"pid": reasons.pid, "uid": reasons.uid, "gid": reasons.gid} if reasons.pid else {}
+    process = ", ".join(f"{key} {number}" for key, number in ids.items() if number is not None)
     rows = [
         ("command", reasons.command),
         ("process", process),
-        ("kill domain", f"{domain}, {reasons.leaf}" if reasons.leaf else domain),
+        ("kill domain", ", ".join(filter(None, (reasons.kill_domain, reasons.leaf)))),
         ("pidfile", reasons.pidfile or ""),
         ("status", reasons.status_text or ""),
         ("restarts", str(reasons.restarts)),

@@ -168,8 +168,6 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
         advice = advise_on_file(reading.foreign_format, reading.files[0]) or DAEMON_ADVICE
     else:
         return []
-    return [
-        ConfigProblem(
-            ConfigOrigin(reading.files[0], 0, "", ""), reason, advice=advice, is_error=False
-        )
-    ]
+    origin = ConfigOrigin(reading.files[0], 0, "", "")
+    # A master that idles on another tool's file looks like a success.
+    return [ConfigProblem(origin, reason, advice=advice, is_error=not reading.unread_sections)]

@@ -88,6 +88,7 @@ class ConfigReader:
         self._strict = False
         self._unread_sections: list[str] = []
         self._foreign_format = ""
+        self._doubled: set[tuple[str, int]] = set()  # file and number of the lines with "%%("
         self._reads = 0  # number of file reads
         self._is_full = False  # the limit on repeated reads was reached
         self._suggestion_count = 0
@@ -415,6 +416,9 @@ class ConfigReader:
         self._position = ConfigOrigin(self._last_file, 0, "", "")
         inserted = sum(text.count(f"%{char}") * len(value) for char, value in magic.items())
         self._budget.charge(len(text) + inserted, sum(map(text.count, _SEPARATORS[kind])))
+        if "%%(" in text:
+            lines = enumerate(text.split("\n"), 1)
+            self._doubled.update((self._last_file, n) for n, line in lines if "%%(" in line)
         if kind == INI:
             return parse_lines(text, magic)
         from lowsuper.config.read import formats  # lazy for fast startup
@@ -468,7 +472,7 @@ class ConfigReader:
         unread = dict.fromkeys(
             line.section
             for line in parsed.lines
-            if line.section not in wanted and options.is_daemon(line.key)
+            if line.section and line.section not in wanted and options.is_daemon(line.key)
         )
         self._unread_sections += (f"{path}:{section}" for section in unread)
         is_read = [name in wanted or is_daemon_or_machine(name) for name in names]
@@ -609,14 +613,14 @@ class ConfigReader:
     ) -> str:
         """Expand the placeholders in a value and warn about the first undefined placeholder."""
         unknown: list[str] = []
+        known: list[str] = []
 
         def look_up_own(name: str) -> str | None:
             return str(option.replica) if option.replica and name == "replica" else look_up(name)
 
         def find(key: str) -> str | None:
             value = expand.compute_placeholder(key, look_up_own)
-            if value is None:
-                unknown.append(key)
+            (unknown if value is None else known).append(key)
             return value
 
         value = self._expand_references(option, "%", find)
@@ -627,6 +631,11 @@ class ConfigReader:
                 name = secrets.quote(option.origin, unknown[0])
                 reason = f"undefined placeholder %({name}) is left unexpanded"
                 self._warn(option.origin, reason, self._suggest(unknown[0], indexes))
+            if known and (option.origin.file, option.origin.line) in self._doubled:
+                name = secrets.quote(option.origin, known[0])
+                reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
+                advice = f"in a command, write '%%''({name})'; for a variable, use envfile"
+                self._warn(option.origin, reason, advice)
             if "$(" in value and not option.fixed:
                 self._warn_unset(option, value)
         return value

@@ -193,10 +193,9 @@ def test_yaml_without_pyyaml_gives_one_error(monkeypatch):
 def test_compose_file_is_detected():
     pytest.importorskip("yaml")
     text = "services:\n  web:\n    image: x\n    command: run\n"
-    found = str(
-        FakeEnvironment({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml").notices
-    )
-    assert "configuration file for docker compose" in found
+    with pytest.raises(ConfigError) as caught:
+        FakeEnvironment({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml")
+    assert "configuration file for docker compose" in str(caught.value.problems)
 
 
 def test_ini_file_may_include_another_format():
