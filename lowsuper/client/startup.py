@@ -261,7 +261,7 @@ def _find_pending(
             or daemon.state == "failed"
             or (has_run and daemon.state in ("backoff", "stopped", "stopping"))
         ):
-            raise ClientError("failed", _describe_failure(master, daemon), vars(daemon))
+            raise _start_error(master, daemon)
         is_up = daemon.state == "done" or (daemon.ready and daemon.is_active)
         if daemon.min_uptime_until is not None and (has_run or not needs_new_run):
             watched[daemon.name] = daemon.run
@@ -278,10 +278,11 @@ def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
     """Return the error for a rolling restart that failed at or before this daemon."""
     daemons = master.status().values()
     failed = next((each for each in (daemon, *daemons) if each.rollout == "failed"), None)
-    text = "rolling restart failed" if failed is None else _describe_failure(master, failed)
-    if skipped := [each.name for each in daemons if each.rollout == "skipped"]:
-        text += f"; not restarted: {', '.join(skipped)}"
-    return ClientError("failed", text, vars(failed or daemon))
+    skipped = ", ".join(each.name for each in daemons if each.rollout == "skipped")
+    suffix = skipped and f"; not restarted: {skipped}"
+    if failed is None:
+        return ClientError("failed", f"rolling restart failed{suffix}", vars(daemon))
+    return _start_error(master, failed, suffix=suffix)
 
 
 def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
@@ -289,9 +290,7 @@ def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
     dependents = {name: daemon for daemon in waiting for name in daemon.requires}
     for each in _query_daemons(master, list(dependents)):
         if each.state in ("failed", "backoff"):
-            description = f"{dependents[each.name].name} is waiting for {each.name}"
-            error = f"{description}; {_describe_failure(master, each)}"
-            raise ClientError("failed", error, vars(dependents[each.name]))
+            raise _start_error(master, each, dependents[each.name])
 
 
 def _check_devices(master: MasterClient, waiting: list[Daemon]) -> None:
@@ -321,12 +320,44 @@ def _query_daemons(master: MasterClient, names: list[str]) -> list[Daemon]:
     return [daemon for daemon in daemons.values() if daemon.name in wanted]
 
 
-def _describe_failure(master: MasterClient, daemon: Daemon) -> str:
-    failure = master.why(daemon.name).failure
-    if failure:
-        description = str(failure).removeprefix(f"{daemon.name}: ")
+def _start_error(
+    master: MasterClient, daemon: Daemon, dependent: Daemon | None = None, *, suffix: str = ""
+) -> ClientError:
+    """Return the error for a failed start. Its `answer` includes `outlook` and `lines`.
+
+    Args:
+        dependent: The daemon that was requested, if it is waiting for the one that failed.
+        suffix: Appended to the message.
+    """
+    reasons = master.why(daemon.name)
+    if reasons.failure:
+        cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
     elif daemon.exit is not None and daemon.exit.status:
-        description = f"{daemon.exit.status}; {daemon.words}"
+        cause = f"{daemon.exit.status}; {daemon.words}"
     else:
-        description = daemon.words
-    return f"{daemon.name} failed to start: {description}"
+        cause = daemon.words
+    prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
+    outlook = f"{daemon.name}: {_describe_service(master, reasons)}; {_describe_retry(reasons)}"
+    answer = {**vars(dependent or daemon), "outlook": outlook, "lines": reasons.lines}
+    return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
+
+
+def _describe_service(master: MasterClient, daemon: Daemon) -> str:
+    """Say whether a process from before the failed start is still serving."""
+    others = master.status().values()
+    old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
+    if not old:
+        return "no old process is serving"
+    return f"the old process (pid {old[-1].pid}) is still serving"
+
+
+def _describe_retry(reasons: Reasons) -> str:
+    """Say whether the master will start a daemon again."""
+    if reasons.next_try is not None:
+        return f"lowsuper will retry in {max(1, round(reasons.next_try - monotonic()))} s"
+    if reasons.state in ("scheduled", "listening"):
+        return "lowsuper will not retry before the next scheduled run or connection"
+    if reasons.state in _INACTIVE_STATES:
+        return "lowsuper will not retry"
+    # Only the master knows what follows a stop.
+    return reasons.decision if reasons.state == "stopping" else "lowsuper is retrying"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from os.path import lexists
 
 from lowsuper.client import ClientError
-from lowsuper.commands.screen import write
+from lowsuper.commands.screen import escape_line, write
 from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
 from lowsuper.core.base import jsonline
@@ -14,8 +14,13 @@ from lowsuper.core.verbs import ANY, SUBCOMMANDS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
+
     from lowsuper.commands.subcommands import Invocation
     from lowsuper.core.base.errors import LowsuperError
+
+LAST_LINES = 10  # of a daemon that failed to start
 
 FOREIGN_SUBCOMMANDS = {
     **dict.fromkeys(("tail", "log", "journal"), "logs"),
@@ -78,7 +83,18 @@ def report_error(call: Invocation, error: LowsuperError) -> int:
     else:
         problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
         print_error("\n".join(problems) or error.message + _suggest(call, error))
+        _report_failed_start(error.answer or {})
     return exit_code(call, error)
+
+
+def _report_failed_start(answer: Mapping[str, Any]) -> None:
+    """Print the consequences of a failed start and the daemon's last lines, if there was one."""
+    if "outlook" not in answer:
+        return
+    print_error(answer["outlook"])
+    if lines := answer["lines"][-LAST_LINES:]:
+        print_error("last output:")
+        write("".join(f"  {escape_line(line)}\n" for line in lines), fd=2)
 
 
 def _suggest(call: Invocation, error: ClientError) -> str:

@@ -1,0 +1,41 @@
+"""What a failed `start` or `restart` prints."""
+
+import pytest
+
+from tests.support.masters import RUNTIME
+from tests.support.shell import Shell
+
+DAEMON = """[daemon:web]
+command = test -e {T}/broken && { echo 'no such module'; exit 3; }; echo listening; exec sleep 1000
+ready = log:listening
+min_uptime = 0
+"""
+
+
+@pytest.fixture
+def shell(masters, monkeypatch):
+    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
+    return Shell(masters.directory / ".run")
+
+
+@pytest.mark.parametrize("log", ["", "log = {T}/log"])
+@pytest.mark.parametrize(
+    ("keys", "will_retry"), [("backoff = 1h", True), ("restart = never", False)]
+)
+def test_failed_restart_shows_output_and_retry(masters, shell, log, keys, will_retry):
+    masters.start(f"{DAEMON}{keys}\n{log}\n")
+    (masters.directory / "broken").touch()
+    done = shell.pipe("restart", "web")
+    assert done.returncode == 1
+    assert done.stderr.endswith("  no such module\n")
+    assert "no old process" in done.stderr
+    assert ("will retry" if will_retry else "will not retry") in done.stderr
+
+
+def test_failed_overlapping_restart_names_the_old_process(masters, shell):
+    master = masters.start(f"{DAEMON}overlap = true\nbackoff = 1h\n")
+    pid = master.pid_of("web")
+    (masters.directory / "broken").touch()
+    done = shell.pipe("restart", "web")
+    assert done.returncode == 1
+    assert f"(pid {pid}) is still serving" in done.stderr
