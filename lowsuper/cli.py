@@ -37,7 +37,8 @@ _MODULES = {
 }
 """The modules of the subcommands that need no master. For the others, see `core.verbs`."""
 _GC_THRESHOLD = 50_000  # more objects than the start of a client or a master allocates
-_NEWER_SUBCOMMANDS = ("convert", "image", "example", "exec", "plot")  # see `_is_shadowed_by_file`
+# See `_is_shadowed_by_file`.
+_NEWER_SUBCOMMANDS = ("convert", "image", "example", "exec", "plot", "disable", "enable", "attach")
 
 
 def _undo_locale_coercion() -> None:

@@ -321,7 +321,9 @@ def _check_runtime_directory() -> ReportRow:
         return ReportRow(
             name, DEGRADED, f"{path}: {reason}", effect, "set runtime-dir to another directory"
         )
-    kind = "on a tmpfs" if _is_on_tmpfs(path) else "not on a tmpfs: stale files survive a reboot"
+    kind = (
+        "on a tmpfs" if proc.is_in_memory(path) else "not on a tmpfs: stale files survive a reboot"
+    )
     return ReportRow(name, OK, f"{path}, {kind}")
 
 
@@ -347,16 +349,6 @@ def _find_existing(path: str) -> str:
     while not os.path.isdir(path):
         path = os.path.dirname(path)
     return path
-
-
-def _is_on_tmpfs(path: str) -> bool:
-    """Look up the file system type in the mount table, as Python lacks statfs(2)."""
-    real_path = os.path.realpath(_find_existing(path))
-    try:
-        mount = proc.mount_containing(real_path)
-    except OSError:
-        return False
-    return mount is not None and mount.fstype in ("tmpfs", "ramfs", "rootfs")
 
 
 def _check_systemd_unit() -> ReportRow:

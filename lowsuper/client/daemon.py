@@ -63,6 +63,7 @@ class Daemon(_JsonObject):
     failed_checks: int = 0  # consecutive failed health checks
     rollout: str | None = None  # in a rolling restart: queued, active, failed or skipped
     standby: str | None = None  # the daemon's legion, if this node is not its lord
+    disabled: bool = False  # stays stopped until it is enabled
     smart: bool = False  # has a pidfile and outlives the master
     pidfile: str | None = None
     type: str = "simple"  # simple or oneshot

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from select import POLLIN, poll
-from time import monotonic
+from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError, ControlConnection, WaitTimeoutError
 from lowsuper.client.daemon import Daemon, Reasons
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 TIMEOUT = 10.0
 """Response timeout in seconds for requests that do not wait for a daemon."""
+INPUT_BYTES = 4096  # per request; PIPE_BUF, so that lines from several clients do not mix
+INPUT_RETRY_DELAY = 0.05  # seconds, while a daemon's input pipe is full
 
 
 class Client:
@@ -250,7 +252,7 @@ class Client:
         meanwhile: Callable[[], None] | None = None,
         **fields: object,
     ) -> Fields:
-        """Send a request that reads the configuration files, using a new connection.
+        """Send a request that uses the master's own files, over a new connection.
 
         An earlier request may have passed this connection to the master inside the jail, which
         cannot read the files.
@@ -353,6 +355,61 @@ class Client:
         self.request("stop", names=names)
         if wait:
             self.wait(names, "stopped", timeout=timeout, tell=tell)
+
+    def disable(
+        self,
+        names: Names,
+        *,
+        wait: bool = True,
+        timeout: float | None = None,
+        tell: ProgressCallback | None = None,
+    ) -> None:
+        """Stop daemons, and keep them stopped under later masters too. See `stop`.
+
+        Raises:
+            ClientError: The record cannot be stored. No daemon was stopped.
+        """
+        names = _list(names)
+        self._config_request("disable", names=names)
+        if wait:
+            self.wait(names, "stopped", timeout=timeout, tell=tell)
+
+    def enable(
+        self,
+        names: Names,
+        *,
+        wait: bool = True,
+        timeout: float | None = None,
+        tell: ProgressCallback | None = None,
+    ) -> None:
+        """Undo `disable`, and start the daemons that start with the master. See `start`."""
+        end = None if timeout is None else monotonic() + timeout
+        response = self._config_request("enable", names=_list(names))
+        if wait:
+            self.await_up(response, end, tell=tell)
+
+    def send_input(self, name: str, data: str | bytes, *, timeout: float | None = None) -> None:
+        """Write to the standard input of a daemon with `stdin = pipe`. No newline is added.
+
+        Raises:
+            ClientError: The daemon is not running or accepts no input (code `not-possible`).
+            WaitTimeoutError: The pipe was still full after `timeout` seconds.
+        """
+        end = None if timeout is None else monotonic() + timeout
+        rest = data.encode("utf-8", "surrogateescape") if isinstance(data, str) else data
+        while rest:
+            if written := self.write_input(name, rest):
+                rest = rest[written:]
+            elif end is not None and monotonic() >= end:
+                raise WaitTimeoutError("timeout", f"{name} is not reading its input")
+            else:
+                sleep(INPUT_RETRY_DELAY)
+
+    def write_input(self, name: str, data: bytes) -> int:
+        """Like `send_input`, but write only a part of `data`, if any, and return its size."""
+        size = data.rfind(b"\n", 0, INPUT_BYTES) + 1 or INPUT_BYTES
+        text = data[:size].decode("utf-8", "surrogateescape")
+        return int(self.request("attach", name=name, input=text)["written"])
 
     def reload(self, names: Names = ()) -> None:
         """Reload the master's configuration, or send the named daemons their reload signal.

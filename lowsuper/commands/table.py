@@ -105,7 +105,7 @@ def describe_note(daemon: Daemon, now: float) -> str:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
     rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
-    if note := health or rollout or daemon.status_text:
+    if note := ("disabled" if daemon.disabled else "") or health or rollout or daemon.status_text:
         return escape(note)
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"

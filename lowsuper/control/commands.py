@@ -6,6 +6,7 @@ from lowsuper.control import describe
 from lowsuper.control.adopt import adopt
 from lowsuper.control.execute import execute
 from lowsuper.control.protocol import (
+    BAD_REQUEST,
     FAILED,
     NOT_POSSIBLE,
     ControlRequest,
@@ -15,7 +16,9 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER, PARK
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
+from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.report.log_events import DaemonSignalled
+from lowsuper.core.spec.model import STDIN_PIPE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,9 +45,10 @@ class CommandHandler:
         self._context.require_running()
         if not self._supervisor.is_drained:
             yield LATER  # the response needs up-to-date run IDs
-        names = self._exclude_old_instances((yield from self._context.resolve(request.names)))
+        names = yield from self._context.resolve(request.names)
+        names = self._context.exclude_old_instances(names)
         if request.command in ("start", "restart"):
-            eligible = self._exclude_standby(names)
+            eligible = self._exclude_standby(self._exclude_disabled(names, request))
             names = self._context.exclude_triggered(eligible, request)
             if len(names) < len(eligible):
                 # `start '*'` re-enables a scheduled daemon without running it now.
@@ -112,6 +116,26 @@ class CommandHandler:
         if results[0]:
             raise RequestError(FAILED, f"{name}: reload_command: {results[0]}")
 
+    def attach(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
+        """Write to a daemon's input pipe, as far as that is possible without blocking."""
+        spec = yield from self._context.resolve_one(request)
+        if spec.stdin != STDIN_PIPE:
+            raise RequestError(NOT_POSSIBLE, f"{spec.name} accepts no input; set stdin = pipe")
+        state = self._supervisor.states[spec.name]
+        if not isinstance(state, Up | AwaitingPidfile | Stopping):
+            text = f"{spec.name} is not running: {describe.describe(state)}"
+            raise RequestError(NOT_POSSIBLE, text)
+        try:
+            data = request.input.encode("utf-8", "surrogateescape")
+            written = self._master.write_input(spec.name, data)
+        except UnicodeEncodeError:
+            raise RequestError(BAD_REQUEST, "input: invalid surrogate") from None
+        except BrokenPipeError:
+            text = f"{spec.name} has closed its input or was started by an earlier master"
+            raise RequestError(NOT_POSSIBLE, text) from None
+        has_stderr = spec.log_stderr not in (None, spec.log)
+        yield success_response(name=spec.name, run=state.run, written=written, stderr=has_stderr)
+
     def adopt(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Adopt a running process as a smart daemon."""
         return adopt(request, connection, self._context)
@@ -145,18 +169,22 @@ class CommandHandler:
             yield PARK
         raise RequestError(FAILED, refused[0])
 
-    def _exclude_old_instances(self, names: list[str]) -> list[str]:
-        """Drop old `overlap` instances, which are controlled through their daemon's name.
+    def _exclude_disabled(self, names: list[str], request: ControlRequest) -> list[str]:
+        """Drop the daemons that are disabled or require a disabled daemon.
 
         Raises:
-            RequestError: Only old instances were selected.
+            RequestError: The request names such a daemon, or selects no other.
         """
-        old_instances = {alias: name for name, alias in self._supervisor.master.old_instances}
-        remaining = [name for name in names if name not in old_instances]
-        if names and not remaining:
-            name = old_instances[names[0]]
-            text = f"{names[0]} is the previous instance of {name}; specify {name} instead"
-            raise RequestError(NOT_POSSIBLE, text)
+        if not self._supervisor.master.disabled:
+            return names
+        blocked = find_blocked(self._supervisor.spec, self._supervisor.master.disabled)
+        remaining = [name for name in names if name not in blocked]
+        for name in names:
+            if name in blocked and (name in request.names or not remaining):
+                cause = blocked[name]
+                subject = name if cause == name else f"{name} requires {cause}, which"
+                text = f"{subject} is disabled; use lowsuper enable {cause}"
+                raise RequestError(NOT_POSSIBLE, text)
         return remaining
 
     def _exclude_standby(self, names: list[str]) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.control import protocol
 from lowsuper.control.protocol import (
+    BAD_REQUEST,
     NOT_POSSIBLE,
     UNKNOWN_NAME,
     ControlRequest,
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.control import follow
+    from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import Up
@@ -107,6 +109,12 @@ if TYPE_CHECKING:
         def request_reexec(self, on_failure: Callable[[str], None]) -> None:
             """Re-execute the installed lowsuper, or pass the reason for failure to the callback."""
 
+        def write_input(self, name: str, data: bytes) -> int:
+            """Write to a daemon's input pipe; see `process.input_pipes`."""
+
+        def find_disabled_record(self, *, must_persist: bool) -> DisabledRecord:
+            """Return the record of disabled daemons; see `master.disabled`."""
+
         def preview(self) -> MasterSpec:
             """Read and validate the configuration without applying it."""
 
@@ -137,6 +145,32 @@ class RequestContext:
                 UNKNOWN_NAME, f"daemon {quote(removed)} was removed from the configuration"
             )
         return found
+
+    def resolve_one(self, request: ControlRequest) -> Generator[bytes, None, DaemonSpec]:
+        """Resolve the request's name to exactly one daemon, yielding to the event loop."""
+        names = yield from self.resolve((request.name,))
+        if len(names) != 1:
+            matches = ", ".join(names[:5]) + (", ..." if len(names) > 5 else "") or "none"
+            reason = (
+                f"{request.command} requires exactly one daemon; "
+                f"{quote(request.name)} matches {matches}"
+            )
+            raise RequestError(BAD_REQUEST, reason)
+        return self.supervisor.specs[names[0]]
+
+    def exclude_old_instances(self, names: list[str]) -> list[str]:
+        """Drop old `overlap` instances, which are controlled through their daemon's name.
+
+        Raises:
+            RequestError: Only old instances were selected.
+        """
+        old_instances = {alias: name for name, alias in self.supervisor.master.old_instances}
+        remaining = [name for name in names if name not in old_instances]
+        if names and not remaining:
+            name = old_instances[names[0]]
+            text = f"{names[0]} is the previous instance of {name}; specify {name} instead"
+            raise RequestError(NOT_POSSIBLE, text)
+        return remaining
 
     def exclude_triggered(self, names: list[str], request: ControlRequest) -> list[str]:
         """Drop the daemons that wait for a trigger, unless the request names them exactly."""

@@ -53,6 +53,7 @@ class DaemonRuntimeInfo(Record):
     listens: bool = False  # socket activation is enabled
     rollout: str | None = None  # the stage in a rolling restart
     standby: str | None = None  # the daemon's legion, if this node is not its lord
+    disabled: bool = False
 
     @property
     def idle_state(self) -> str:
@@ -186,6 +187,8 @@ def describe_daemon(
         )
     if isinstance(state, Down) and spec.legion is not None:
         description += f"; runs only on the lord of legion {spec.legion}"
+    if isinstance(state, Down) and info.disabled:
+        description = "disabled"
     return {
         "name": spec.name,
         "state": state_name(spec, state, waiting=info.waiting, idle_state=info.idle_state),
@@ -204,6 +207,7 @@ def describe_daemon(
         "failed_checks": state.failed_checks if isinstance(state, Up) else 0,
         "rollout": info.rollout,
         "standby": info.standby,
+        "disabled": info.disabled,
         "min_uptime_until": seconds(confirm_at) if confirm_at else None,
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
@@ -243,6 +247,7 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
     *,
     waiting: bool,
     held: bool,
+    disabled: bool = False,
     missing: Sequence[tuple[str, str]] = (),
     standby_reason: str = "",
     has_resigned: bool = False,
@@ -259,6 +264,8 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         has_resigned: This node has resigned from the daemon's legion.
         next_run: The formatted time of the next scheduled run, or "".
     """
+    if disabled and isinstance(state, Down | Finished):
+        return "disabled by an operator, even after a reboot; use lowsuper enable to start it"
     legion_note = ""
     if standby_reason:
         legion_note = f"; it then {standby_reason}"

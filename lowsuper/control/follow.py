@@ -208,6 +208,10 @@ class OutputReader:
         except LowsuperError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
         try:
+            if follower is not None and request.raw:
+                follower.whole_lines = False
+                yield from _yield_raw_output(self._read_tail(spec, count), follower)
+                return
             yield from self._yield_tail(spec, count)
             if follower is not None:
                 yield from _yield_new_output(spec, follower)
@@ -215,11 +219,14 @@ class OutputReader:
             if follower is not None:
                 follower.close()
 
-    def _yield_tail(self, spec: DaemonSpec, count: int) -> ResponseJob:
+    def _read_tail(self, spec: DaemonSpec, count: int) -> bytes:
         try:
-            data = self._master.tail(spec, count)
+            return self._master.tail(spec, count)
         except LowsuperError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
+
+    def _yield_tail(self, spec: DaemonSpec, count: int) -> ResponseJob:
+        data = self._read_tail(spec, count)
         fields = f'"name":{encode(spec.name.removesuffix(STDERR_SUFFIX))}'
         if spec.log is not None and _logs_to_file(spec):
             fields += f',"file":{encode(os.path.realpath(spec.log.path))}'
@@ -252,6 +259,14 @@ def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
         for start in range(0, len(lines), 64):
             texts = [_decode(line) for line in lines[start : start + 64]]
             yield f"{encode({'schema': SCHEMA, 'name': name, 'lines': texts})}\n".encode()
+
+
+def _yield_raw_output(recent: bytes, follower: LogFollower) -> ResponseJob:
+    """Yield output as it arrives, including an unterminated line such as a prompt."""
+    yield success_response(output=_decode(recent[-CHUNK_SIZE:]))
+    while True:
+        data = follower.read(CHUNK_SIZE)
+        yield success_response(output=_decode(data)) if data else PARK
 
 
 def _logs_to_file(spec: DaemonSpec) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from lowsuper.control.commands import CommandHandler
 from lowsuper.control.context import RequestContext
+from lowsuper.control.disable import DisableHandler
 from lowsuper.control.follow import EventStream
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
@@ -51,6 +52,7 @@ class RequestHandler:
         commands = CommandHandler(context, self._waiters)
         self._reloads = ReloadHandler(context, workers, commands)
         objects = {"queries": self._queries, "commands": commands, "reloads": self._reloads}
+        objects["disabled"] = DisableHandler(context, workers)
         self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {}
         for verb in REQUESTS.values():
             owner, _, method = verb.handler.partition(".")

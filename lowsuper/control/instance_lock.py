@@ -137,6 +137,14 @@ class InstanceLock:
             "daemons"
         )
 
+    @property
+    def persistent_name(self) -> str:
+        """A name that identifies this instance across reboots, whichever others are running."""
+        path = self._unresolved_path or self._file
+        if self._has_explicit_name:
+            return self.name
+        return f"{os.path.basename(path)[:64]}-{_hash(path):08x}" if path else "command-line"
+
     def save_state(self) -> SavedInstance:
         """Return the state that `resume` needs after a re-exec."""
         return {

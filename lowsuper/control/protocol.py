@@ -89,6 +89,9 @@ class ControlRequest(Record):
     watch: bool = False  # report shutdown progress without requesting a shutdown
     rolling: bool = False  # restart one daemon at a time
     stderr: bool = False  # read the `log_stderr` file
+    raw: bool = False  # send output as it arrives, instead of as whole lines
+    input: str = ""  # for a daemon's standard input
+    stored: bool = False  # the process outside the jail has updated the disabled daemons
     argv: tuple[str, ...] = ()  # this and the following fields: see `process.exec_session`
     streams: tuple[str, ...] = ()
     term: str = ""
@@ -131,6 +134,9 @@ def parse_request(line: bytes) -> ControlRequest:
         watch=_parse_bool(fields, "watch"),
         rolling=_parse_bool(fields, "rolling"),
         stderr=_parse_bool(fields, "stderr"),
+        raw=_parse_bool(fields, "raw"),
+        input=_parse_string(fields, "input"),
+        stored=_parse_bool(fields, "stored"),
     )
     if command == "exec":
         request = _parse_exec(request, fields)

@@ -10,7 +10,6 @@ from lowsuper.control import describe, protocol
 from lowsuper.control.describe import DaemonRuntimeInfo, seconds
 from lowsuper.control.follow import EventStream, OutputReader
 from lowsuper.control.protocol import (
-    BAD_REQUEST,
     FAILED,
     READY,
     RUNNING,
@@ -28,6 +27,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import find_unmet_dependencies, find_waiting
 from lowsuper.core.master.dependencies import find_unmet_devices
+from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report import messages
@@ -36,7 +36,7 @@ from lowsuper.log.streams import stderr_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
@@ -111,7 +111,7 @@ class QueryHandler:
 
     def explain(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond to `why` with a daemon's status, history, recent output and next action."""
-        spec = yield from self._resolve_one(request)
+        spec = yield from self._context.resolve_one(request)
         name = spec.name
         lines, no_lines = yield from self._output.read_last(
             spec, connection, WHY_LINES, WHY_LOG_TIMEOUT
@@ -151,6 +151,7 @@ class QueryHandler:
                 waiting=waiting is not None,
                 missing=[(other, self._describe_dependency(other)) for other in waiting or ()],
                 held=name in master.manually_stopped,
+                disabled=self._is_disabled(spec),
                 standby_reason=self._explain_standby(spec),
                 has_resigned=spec.legion in find_resigned(master),
                 next_run=format_time(self._master.next_run(name)),
@@ -185,7 +186,7 @@ class QueryHandler:
 
     def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with a daemon's recent output, and optionally follow it."""
-        spec = yield from self._resolve_one(request)
+        spec = yield from self._context.resolve_one(request)
         spec = _with_stderr_log(spec) if request.stderr else spec
         yield from self._output.respond(spec, request, connection)
 
@@ -250,7 +251,7 @@ class QueryHandler:
         """Return a daemon's status as JSON, and whether it came from the cache."""
         # The key holds the facts that can change without a state change.
         trigger = None if starts_with_master(spec) else self._trigger_info(name, spec)
-        key = waiting, trigger, self._find_standby(spec)
+        key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec)
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:
             return cached[1], True
@@ -267,6 +268,7 @@ class QueryHandler:
             missing=waiting or (),
             rollout=self._rollout_stages.get(name),
             standby=self._find_standby(spec),
+            disabled=self._is_disabled(spec),
         )
         state = self._supervisor.states[name]
         return describe.describe_daemon(spec, state, self._master.histories.get(name), info)
@@ -344,21 +346,12 @@ class QueryHandler:
         failed = [name for each, name in self._supervisor.master.resigned if each == legion]
         return describe.explain_standby(legion, self._master.legions.get(legion), failed)
 
+    def _is_disabled(self, spec: DaemonSpec) -> bool:
+        return is_disabled(spec, self._supervisor.master.disabled)
+
     def _find_standby(self, spec: DaemonSpec) -> str | None:
         """Return a daemon's legion if this node is not its lord."""
         return spec.legion if is_disallowed(self._supervisor.master, spec) else None
-
-    def _resolve_one(self, request: ControlRequest) -> Generator[bytes, None, DaemonSpec]:
-        """Resolve the request's name to exactly one daemon, yielding to the event loop."""
-        names = yield from self._context.resolve((request.name,))
-        if len(names) != 1:
-            matches = ", ".join(names[:5]) + (", ..." if len(names) > 5 else "") or "none"
-            reason = (
-                f"{request.command} requires exactly one daemon; "
-                f"{quote(request.name)} matches {matches}"
-            )
-            raise RequestError(BAD_REQUEST, reason)
-        return self._supervisor.specs[names[0]]
 
 
 def _with_stderr_log(spec: DaemonSpec) -> DaemonSpec:

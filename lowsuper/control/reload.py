@@ -18,6 +18,7 @@ from lowsuper.core.reload import changes, names
 from lowsuper.core.report.log_events import HookFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.master.disabled import find_blocked
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,11 +103,13 @@ class ReloadHandler:
             self._waiters.notify(ReloadResult(None, lines))
             return
         master, states = self._supervisor.master, self._supervisor.states
+        blocked = find_blocked(spec, master.disabled) if master.disabled else {}
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
             if each.name in (*differences.added, *differences.restarted)
             and each.name not in master.manually_stopped
+            and each.name not in blocked
             and each.legion in (None, *master.lord_of)
             and (starts_with_master(each) or _is_rolled(each, states))
         )

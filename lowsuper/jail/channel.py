@@ -70,6 +70,7 @@ class InnerChannel:
         "_may_start",
         "_offer",
         "cgroup_fd",
+        "disabled",
         "fd",
         "name",
         "on_redirect",
@@ -85,6 +86,7 @@ class InnerChannel:
         self.server: Callable[[], ControlServer] | None = None  # returns the control server
         self.on_redirect: Callable[[], None] = lambda: None  # called after the log is replaced
         self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
+        self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
         self.reload_failed = False  # this jail replaces one whose configuration failed
         self._may_start, self._daemons, self._offer = False, b"", ""

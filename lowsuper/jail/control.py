@@ -15,6 +15,7 @@ from time import monotonic_ns
 import lowsuper
 from lowsuper.control import config_reader
 from lowsuper.control.describe_changes import describe_changes
+from lowsuper.control.disable import RecordWriter, change_names
 from lowsuper.control.protocol import (
     FAILED,
     NOT_POSSIBLE,
@@ -22,6 +23,7 @@ from lowsuper.control.protocol import (
     RUNNING,
     TIMEOUT,
     RequestError,
+    resolve_names,
     success_response,
 )
 from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
+    from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.permissions import ClientIdentity
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
@@ -89,6 +92,9 @@ if TYPE_CHECKING:
 
         def preview(self) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
+
+        def find_disabled_record(self) -> DisabledRecord:
+            """Return the record of disabled daemons; raise an error if there is none."""
 
         def post_master(self, event: SignalReceived) -> None:
             """Queue an event for the jail's state machine."""
@@ -152,6 +158,11 @@ def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterat
     yield from config_reader.pack(new, {daemon.name: daemon for daemon in before.daemons})
 
 
+def _amend_request(connection: ClientConnection, **fields: object) -> None:
+    """Set fields of a request that is about to be forwarded."""
+    connection.line = f"{encode(decode(connection.line.decode()) | fields)}\n".encode()
+
+
 class OuterRequestHandler:
     """Handles control requests for the outer process and forwards the rest to the jail."""
 
@@ -160,6 +171,7 @@ class OuterRequestHandler:
         self._loop, self._outer, self._name = loop, outer, name
         self._waiters: dict[ClientConnection, ControlRequest] = {}  # see `_must_hold`
         self._workers = WorkerPool(loop)
+        self._record_writer = RecordWriter(self._workers)
         self._reload_waiters = ReloadWaiters()
         self._replaced = 0  # the number of the jail that the latest reload replaces
         self._outcome: HookRun | None = None  # of the latest reload, until it is over
@@ -284,9 +296,21 @@ class OuterRequestHandler:
             self._loop.cancel_timer(timer)
         if deadline is not None:
             remaining = max(deadline - monotonic_ns(), 0) / SECOND
-            fields = {**decode(connection.line.decode()), "timeout": remaining}
-            connection.line = f"{encode(fields)}\n".encode()
+            _amend_request(connection, timeout=remaining)
         yield from self._forward()
+
+    def disable(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Update the record of disabled daemons, then let the jailed master stop or start them."""
+        if not self._outer.is_open:
+            raise self._unavailable()
+        spec, record = self._outer.spec, self._outer.find_disabled_record()
+        names = yield from resolve_names(request.names, {each.name: each for each in spec.daemons})
+        change = change_names(spec, request, names)
+        yield from self._record_writer.update(connection, record, change)
+        _amend_request(connection, stored=True)
+        yield from self._forward()
+
+    enable = disable
 
     def diff(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make."""

@@ -29,7 +29,7 @@ from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedWatch
@@ -89,6 +89,15 @@ def absolute_path(path: str, directory: str = "") -> str:
     if not path.startswith("/"):
         path = f"{directory or os.getcwd()}/{path}"
     return "/" + "/".join(name for name in path.split("/") if name not in ("", "."))
+
+
+def parse_events(events: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the watch, mask and name of each event that was read from an inotify instance."""
+    offset = 0
+    while offset < len(events):
+        watch, mask, _, length = _EVENT.unpack_from(events, offset)
+        offset += _EVENT.size + length
+        yield watch, mask, events[offset - length : offset].rstrip(b"\0")
 
 
 def file_signature(path: str) -> FileSignature:
@@ -567,11 +576,7 @@ class FileWatcher:
         changed: set[int] = set()
         created: set[int] = set()
         rerouted: set[int] = set()
-        offset = 0
-        while offset < len(events):
-            watch, mask, _, length = _EVENT.unpack_from(events, offset)
-            name = events[offset + 16 : offset + 16 + length].rstrip(b"\0")
-            offset += 16 + length
+        for watch, mask, name in parse_events(events):
             subscribers = self._subscribers.get(watch)
             if subscribers is not None:
                 entry_ids = self._matching_ids(subscribers, name, mask)

@@ -91,6 +91,15 @@ def mount_containing(path: str) -> MountInfo | None:
     return max(reversed(above), key=lambda each: len(each.mount_point), default=None)
 
 
+def is_in_memory(path: str) -> bool:
+    """Return whether a path, which need not exist, is on a file system that a reboot empties."""
+    try:
+        mount = mount_containing(os.path.realpath(path))
+    except OSError:
+        return False
+    return mount is not None and mount.fstype in ("tmpfs", "ramfs", "rootfs")
+
+
 def parse_mount(line: str) -> MountInfo:
     """Parse one line of mountinfo."""
     before, _, after = line.rstrip("\n").partition(" - ")

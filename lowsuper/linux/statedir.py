@@ -93,6 +93,28 @@ def split(directory: str) -> tuple[str, str]:
     return parent or "/", name
 
 
+def open_directory(path: str) -> tuple[str, int]:
+    """Open a state directory, creating it if necessary; return its path and a descriptor.
+
+    Only root and our user may control its ancestors. The directory must be owned and writable only
+    by our user, and must not be a symbolic link. It is created with mode 0700, its parents with
+    0755.
+
+    Raises:
+        KernelError: The directory is unavailable. The message refers to `state-dir`.
+    """
+    parent, name = split(path)
+    path = f"{parent.rstrip('/')}/{name}"
+    try:
+        parent_fd = safepath.open_trusted(parent, sticky=True, create=True)
+        try:
+            return path, open_private(name, parent_fd)
+        finally:
+            os.close(parent_fd)
+    except (OSError, safepath.UntrustedPathError) as error:
+        raise unusable_error(path, error) from error
+
+
 def _open_or_create(name: str, parent_fd: int) -> int:
     try:
         return safepath.make_directory(name, parent_fd, DIRECTORY_MODE)

@@ -208,6 +208,7 @@ class LogFollower:
         "_watcher",
         "name",
         "skipped",
+        "whole_lines",
     )  # fmt: skip
 
     def __init__(
@@ -232,6 +233,7 @@ class LogFollower:
         self._watch_id = self._fd = -1
         self._position = self.skipped = 0
         self._notified = False
+        self.whole_lines = True  # leave the unterminated last line of a file for a later read
         kind, self._path = _find_destination(spec, rings)
         if kind == "open":
             raise NoOutputError(
@@ -300,7 +302,8 @@ class LogFollower:
             fd, room = self._fd, limit - len(data)
             chunk = os.pread(fd, room, self._position)
             # Leave a partial last line, because the writer removes it if the disk is full.
-            taken = chunk if len(chunk) == room else chunk[: chunk.rfind(b"\n") + 1]
+            takes_all = len(chunk) == room or not self.whole_lines
+            taken = chunk if takes_all else chunk[: chunk.rfind(b"\n") + 1]
             self._position += len(taken)
             data += taken
             if not taken and not self._follow_rotation(self._position + len(chunk)):

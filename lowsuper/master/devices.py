@@ -16,6 +16,7 @@ from lowsuper.core.spec.devices import LINK, MOUNT, PENDING, UNKNOWN, DeviceStat
 from lowsuper.linux import devices, proc
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.netlink import ROUTE
+from lowsuper.master import disabled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class DeviceMonitor:
 
     def __init__(self, context: MasterContext, setup: DeviceSetup | None) -> None:
         self._loop, self._supervisor = context.loop, context.supervisor
+        self._context = context
         self._log_event, self._setup = context.log_event, setup
         self._configured: list[str] = []
         self._watched: list[str] = []  # also has the devices of daemons yet to be replaced
@@ -141,6 +143,8 @@ class DeviceMonitor:
             self._log_event(DeviceStateChanged(name, status.state, status.detail))
         if before is not None and before.identity not in ("", status.identity):
             self._supervisor.post(DeviceChanged(name, is_available=False))  # removed or replaced
+        if before is not None and status.is_available and name.startswith(MOUNT):
+            disabled.on_mounted(self._context, name.removeprefix(MOUNT))
         self._supervisor.post(_to_event(name, status))
 
 

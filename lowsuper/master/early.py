@@ -132,11 +132,19 @@ class EarlyBootDaemons:
             f"{start.name}: early-boot plan is outdated; restarting the "
             "daemon with its current settings"
         )
-        leaf.kill()
-        wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
-        leaf.release()
-        _close(daemon)
+        _kill(daemon, leaf)
         return None
+
+    def discard(self, name: str) -> None:
+        """Terminate a daemon that must not run, if it was started early."""
+        daemon = self._daemons.get(name)
+        if daemon is not None:
+            leaf = self._context.domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
+            del self._daemons[name]
+            self._context.children.pop(daemon.child.pid, None)
+            send_signal(daemon.child.pidfd, SIGTERM, group=True)
+            wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
+            _kill(daemon, leaf)
 
     def close(self) -> None:
         """Terminate the early daemons that the master has not adopted."""
@@ -153,6 +161,13 @@ class EarlyBootDaemons:
 def _save_exit_status(child: ChildProcess) -> None:
     """Save a child's exit status, which is unavailable once the child is reaped."""
     child.status = peek_status(child.pidfd)
+
+
+def _kill(daemon: EarlyDaemon, leaf: LeafCgroup) -> None:
+    leaf.kill()
+    wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
+    leaf.release()
+    _close(daemon)
 
 
 def _close(daemon: EarlyDaemon) -> None:

@@ -10,6 +10,7 @@ import os
 from errno import ECONNRESET, EPIPE
 
 from lowsuper.check.jail import validate_replacement
+from lowsuper.control.disabled_record import find_record
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns
@@ -46,6 +47,7 @@ from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.master.config_loader import ConfigReloader
+from lowsuper.master.disabled import UNDER_RUN, NoRecordError
 from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
 from lowsuper.process.killdomain import (
@@ -61,6 +63,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never
 
+    from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.saved_state import SavedEnvironment
     from lowsuper.core.spec.hook import Hook, HookAction
@@ -448,13 +451,14 @@ class JailSupervisor:
     def _fork_jail(self, jail_spec: JailSpec, joined: list[NamespaceFd]) -> None:
         outer_pid = os.getpid()
         ids_fd = -1
+        disabled = () if self.relay else self.find_disabled_record().load(self._log.put)
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
             if jail_spec.image is not None:
                 os.environ.clear()
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
-            inner.cgroup_fd = cgroup_fd
+            inner.cgroup_fd, inner.disabled = cgroup_fd, disabled
             inner.stopped = tuple(x.name for x in self._spec.daemons if x.name in self._stopped)
             inner.reload_failed = self._reload_failed
             run_jail(
@@ -674,6 +678,12 @@ class JailSupervisor:
         state = self._state
         is_requested = self._is_loading or bool(state.deferred_reload)
         return state.goal == lifecycle.RELOAD or (state.goal == lifecycle.RUN and is_requested)
+
+    def find_disabled_record(self) -> DisabledRecord:
+        """Return the record of disabled daemons, or raise NoRecordError."""
+        if self.relay is not None:
+            raise NoRecordError(UNDER_RUN)
+        return find_record(self._spec, self._instance_lock.persistent_name, None)
 
     def post_master(self, event: Event) -> None:
         """Queue an event for the jail's state machine."""

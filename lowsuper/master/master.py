@@ -8,6 +8,7 @@ from __future__ import annotations
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
+from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
 from lowsuper.master.context import MasterContext
@@ -20,6 +21,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.handlers import RequestHandler
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
@@ -196,6 +198,14 @@ class MasterProcess:
             self.log_line(f"cannot recover by re-executing: {error}")
 
     # Daemons.
+
+    def write_input(self, name: str, data: bytes) -> int:
+        """Write to a daemon's input pipe; see `InputPipes.write`."""
+        return self.runs.starter.inputs.write(name, data)
+
+    def find_disabled_record(self, *, must_persist: bool) -> DisabledRecord:
+        """Return the record of disabled daemons; see `disabled.locate`."""
+        return disabled.locate(self.context, must_persist=must_persist)
 
     def _on_status_text(self, name: str) -> None:
         """Notify observers that a daemon has sent a new status text."""

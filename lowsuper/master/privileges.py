@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.control import disabled_record
 from lowsuper.log.logger import prepare_state_directory
 from lowsuper.log.reopen import share_pipe
 from lowsuper.log.streams import needs_logger
+from lowsuper.master.disabled import keeps_record
 from lowsuper.process.user import drop_privileges, resolve_master
 
 TYPE_CHECKING = False
@@ -29,6 +31,8 @@ def switch_user(context: MasterContext, runs: DaemonRunner, spec: MasterSpec) ->
     runs.prepare_privilege_drop(spec, identity)
     if needs_logger(spec):
         prepare_state_directory(spec, identity)
+    if keeps_record(context):
+        disabled_record.prepare_privilege_drop(spec, identity)
     share_pipe(1)
     share_pipe(2)
     drop_privileges(identity, spec.caps)

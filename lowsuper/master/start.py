@@ -10,6 +10,7 @@ from lowsuper.core.events import Boot
 from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import Supervisor
 from lowsuper.log.master import MasterLog
+from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, find_start_directory
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.main_loop import MainLoop
@@ -191,6 +192,7 @@ def _supervise(
     prepared()
     if controller is not None:
         controller.attach(master, supervisor, -1 if isinstance(files, ConfigLoader) else files.fd)
+    master.context.attempt(lambda: disabled.restore(master.context, master.runs.starter.early))
     supervisor.post(Boot())
     master.subsystems.start(spec)
     return MainLoop(master).run()

@@ -25,7 +25,7 @@ from lowsuper.linux.files import unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
-from lowsuper.linux.statedir import close_all, open_private, split, unusable_error
+from lowsuper.linux.statedir import close_all, open_directory
 from lowsuper.pidfile.verify import DaemonRecord
 
 TYPE_CHECKING = False
@@ -413,27 +413,9 @@ def make_key(pidfile: str) -> str:
 
 
 def open_store(directory: str) -> RecordStore:
-    """Open the state directory, an absolute path, creating it if necessary.
-
-    Only root and the master's user may control its ancestors. The directory must be owned and
-    writable only by that user, and must not be a symbolic link. It is created with mode 0700, its
-    parents with 0755.
-
-    Raises:
-        KernelError: The directory is unavailable. The message refers to `state-dir`.
-    """
-    directory, name = split(directory)
-    try:
-        parent_fd = safepath.open_trusted(directory, sticky=True, create=True)
-    except (OSError, safepath.UntrustedPathError) as error:
-        raise unusable_error(f"{directory}/{name}", error) from error
-    try:
-        fd = open_private(name, parent_fd)
-    except (OSError, safepath.UntrustedPathError) as error:
-        raise unusable_error(f"{directory}/{name}", error) from error
-    finally:
-        os.close(parent_fd)
-    return RecordStore(f"{directory.rstrip('/')}/{name}", move_high(fd))
+    """Open the state directory, an absolute path; see `statedir.open_directory`."""
+    path, fd = open_directory(directory)
+    return RecordStore(path, move_high(fd))
 
 
 def _write_text(fd: int, text: bytes) -> None:

@@ -47,6 +47,19 @@ class InputPipes:
                 os.fchown(read_fd, plan.uid, -1)  # allows the daemon to open /dev/stdin
         return plan.replace(fds=(FdSource(0, read_fd), *plan.fds[1:]))
 
+    def write(self, name: str, data: bytes) -> int:
+        """Write to a daemon's input without blocking, and return the number of bytes written.
+
+        Raises:
+            BrokenPipeError: The master has no pipe to the daemon, or the pipe has no reader.
+        """
+        if name not in self._fds:
+            raise BrokenPipeError
+        try:
+            return os.write(self._fds[name], data)
+        except BlockingIOError:
+            return 0
+
     def rename(self, name: str, new_name: str) -> None:
         """Keep a running daemon's pipe under a new name."""
         if name in self._fds:

@@ -28,6 +28,8 @@ def wait_listening(path: str | Path) -> None:
 
 RESPONSE_SCHEMAS = {
     **dict.fromkeys(("start", "stop", "restart", "try-restart", "reset-failed"), "asked"),
+    **dict.fromkeys(("disable", "enable"), "asked"),
+    "attach": "attach",
     "reexec": "hello",
     **{
         verb: verb for verb in ("hello", "status", "wait", "why", "diff", "apply", "logs", "starts")

@@ -6,13 +6,13 @@ are not configured at present.
 
 from __future__ import annotations
 
-from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.replicas import as_configured, replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Iterable
 
-    from lowsuper.core.master.states import MasterState
+    from lowsuper.core.master.states import MasterState, Names
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
@@ -28,3 +28,40 @@ def keep_stopped(spec: MasterSpec, state: MasterState) -> MasterState:
     disabled = frozenset(state.disabled)
     names = (each.name for each in spec.daemons if is_disabled(each, disabled))
     return state.replace(manually_stopped=tuple(dict.fromkeys((*state.manually_stopped, *names))))
+
+
+def add(
+    spec: MasterSpec, disabled: Iterable[str], names: Container[str], typed: Container[str]
+) -> Names:
+    """Add daemons to the disabled names. A `typed` replica set also covers future replicas."""
+    added = (
+        replica_set_of(each) if each.replica and replica_set_of(each) in typed else each.name
+        for each in spec.daemons
+        if each.name in names
+    )
+    return tuple(sorted({*disabled, *added}))
+
+
+def remove(spec: MasterSpec, disabled: Iterable[str], names: frozenset[str]) -> Names:
+    """Remove daemons from the disabled names. The other replicas of their sets stay disabled."""
+    before = frozenset(disabled)
+    sets = before & {replica_set_of(each) for each in spec.daemons if each.name in names}
+    siblings = {each.name for each in spec.daemons if replica_set_of(each) in sets}
+    return tuple(sorted((before | siblings) - sets - names))
+
+
+def find_blocked(spec: MasterSpec, disabled: Names) -> dict[str, str]:
+    """Map each daemon that cannot start to the disabled daemon that is the cause."""
+    names = frozenset(disabled)
+    blocked = {each.name: each.name for each in spec.daemons if is_disabled(each, names)}
+    count = 0
+    while count < len(blocked):
+        count = len(blocked)
+        for each in spec.daemons:
+            if each.name in blocked or blocked.keys().isdisjoint(each.requires):
+                continue
+            usable = {as_configured(each, name) for name in each.requires if name not in blocked}
+            for name in each.requires:
+                if as_configured(each, name) not in usable:  # one replica of a set is enough
+                    blocked.setdefault(each.name, blocked[name])
+    return blocked

@@ -1,0 +1,84 @@
+"""Finds and loads the record of disabled daemons for a master."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.control.disabled_record import find_record
+from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.events import ControlCommand, DisabledChanged
+from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.machine import FALLBACK
+from lowsuper.linux import proc
+from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.process.user import resolve_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.control.disabled_record import DisabledRecord
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.early import EarlyBootDaemons
+
+UNDER_RUN = "lowsuper run keeps no record of disabled daemons; use stop and start"
+
+
+class NoRecordError(LowsuperError):
+    """The master neither reads nor writes a record."""
+
+
+def keeps_record(context: MasterContext) -> bool:
+    """Return false in a jail, and for the temporary master of `lowsuper run`."""
+    loader = context.config_source
+    if not isinstance(loader, ConfigLoader):
+        return False
+    return not loader.has_controller or context.init_channel is not None
+
+
+def locate(context: MasterContext, *, must_persist: bool = False) -> DisabledRecord:
+    """Return the record of a master that is not in a jail.
+
+    Raises:
+        NoRecordError: There is none or, with `must_persist`, a reboot would lose it.
+    """
+    lock, spec = context.instance_lock, context.spec
+    is_machine = context.init_channel is not None
+    if lock is None or not keeps_record(context):
+        raise NoRecordError(UNDER_RUN)
+    if is_machine and spec.files[:1] == (FALLBACK,):
+        raise NoRecordError(
+            "the fallback configuration ignores disabled daemons; use stop and start"
+        )
+    identity = None if context.dropped else resolve_master(spec)
+    uid = os.geteuid() if context.dropped else None if identity is None else identity.uid
+    record = find_record(spec, lock.persistent_name, uid)
+    if must_persist and is_machine and not spec.state_dir and proc.is_in_memory(record.directory):
+        raise NoRecordError(f"{record.directory} is in memory; set state-dir to a path on a disk")
+    return record
+
+
+def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> None:
+    """Read the record, and stop the daemons that were not known to be disabled."""
+    if context.jail_channel is not None:
+        names = context.jail_channel.disabled
+    else:
+        try:
+            names = locate(context).load(context.log_line)
+        except NoRecordError:
+            return
+    known = context.supervisor.master.disabled
+    if added := frozenset(names).difference(known):
+        stopped = tuple(each.name for each in context.spec.daemons if is_disabled(each, added))
+        for name in stopped:
+            context.log_line(f"{name}: disabled; use lowsuper enable to start it")
+            if early is not None:
+                early.discard(name)
+        context.post_master(ControlCommand("stop", stopped))
+        context.post_master(DisabledChanged((*known, *sorted(added))))
+
+
+def on_mounted(context: MasterContext, mount_point: str) -> None:
+    """Read the record if it is on a disk that has appeared after the master's start."""
+    with suppress(NoRecordError):
+        if is_within(locate(context).directory, mount_point):
+            restore(context)

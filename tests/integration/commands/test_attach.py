@@ -1,0 +1,84 @@
+"""`lowsuper attach`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from time import monotonic
+
+import pytest
+
+from lowsuper.client import Client, ClientError, WaitTimeoutError
+from lowsuper.config.instance.control import parse_rule
+from tests.support import control
+from tests.support.masters import DEADLINE, is_alive
+from tests.support.polling import wait_until
+from tests.support.shell import Shell
+
+PROGRAM = "answer = 6\nbreakpoint()\nprint('left with', answer)\n"
+
+
+def daemon(command: str, keys: str = "") -> str:
+    return f"[daemon:app]\ncommand = {command}\nstdin = pipe\nrestart = never\n{keys}\n"
+
+
+def connect(masters) -> Client:
+    return Client(control.socket_of(masters), end=monotonic() + 4 * DEADLINE)
+
+
+def attach(masters, data: bytes) -> subprocess.CompletedProcess:
+    command = [sys.executable, "-m", "lowsuper", "attach", "app", "-n", control.socket_of(masters)]
+    return subprocess.run(command, input=data, capture_output=True, timeout=DEADLINE, check=False)
+
+
+@pytest.mark.parametrize("keys", ["", "log = {T}/log", "log = ring"])
+def test_debugger_session(masters, keys):
+    (masters.directory / "app.py").write_text(PROGRAM)
+    master = masters.start(daemon(f"{sys.executable} app.py", keys))
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal("attach", "app") as terminal:
+        terminal.wait_text(r"\(Pdb\) $")
+        os.write(terminal.fd, b"p answer * 7\n")
+        terminal.wait_text(r"42\s+\(Pdb\) $")
+        os.write(terminal.fd, b"\x04")
+        assert terminal.wait()[0] == 0
+    assert is_alive(master.pid_of("app"))
+    with shell.terminal("attach", "app") as terminal, connect(masters) as client:
+        terminal.wait_text(r"42\s+\(Pdb\) $")
+        if not keys:
+            client.reexec()
+            os.write(terminal.fd, b"p 42 + 1\n")
+            terminal.wait_text("43")
+        os.write(terminal.fd, b"continue\n")
+        terminal.wait_text("left with 6")
+        assert terminal.wait()[0] == 0
+
+
+def test_input_larger_than_the_pipe_arrives_unchanged(masters):
+    data = bytes(range(256)) * 1024 + b"end\n"
+    masters.start(daemon("sh -c 'sleep 0.3; exec cat > {T}/copy'", "log = null"))
+    assert attach(masters, data).returncode == 0
+    copy = masters.directory / "copy"
+    wait_until(lambda: copy.exists() and copy.read_bytes() == data, "the input has arrived")
+
+
+def test_daemon_that_does_not_read_blocks_only_the_client(masters):
+    masters.start(daemon("sleep 1000"))
+    with connect(masters) as client:
+        with pytest.raises(WaitTimeoutError):
+            client.send_input("app", "line\n" * 100_000, timeout=0.1)
+        client.stop("app")
+    assert attach(masters, b"").returncode == 7
+
+
+def test_daemon_without_a_pipe_is_refused(masters):
+    masters.start("[daemon:app]\ncommand = sleep 1000\n")
+    with connect(masters) as client, pytest.raises(ClientError, match="stdin = pipe"):
+        client.send_input("app", "line\n")
+
+
+def test_permission_cannot_be_granted():
+    assert "attach" not in parse_rule("user all").verbs
+    with pytest.raises(ValueError, match="attach"):
+        parse_rule("user attach")

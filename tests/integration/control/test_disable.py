@@ -1,0 +1,269 @@
+"""`lowsuper disable` and `lowsuper enable`."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from time import monotonic
+
+import pytest
+
+from lowsuper.client import Client, ClientError
+from tests.support import control
+from tests.support.jails import make_root
+from tests.support.masters import DEADLINE, needs_root, wait_gone
+from tests.support.shell import Shell
+
+STATE = "[uwsgi]\nstate-dir = {T}/state\n"
+
+
+def daemon(name: str, keys: str = "") -> str:
+    return f"[daemon:{name}]\ncommand = /bin/sleep 1000\n{keys}\n"
+
+
+TWO = STATE + daemon("a") + daemon("b")
+
+
+def connect(masters, name: str = "test") -> Client:
+    path = control.socket_of(masters, name)
+    control.wait_listening(path)
+    return Client(path, end=monotonic() + 4 * DEADLINE)
+
+
+def states(masters) -> dict[str, str]:
+    with connect(masters) as client:
+        status = client.status()
+    return {name: f"{x.state}{', disabled' * x.disabled}" for name, x in status.items()}
+
+
+def ask(masters, verb: str, *names: str) -> None:
+    with connect(masters) as client:
+        getattr(client, verb)(names)
+
+
+def replace(masters, master, **keywords):
+    """Stop a master, and start another one with the same file."""
+    assert master.stop() == 0
+    return masters.launch(str(masters.directory / "test.ini"), **keywords).wait_ready()
+
+
+def record_of(masters):
+    (path,) = (masters.directory / "state").glob("*.disabled")
+    return path
+
+
+def test_daemon_stays_stopped_until_it_is_enabled(masters):
+    master = masters.start(TWO)
+    shell = Shell(masters.directory / ".run")
+    assert shell.pipe("disable", "a").returncode == 0
+    expected = {"a": "stopped, disabled", "b": "running"}
+    assert states(masters) == expected
+    assert "disabled" in shell.pipe("status", "a").stdout
+    assert "lowsuper enable" in shell.pipe("why", "a").stdout
+    with connect(masters) as client:
+        client.reexec()
+        client.reload()
+        master.wait_event("ReloadCompleted")
+        client.restart("*")
+        for start in (client.start, client.restart):
+            with pytest.raises(ClientError) as refused:
+                start("a")
+            assert refused.value.code == "not-possible"
+    assert states(masters) == expected
+    master = replace(masters, master)
+    assert states(masters) == expected
+    assert not master.has_event("DaemonStarted", name="a")
+    assert shell.pipe("enable", "a").returncode == 0
+    assert states(masters) == {"a": "running", "b": "running"}
+    replace(masters, master)
+    assert states(masters) == {"a": "running", "b": "running"}
+
+
+def test_daemon_that_is_removed_and_added_again_is_still_disabled(masters):
+    masters.start(TWO)
+    with connect(masters) as client:
+        client.disable("a")
+        for text in (STATE + daemon("b"), TWO):
+            masters.write(text)
+            client.apply(wait=True, timeout=DEADLINE)
+    assert states(masters)["a"] == "stopped, disabled"
+
+
+def test_dependents_wait_and_do_not_start_it(masters):
+    needs = daemon("api", "requires = db") + daemon("web", "requires = api")
+    master = masters.start(STATE + daemon("db") + needs + daemon("job", "wants = db"))
+    ask(masters, "disable", "db")
+    replace(masters, master)
+    with pytest.raises(ClientError, match="db"):
+        ask(masters, "start", "web")
+    ask(masters, "stop", "job")
+    ask(masters, "start", "job")
+    ask(masters, "enable", "web")
+    waiting = {"api": "waiting", "web": "waiting", "job": "running"}
+    assert states(masters) == {"db": "stopped, disabled", **waiting}
+    ask(masters, "enable", "db")
+    with connect(masters) as client:
+        client.wait("web", timeout=DEADLINE)
+
+
+def test_replica_set_covers_later_replicas(masters):
+    master = masters.start(STATE + daemon("web", "replicas = 2"))
+    with connect(masters) as client:
+        client.disable("web")
+        masters.write(STATE + daemon("web", "replicas = 3"))
+        client.apply(wait=True, timeout=DEADLINE)
+        assert set(states(masters).values()) == {"stopped, disabled"}
+        client.enable("web-2")
+    replace(masters, master)
+    assert list(states(masters).values()) == ["stopped, disabled", "running", "stopped, disabled"]
+
+
+def test_triggers_are_suspended_and_enable_only_resumes_them(masters):
+    on_demand = daemon("demand", "start = on-demand\nlisten = {T}/socket")
+    master = masters.start(STATE + on_demand + daemon("job", "every = 1h"))
+    ask(masters, "disable", "*")
+    master = replace(masters, master)
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(masters.directory / "socket"))
+        master.expect_no_event("DaemonStarted")
+        assert set(states(masters).values()) == {"stopped, disabled"}
+        ask(masters, "enable", "demand", "job")
+        master.wait_started("demand")
+    assert states(masters)["job"] == "scheduled"
+
+
+def test_new_master_stops_a_smart_daemon_that_still_runs(masters):
+    masters.allow_survivors()
+    master = masters.start(daemon("a", "pidfile = {T}/pid\ndaemonize = true\nlog = null"))
+    ask(masters, "disable", "a")
+    record = record_of(masters)
+    text = record.read_text()
+    ask(masters, "enable", "a")
+    pid = int((masters.directory / "pid").read_text())
+    record.write_text(text)  # as if the master had died right after writing the record
+    replace(masters, master)
+    wait_gone(pid)
+
+
+def test_concurrent_requests_are_all_stored(masters):
+    names = [f"d{number}" for number in range(6)]
+    master = masters.start(STATE + "".join(map(daemon, names)))
+    with ThreadPoolExecutor(len(names)) as pool:
+        list(pool.map(lambda name: ask(masters, "disable", name), names))
+    master = replace(masters, master)
+    assert set(states(masters).values()) == {"stopped, disabled"}
+    assert master.stop() == 0
+
+
+def test_instances_with_one_state_directory_are_separate(masters):
+    masters.start(TWO)
+    ask(masters, "disable", "a")
+    assert masters.start(TWO, name="other.ini").has_event("DaemonStarted", name="a")
+
+
+def replace_with_link(path):
+    path.symlink_to(path.rename(path.with_name("target")))
+
+
+def replace_with_fifo(path):
+    path.unlink()
+    os.mkfifo(path)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda path: path.write_bytes(path.read_bytes()[:-2]),
+        lambda path: path.chmod(0o666),
+        replace_with_link,
+        replace_with_fifo,
+        pytest.param(lambda path: os.chown(path, 4321, -1), marks=needs_root),
+    ],
+)
+def test_bad_record_is_reported_ignored_and_replaced(masters, damage):
+    master = masters.start(TWO)
+    ask(masters, "disable", "a")
+    record = record_of(masters)
+    damage(record)
+    master = replace(masters, master)
+    assert str(record) in master.text
+    assert states(masters)["a"] == "running"
+    ask(masters, "disable", "b")
+    assert record.read_text() == "lowsuper-disabled 1\nb\nend\n"
+
+
+@needs_root
+def test_full_or_read_only_disk_changes_nothing(own_mounts, masters):
+    state = masters.directory / "state"
+    state.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k,mode=700", "none", state], check=True)
+    try:
+        master = masters.start(TWO)
+        ask(masters, "disable", "a")
+        with pytest.raises(ClientError, match="No space"):
+            ask(masters, "disable", "b")
+        subprocess.run(["mount", "-o", "remount,ro", state], check=True)
+        with pytest.raises(ClientError, match="Read-only"):
+            ask(masters, "enable", "a")
+        assert states(masters) == {"a": "stopped, disabled", "b": "running"}
+        master.stop()
+    finally:
+        subprocess.run(["umount", "-l", state], check=True)
+
+
+@needs_root
+def test_record_on_a_disk_that_is_mounted_later(own_mounts, masters):
+    state, disk = masters.directory / "state", masters.directory / "disk"
+    master = masters.start(STATE + daemon("a", "requires = mount:{T}/state") + daemon("b"))
+    ask(masters, "disable", "a", "b")
+    state.rename(disk)
+    state.mkdir()
+    master = replace(masters, master)
+    subprocess.run(["mount", "--bind", disk, state], check=True)
+    try:
+        master.wait_event("DaemonStopped", name="b")
+        assert set(states(masters).values()) == {"stopped, disabled"}
+        assert not master.has_event("DaemonStarted", name="a")
+    finally:
+        subprocess.run(["umount", state], check=True)
+
+
+@needs_root
+def test_master_that_drops_privileges(open_masters):
+    master = open_masters.start(STATE + "uid = 65534\ngid = 65534\n" + daemon("a"))
+    ask(open_masters, "disable", "a")
+    assert record_of(open_masters).stat().st_uid == 65534
+    replace(open_masters, master)
+    assert states(open_masters) == {"a": "stopped, disabled"}
+
+
+@needs_root
+def test_record_of_a_jail_is_kept_outside(own_mounts, masters):
+    root = make_root(masters.directory / "root")
+    master = masters.start(f"{STATE}namespace = {root}\nnamespace-overlay = true\n{daemon('a')}")
+    with connect(masters) as client:
+        client.status()  # passes the connection into the jail
+        with pytest.raises(ClientError):
+            client.request("disable", names=["a"])
+        client.disable("a")
+        client.reload()
+    master.wait_ready()
+    assert states(masters) == {"a": "stopped, disabled"}
+    master = replace(masters, master)
+    assert states(masters) == {"a": "stopped, disabled"}
+    ask(masters, "enable", "a")
+    assert states(masters) == {"a": "running"}
+    assert not list((masters.directory / "state").iterdir())
+
+
+def test_run_neither_reads_nor_writes_the_record(masters):
+    master = masters.start(TWO)
+    ask(masters, "disable", "a")
+    master.stop()
+    lowsuper = f"{sys.executable} -m lowsuper"
+    script = f"{lowsuper} is-active a && ! {lowsuper} disable b"
+    assert masters.launch("run", "test.ini", "--", "sh", "-c", script).wait() == 0
+    assert record_of(masters).read_text() == "lowsuper-disabled 1\na\nend\n"
