@@ -13,12 +13,12 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.master import ENDED, STOPPING, is_inactive, may_revert
+from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.reload import changes, names
 from lowsuper.core.report.log_events import HookFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import starts_with_master
-from lowsuper.core.master.disabled import find_blocked
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

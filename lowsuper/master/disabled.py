@@ -9,7 +9,6 @@ from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.spec.devices import is_within
-from lowsuper.core.spec.machine import FALLBACK
 from lowsuper.linux import proc
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
@@ -17,6 +16,7 @@ from lowsuper.process.user import resolve_master
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.control.disabled_record import DisabledRecord
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.early import EarlyBootDaemons
 
@@ -45,7 +45,7 @@ def locate(context: MasterContext, *, must_persist: bool = False) -> DisabledRec
     is_machine = context.init_channel is not None
     if lock is None or not keeps_record(context):
         raise NoRecordError(UNDER_RUN)
-    if is_machine and spec.files[:1] == (FALLBACK,):
+    if is_machine and _is_fallback(spec):
         raise NoRecordError(
             "the fallback configuration ignores disabled daemons; use stop and start"
         )
@@ -55,6 +55,12 @@ def locate(context: MasterContext, *, must_persist: bool = False) -> DisabledRec
     if must_persist and is_machine and not spec.state_dir and proc.is_in_memory(record.directory):
         raise NoRecordError(f"{record.directory} is in memory; set state-dir to a path on a disk")
     return record
+
+
+def _is_fallback(spec: MasterSpec) -> bool:
+    from lowsuper.core.spec.machine import FALLBACK  # only under lowsuper-init
+
+    return spec.files[:1] == (FALLBACK,)
 
 
 def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> None:
