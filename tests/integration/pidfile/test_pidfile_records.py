@@ -110,6 +110,7 @@ def test_record_has_every_field():
         "stale_pid": 0,
         "launcher": RUNNING.main,
         "launcher_status": 0,
+        "commands": (RUNNING.main, RUNNING.main),
     }
     assert DaemonRecord.__match_args__ == (*records.KEYS, *optional)
     record = RUNNING.replace(**optional)
