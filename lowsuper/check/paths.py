@@ -9,6 +9,7 @@ from lowsuper.config.paths import list_hook_paths
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.hooks.file_actions import reload_phases
 from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
@@ -51,10 +52,9 @@ def validate_reload_hooks(spec: MasterSpec) -> None:
     Raises:
         ConfigError: The path policy refuses the path of a hook.
     """
-    phases = ("as-user",) if os.geteuid() and spec.user else ("as-root", "as-user")
     problems = [
         ConfigProblem(path.origin, reason)
-        for hook in find_hooks(spec, *phases)
+        for hook in find_hooks(spec, *reload_phases(spec))
         for path in list_hook_paths(hook)
         if (reason := find_refusal(path, 0, 0)[0])
     ]

@@ -16,6 +16,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
 from lowsuper.core.reload.names import keep_names
+from lowsuper.hooks.file_actions import make_new_directories
 from lowsuper.linux import passwd, ports
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.loop import format_traceback
@@ -93,19 +94,28 @@ class ConfigReader:
         self._parts: list[bytes] = []
         self._current: dict[str, DaemonSpec] = {}
 
-    def start(self, active: MasterSpec, started: Mapping[str, DaemonSpec]) -> None:
+    def start(
+        self, active: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool = False
+    ) -> None:
         """Start reading the configuration, cancelling any read in progress.
 
         Args:
             active: The active configuration.
             started: The specification with which each daemon was last started.
+            applies: The request is `apply`, which runs no hooks but needs the new directories.
         """
         self.close()
         self._current = {each.name: each for each in active.daemons}
         self._parts = []
 
+        def read() -> MasterSpec:
+            spec = self._read()
+            if applies:
+                make_new_directories(active, spec)
+            return spec
+
         def work(_: EventLoop) -> Iterator[bytes]:
-            return _run_worker(self._read, active, started, self._current)
+            return _run_worker(read, active, started, self._current)
 
         if self._worker_count >= MAX_WORKERS:
             self._on_result(
@@ -118,7 +128,7 @@ class ConfigReader:
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
             # process even though that blocks the event loop.
-            self._finish(*_read_config(self._read, active, started))
+            self._finish(*_read_config(read, active, started))
             return
         self._worker_count += 1
         self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)

@@ -13,6 +13,7 @@ from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO
 from time import sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.hook import (
     MS_BIND,
     MS_MOVE,
@@ -37,6 +38,7 @@ from lowsuper.process.user import resolve_gid, resolve_uid
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.hook import FileAction
+    from lowsuper.core.spec.model import MasterSpec
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
@@ -135,6 +137,23 @@ def make_directories(action: MakeDirectories) -> None:
         if action.user:
             os.chown(file.path, *_find_owner(action.user, action.group))
         os.chmod(file.path, action.mode)
+
+
+def make_new_directories(active: MasterSpec, spec: MasterSpec) -> None:
+    """Run the `mkdirs` hooks that a reload would run and the active configuration lacks.
+
+    Raises:
+        LowsuperError: A directory cannot be created.
+    """
+    known = {hook.action for hook in active.hooks}
+    for hook in find_hooks(spec, *reload_phases(spec)):
+        if isinstance(hook.action, MakeDirectories) and hook.action not in known:
+            perform_action(hook.action)
+
+
+def reload_phases(spec: MasterSpec) -> tuple[str, ...]:
+    """Return the phases whose hooks this process runs before it starts daemons in a reload."""
+    return ("as-user",) if os.geteuid() and spec.user else ("as-root", "as-user")
 
 
 def _find_owner(user: str, group: str) -> tuple[int, int]:

@@ -284,7 +284,7 @@ class ConfigReloader:
                 from lowsuper.control.config_reader import ConfigReader
 
                 self._reader = ConfigReader(self._loop, self._source.read, self._on_read)
-            self._reader.start(current, started)
+            self._reader.start(current, started, applies=applies)
         elif applies:
             from lowsuper.jail.handover import take_daemons
 

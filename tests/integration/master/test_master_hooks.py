@@ -187,3 +187,16 @@ def test_hook_does_not_see_the_masters_own_variables(masters):
     )
     master.wait_ready()
     assert master.stop() == 0
+
+
+def test_apply_creates_the_directories_of_new_hooks_only(masters):
+    text = "hook-as-root = mkdirs:{T}/old\nattach-daemon2 = cmd=sleep 1000,name=one\n"
+    master = masters.start(text)
+    (masters.directory / "old").rmdir()
+    path = masters.write(
+        f"{text}hook-as-root = mkdirs:{{T}}/new\nhook-as-root = create:{{T}}/file\n"
+        "attach-daemon2 = cmd=sleep 1000,name=two,chdir={T}/new\n"
+    )
+    assert masters.launch("apply", "-n", str(path)).wait() == 0
+    master.wait_started("two")
+    assert not any((masters.directory / name).exists() for name in ("old", "file"))
