@@ -62,12 +62,17 @@ def protect_template(text: str) -> str:
 
 def mkdirs_hook(path: str, *attributes: str) -> str:
     """Return a hook that creates a directory, unlike install(1) without following a user's link."""
-    if " " in path or REFERENCE.search(path):
-        mark = "'" if '"' in path else '"'
-        if mark in path:
-            raise ConvertError(f"{display_text(path)}: unsupported mix of quotes in a path")
-        path = mark + path + mark
-    return " ".join((f"mkdirs:{path}", *attributes))
+    return " ".join((f"mkdirs:{quote_hook_path(path)}", *attributes))
+
+
+def quote_hook_path(path: str) -> str:
+    """Quote a path for use as an argument of a hook."""
+    if " " not in path and not REFERENCE.search(path):
+        return path
+    mark = "'" if '"' in path else '"'
+    if mark in path:
+        raise ConvertError(f"{display_text(path)}: unsupported mix of quotes in a path")
+    return mark + path + mark
 
 
 def quote(word: str) -> str:

@@ -17,11 +17,11 @@ _SECURITY = re.compile(
     r"|^IPAddress|^Device|^Root|^Listen|^Socket|^BindI|^BindToDevice|TemporaryFileSystem|\.socket$"
     r"|^User$|^DynamicUser|Groups?$|^UMask|^UnsetEnvironment"
     # supervisord and Compose
-    r"|^(user|uid|gid|umask|chown|chmod|image|ports|expose|secrets|privileged|read_only)$"
+    r"|^(caps|user|uid|gid|umask|chown|chmod|image|ports|expose|secrets|privileged|read_only)$"
     r"|^(socket_|cap_|security_opt|network|userns_mode|group_add)"
 )
 _DATA = re.compile(
-    r"Directory$|^(Exec(Stop|StopPost|Condition)|KillMode|SendSIGKILL|RemainAfterExit|Persistent)$"
+    r"(State|Logs|Working)Directory$|^(Exec(Stop|StopPost|Condition)|KillMode|SendSIGKILL|RemainAfterExit|Persistent)$"
     r"|^(RequiresMountsFor|Condition|Assert|Standard(Output|Error)|OnCalendar)|\.timer$"
     r"|^(volumes|tmpfs|killasgroup|stop_|stopsignal|depends_on)"
 )

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     GlobReader = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
 
 _SCRIPT_OPTION = re.compile("-[a-z]*c")
+_DEFAULT_RETRIES = 3
 _MAX_RETRIES = 10
 """A `startretries` value above this limit is treated as unlimited."""
 _STABLE_UPTIME = 3
@@ -39,7 +40,7 @@ _STABLE_UPTIME = 3
 _DEFAULT_PRIORITY = 999
 _USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """lowsuper changes these variables along with the user, whereas supervisord does not."""
-_INIT_SCRIPT = re.compile(r"(\S*/)?(service \S+|init\.d/\S+|apache2?ctl( -k)?) (re)?start")
+_INIT_SCRIPT = re.compile(r"([\w/]*/)?((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?) +(re)?start")
 
 _CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
 _SECTION_REASONS = {
@@ -60,7 +61,6 @@ _REASONS = {
     "strip_ansi": "not supported; output is logged unchanged",
     "dependent_startup": "use after = NAMES instead, and remove start = manual",
     "dependent_startup_wait_for": "use after = NAMES to wait for other daemons",
-    "depends_on": "unknown supervisord key; use requires = NAMES for dependencies",
     "socket_owner": "the socket file is always owned by the daemon's user",
     "socket_backlog": "the backlog is always the system maximum",
 }
@@ -195,7 +195,7 @@ class _SupervisordConverter:
             self._config.comment_on(f"[{title}] command", section.raw("command"), _LISTENER_REASON)
         elif title in _CONTROL_SECTIONS:
             self._config.add_comment(f"[{title}]: not needed; lowsuper has its own control socket")
-            for key in ("chown", "chmod", "username"):
+            for key in ("chown", "chmod"):
                 if section.raw(key).lstrip("0") not in ("", "700"):
                     section.report(key, "see lowsuper-control(7) for access by other users")
         elif title not in ("supervisord", "include"):
@@ -303,6 +303,9 @@ class _SupervisordConverter:
             daemon.comment_on("process_name", name, f"renamed to {daemon.name}")
         _convert_command(daemon, section)
         section.raw("environment")
+        if not any(each.startswith("eventlistener:") for each in self._parser.sections()):
+            for stream in ("stdout", "stderr"):
+                section.raw(f"{stream}_events_enabled")  # no effect without a listener
         identity = {
             "SUPERVISOR_PROCESS_NAME": name,
             "SUPERVISOR_GROUP_NAME": str(section.names["group_name"]),
@@ -364,9 +367,11 @@ class _SupervisordConverter:
 def _report_unread(section: Section) -> None:
     for key in list(section.unread):
         value = section.raw(key).lower()
-        is_off = key in _REASONS and key.endswith(_SWITCHES) and BOOLEANS.get(value) == "false"
-        if not is_off and value != _DEFAULT_VALUES.get(key):
-            section.report(key, _REASONS.get(key, "unknown supervisord key"))
+        is_off = key.endswith(_SWITCHES) and BOOLEANS.get(value) == "false"
+        if key not in _REASONS:
+            section.note(f"{key}: ignored, as supervisord has no such key in this section")
+        elif not is_off and value != _DEFAULT_VALUES.get(key):
+            section.report(key, _REASONS[key])
 
 
 def _convert_command(daemon: DaemonSection, section: Section) -> None:
@@ -379,9 +384,13 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
     if not words:
         raise ConvertError("missing command")
-    if _INIT_SCRIPT.fullmatch(" ".join(words)):
-        reason = "the server is stopped when this command exits; run the server in the foreground"
+    if _INIT_SCRIPT.fullmatch(text):
+        reason = (
+            "sleep keeps the server from being stopped; run it in the foreground to supervise it"
+        )
         section.report("command", reason)
+        text = f"""/bin/sh -c '"$@" && exec sleep infinity' sh {text}"""
+        words = split(text)
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
     if REFERENCE.search(text):
@@ -409,7 +418,7 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
     startsecs = max(0, section.number("startsecs", 1))
     if startsecs:
         daemon.set("min_uptime", f"{startsecs}s")
-    retries = max(0, section.number("startretries", 3))
+    retries = max(0, section.number("startretries", _DEFAULT_RETRIES))
     policy = section.choice("autorestart", "unexpected", BOOLEANS | {"unexpected": "unexpected"})
     codes = section.text("exitcodes", "0").strip()
     if policy == "unexpected" and codes:
@@ -444,7 +453,7 @@ def _convert_retries(daemon: DaemonSection, section: Section, retries: int, star
         count = max(1, retries * (retries + 1) // 2)
         max_cycle_seconds = startsecs if startsecs >= _STABLE_UPTIME else startsecs + 1
         daemon.set("max_restarts", f"{count}/{count * max_cycle_seconds}s")
-        if count != retries and "startretries" in section.entries:
+        if retries not in (count, _DEFAULT_RETRIES):
             section.report(
                 "startretries", f"converted to a retry limit of {count}, with a delay of one second"
             )

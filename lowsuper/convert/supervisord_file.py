@@ -7,13 +7,19 @@ import os
 import re
 import shlex
 
-from lowsuper.convert.model import REFERENCE, ConvertError, display_text, variable_marker
+from lowsuper.convert.model import (
+    REFERENCE,
+    ConvertError,
+    DaemonSection,
+    display_text,
+    variable_marker,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.convert.model import ConvertedConfig, DaemonSection
+    from lowsuper.convert.model import ConvertedConfig
 
 _FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ #]{0,3}\d{0,3}(?:\.\d{1,3})?)([sdiuxXofr]))?")
 _MAX_VALUE_LENGTH = 1 << 17
@@ -108,6 +114,11 @@ class Section:
     def report(self, key: str, reason: str) -> None:
         """Report that a key is not converted exactly."""
         self.target.comment_on(key, self.raw(key), reason)
+
+    def note(self, text: str) -> None:
+        """Add a comment that does not count as a loss."""
+        target = self.target
+        (target.note if isinstance(target, DaemonSection) else target.add_comment)(text)
 
     def _constant(
         self, key: str, default: str, expected: str, is_valid: Callable[[str], object]

@@ -5,8 +5,14 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_exec
-from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection, variable_marker
+from lowsuper.convert import systemd_conditions, systemd_exec
+from lowsuper.convert.model import (
+    ConvertedConfig,
+    ConvertError,
+    DaemonSection,
+    Setting,
+    variable_marker,
+)
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
 from lowsuper.convert.systemd_triggers import Triggers, triggered_service
@@ -37,7 +43,6 @@ _HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec sleep infinity; esac; ex
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
-    "ExecStartPost": "run the command as a oneshot daemon with requires = NAME instead",
     "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
     "Delegate": "lowsuper manages the daemon's cgroup",
     "SupplementaryGroups": "add the user to these groups instead",
@@ -88,6 +93,11 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
         triggers = Triggers(service, directory, named, read)
         _convert_service(service, is_scheduled=bool(triggers.timers))
         triggers.apply()
+        if not daemon.get("listen"):
+            service.raw("NonBlocking")  # applies only to passed sockets
+        if service.raw("Type") != "oneshot":
+            _convert_post_start(service)
+        service.report_unread(_REASONS)
     except ConvertError as error:
         raise ConvertError(f"{config.location}: {error}") from None
     return config
@@ -105,6 +115,7 @@ def _convert_service(unit: Unit, *, is_scheduled: bool) -> None:
     success = ["0-255"] if ignores_failure else _read_statuses(unit, "SuccessExitStatus")
     if is_held:
         _hold(unit, kind, commands, success)
+    systemd_conditions.apply(unit)
     bypass = _convert_commands(unit, commands)
     _convert_type(unit, kind, is_held=is_held)
     _convert_notifications(unit, kind)
@@ -116,7 +127,33 @@ def _convert_service(unit: Unit, *, is_scheduled: bool) -> None:
     )
     _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
-    unit.report_unread(_REASONS)
+
+
+def _convert_post_start(unit: Unit) -> None:
+    """Run the ExecStartPost commands of a long-running service as a second daemon."""
+    daemon, commands = unit.daemon, _read_commands(unit, "ExecStartPost")
+    if not commands:
+        return
+    uses_pid = any("MAINPID" in word for each in commands for word in each.words)
+    if uses_pid or not daemon.starts_automatically or any(map(daemon.get, ("at", "every", "tty"))):
+        unit.report("ExecStartPost", "not run; lowsuper has no command for after a start")
+        return
+    job = daemon.config.add_daemon(f"{daemon.name}-post")
+    unit.report("ExecStartPost", f"runs once, as the daemon {job.name}, and not after a restart")
+    unit.daemon, options = job, list(daemon.config.master)
+    systemd_exec.apply(
+        unit, _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
+    )
+    # The service has already reported the losses of these settings, and added their hooks.
+    job.lines = [
+        line for line in job.lines if isinstance(line, Setting) or line not in daemon.lines
+    ]
+    unit.daemon, daemon.config.master = daemon, options
+    job.set("type", "oneshot")
+    job.set("restart", "never")
+    job.set("requires", daemon.name)
+    if "-" in commands[-1].prefixes:
+        job.set("success_codes", "0-255")
 
 
 # Commands.

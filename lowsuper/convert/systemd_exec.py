@@ -6,10 +6,10 @@ import os
 import pwd
 import re
 
-from lowsuper.config.daemon.keys import NAMES
+from lowsuper.convert import systemd_limits
 from lowsuper.convert.model import NEW_LOG_REASON, UNDETERMINED_USER, ConvertError, is_new_log
-from lowsuper.convert.quoting import mkdirs_hook, template
-from lowsuper.convert.systemd_syntax import BOOLEANS, convert_time, split_words, unquote
+from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path, template
+from lowsuper.convert.systemd_syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
 
@@ -17,20 +17,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.convert.systemd_unit import Unit
 
-_EQUIVALENT_KEYS = {"Nice": "nice", "OOMScoreAdjust": "oom_score"}
-_CGROUP_KEYS = {
-    "MemoryMax": "memory_max",
-    "MemoryHigh": "memory_high",
-    "MemoryLow": "memory_low",
-    "MemoryMin": "memory_min",
-    "MemorySwapMax": "memory_swap_max",
-    "TasksMax": "pids_max",
-    "CPUQuota": "cpu_max",
-    "CPUWeight": "cpu_weight",
-    "IOWeight": "io_weight",
-    "AllowedCPUs": "cpuset_cpus",
-    "AllowedMemoryNodes": "cpuset_mems",
-}
 _DIRECTORIES = {
     "RuntimeDirectory": "/run",
     "StateDirectory": "/var/lib",
@@ -52,9 +38,6 @@ _SECCOMP_KEYS = (
     *("RestrictAddressFamilies", "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID"),
     *("SystemCallArchitectures", "SystemCallFilter", "SystemCallLog"),
 )
-_PERCENTAGE = re.compile(r"(\d{1,3}(?:\.\d{1,2})?)%", re.ASCII)
-_SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) *([KMGTPE]?)B?", re.ASCII)
-_DEFAULT_TASKS_PERCENTAGE = 15
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 
 
@@ -66,15 +49,11 @@ def apply(unit: Unit, bypass: str) -> None:
     daemon.set("umask", unit.raw("UMask") or "022")
     if unit.choice("IgnoreSIGPIPE", "true", ("true", "false")) == "true":
         daemon.set("ignore_sigpipe", "true")
-    for key, new_key in _EQUIVALENT_KEYS.items():
-        if value := unit.raw(key):
-            daemon.set(new_key, value)
     directories = {key: _convert_directories(unit, key, user) for key in _DIRECTORIES}
     _convert_environment(unit, directories)
     _convert_credentials(unit)
     _convert_streams(unit)
-    _convert_cgroup_limits(unit)
-    _convert_process_limits(unit)
+    systemd_limits.apply(unit)
     if bypass != "+":
         del directories["ConfigurationDirectory"]
         _convert_sandbox(unit, [path for paths in directories.values() for path in paths])
@@ -255,58 +234,6 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
     return {"inherit": inherited, "null": "null"}.get(kind, "")
 
 
-def _convert_cgroup_limits(unit: Unit) -> None:
-    for key, name in _CGROUP_KEYS.items():
-        value = unit.raw(key)
-        if key != "CPUQuota" and (percentage := _PERCENTAGE.fullmatch(value)):
-            value = _convert_percentage(unit, key, float(percentage[1]))
-        elif key.startswith("Memory"):
-            value = _convert_size(value)
-        if value == "idle" and key == "CPUWeight":
-            unit.daemon.set("cgroup_cpu_idle", "true")
-        elif value and not (value == "infinity" and key.endswith(("Max", "High"))):
-            value = ",".join(value.replace(",", " ").split()) if "cpuset" in name else value
-            unit.daemon.set(f"cgroup_{name}", value.replace("infinity", "max"))
-
-
-def _convert_process_limits(unit: Unit) -> None:
-    for name in (each for each in NAMES if each.startswith("rlimit_")):
-        if value := unit.raw("Limit" + name.removeprefix("rlimit_").upper()):
-            parts = value.split(":")
-            if name == "rlimit_rttime":
-                parts = [f"{part}us" if part.isdecimal() else part for part in parts]
-            if name in ("rlimit_rttime", "rlimit_cpu"):
-                parts = [convert_time(part) or "infinity" for part in parts]
-            elif name != "rlimit_nice":
-                parts = [*map(_convert_size, parts)]
-            unit.daemon.set(name, ":".join(parts).replace("infinity", "unlimited"))
-
-
-def _convert_size(text: str) -> str:
-    """Return a size with a fraction or with a unit that lowsuper lacks as a number of bytes."""
-    size = _SIZE.fullmatch(text)
-    if size is None or re.fullmatch("[0-9]+[KMG]?", text):
-        return text
-    return str(int(float(size[1]) * 1024 ** " KMGTPE".index(size[2] or " ")))
-
-
-def _convert_percentage(unit: Unit, key: str, percentage: float) -> str:
-    """Return a share of this host's memory or tasks as an absolute value, or "" for no limit."""
-    if key == "TasksMax" and percentage > _DEFAULT_TASKS_PERCENTAGE:
-        unit.report(key, "this only raises systemd's default limit; lowsuper sets no limit")
-        return ""
-    if key == "TasksMax":
-        total = min(
-            int(unit.read(f"/proc/sys/kernel/{each}")) for each in ("pid_max", "threads-max")
-        )
-    elif key.startswith("Memory"):
-        total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    else:
-        raise ConvertError(f"{key}: a percentage is not allowed")
-    unit.report(key, "replaced by its current value on this host")
-    return str(int(total * percentage / 100))
-
-
 def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
     daemon, is_dynamic = unit.daemon, unit.flag("DynamicUser")
     for key, (new_key, choices, implied) in _PROTECTIONS.items():
@@ -340,6 +267,8 @@ def _convert_mounts(unit: Unit, writable: list[str]) -> None:
             if key.startswith("Read") and root:
                 target = target if "+" in word[:2] else target.removeprefix(root)
                 source = root + target
+            if key == "ReadWritePaths" and os.path.realpath(source) in writable:
+                continue
             if target == "/" and key == "ReadOnlyPaths":
                 daemon.set("protect_system", "strict")
             elif ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
@@ -352,8 +281,20 @@ def _convert_mounts(unit: Unit, writable: list[str]) -> None:
                 )
             else:
                 mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
+                _create_mount_point(unit, source, root + target)
     for target in sorted(mounts):  # parents first
         daemon.set("mounts", mounts[target])
+
+
+def _create_mount_point(unit: Unit, source: str, path: str) -> None:
+    """Add hooks that create a missing mount point, as systemd does."""
+    if path == source or os.path.lexists(path):
+        return
+    is_file = not os.path.isdir(source) and (os.path.exists(source) or source.startswith("/dev/"))
+    config = unit.daemon.config
+    config.set("hook-as-root", mkdirs_hook(os.path.dirname(path) if is_file else path))
+    if is_file:
+        config.set("hook-as-root", f"appendn:{quote_hook_path(path)}")
 
 
 def _read_capabilities(unit: Unit, key: str) -> set[str] | None:
@@ -380,7 +321,9 @@ def _convert_capabilities(unit: Unit, *, is_root: bool) -> None:
     if bounding is None and (is_root or not ambient):
         return
     caps = ambient if bounding is None else bounding if is_root else bounding & ambient
-    unit.daemon.set("caps", ",".join(sorted(caps)) or "none")
+    if missing := caps & systemd_limits.find_missing_capabilities(unit):
+        unit.daemon.comment_on("caps", ",".join(sorted(missing)), "unavailable on this host")
+    unit.daemon.set("caps", ",".join(sorted(caps - missing)) or "none")
     if caps != bounding and not unit.daemon.get("no_new_privs"):
         key = "AmbientCapabilities" if bounding is None else "CapabilityBoundingSet"
         unit.report(key, "the caps key also restricts set-user-ID programs and file capabilities")

@@ -52,10 +52,11 @@ _ALIASES = {
     "ReadOnlyDirectories": ("ReadOnlyPaths",),
     "MemoryLimit": ("MemoryMax",),
 }
-_UNIT_KEYS = ("Description", "StartLimitBurst", "StartLimitInterval", "StartLimitIntervalSec")
+_UNIT_KEYS = ("Description", "StartLimit", "Condition", "Assert", "RequiresMountsFor")
+"""Prefixes of the keys that are read from the [Unit] section."""
 DEPENDENCY_KEYS = ("Requires", "Requisite", "BindsTo", "Wants", "Upholds")
 """The keys with which a unit needs or starts other units."""
-_ORDER_KEYS = ("After", "Before", "Conflicts")
+_ORDER_KEYS = ("After", "Before", "Conflicts", "PartOf")
 _HOST_UNIT = re.compile(
     r"(network(-online|-pre)?|nss-(user-)?lookup|(local|remote)-fs(-pre)?|time-(sync|set)|syslog"
     r"|basic|sysinit|default|multi-user|graphical|sockets|timers|paths|swap|cryptsetup|rpcbind"
@@ -69,7 +70,7 @@ _OFF_BY_DEFAULT = (
     *("SendSIGHUP", "NonBlocking", "Persistent", "WakeSystem", "FixedRandomDelay", "NoDelay"),
     *("KeepAlive", "ReusePort", "FreeBind", "Pass", "OnClockChange", "OnTimezoneChange"),
 )
-_ON_IN_LOWSUPER = ("GuessMainPID", "RemainAfterElapse", "RemoveOnStop")
+_ON_IN_LOWSUPER = ("RemainAfterElapse", "RemoveOnStop")
 
 
 def _search_path(directory: str) -> tuple[str, ...]:
@@ -192,7 +193,9 @@ class Unit:
         self._by_key: dict[str, list[UnitSetting]] = {}
         self._unread = dict.fromkeys(self.settings)
         for each in self.settings:
-            if each.section == self._section or (each.section == "Unit" and each.key in _UNIT_KEYS):
+            if each.section == self._section or (
+                each.section == "Unit" and each.key.startswith(_UNIT_KEYS)
+            ):
                 for key in _ALIASES.get(each.key, (each.key,)):
                     self._by_key.setdefault(key, []).append(each)
 
@@ -305,7 +308,8 @@ class Unit:
 def _has_no_effect(setting: UnitSetting) -> bool:
     key, flag = setting.key, BOOLEANS.get(setting.value.lower())
     return (
-        key == "Description"
+        key in ("Description", "GuessMainPID")
+        or (key, setting.value) == ("OOMPolicy", "continue")
         or key.endswith("Accounting")
         or "X-" in (key[:2], setting.section[:2])
         or (flag == "false" and key.startswith(_OFF_BY_DEFAULT))

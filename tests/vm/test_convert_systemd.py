@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import pytest
@@ -69,3 +70,111 @@ def test_generated_services_run_as_under_systemd(host, tmp_path, seed):
     for name, runs in take_records(host).items():
         assert runs == expected[name], "\n".join(sources[name])
     assert count_finished(status) == len(NAMES)
+
+
+POLICIES = {
+    "no": "Restart=no",
+    "failure": "Restart=on-failure\nSuccessExitStatus=3",
+    "abnormal": "Restart=on-abnormal",
+    "abort": "Restart=on-abort",
+    "prevent": "Restart=always\nRestartPreventExitStatus=3 SIGKILL",
+}
+EXITS = {"zero": "exit 0", "three": "exit 3", "term": "kill -TERM 0", "kill": "kill -KILL 0"}
+EXIT_ONCE = 'echo >>"$1"; [ $(wc -l <"$1") = 1 ] || exec sleep 1000; shift; "$@"\n'
+STATES = {"running": "active", "stopped": "inactive", "failed": "failed"}
+
+
+def start_converted(host, config):
+    """Run a master for a configuration, and return the command of its client."""
+    file = f"{DIRECTORY}/generated.ini"
+    host.write(file, config)
+    host.run(f"systemd-run --unit generated-master /usr/local/bin/lowsuper {file}")
+    return f"lowsuper -n {file}"
+
+
+def test_services_exit_and_restart_as_under_systemd(host, tmp_path):
+    host.write(f"{DIRECTORY}/once", EXIT_ONCE)
+    names, config = [], "[daemon:idle]\ncommand = sleep 1000\n"
+    for (policy, lines), (kind, command) in itertools.product(POLICIES.items(), EXITS.items()):
+        names.append(name := f"generated-{policy}-{kind}")
+        unit = (
+            f"[Service]\n{lines}\nExecStart=/bin/sh {DIRECTORY}/once {DIRECTORY}/{name} {command}\n"
+        )
+        (tmp_path / f"{name}.service").write_text(unit)
+        host.write(f"{UNITS}/{name}.service", unit)
+        config += convert(str(tmp_path / f"{name}.service")).partition("[lowsuper]")[2]
+
+    def take_results(manager):
+        """Wait until each service runs for the second time or has ended; return the states."""
+        text = host.wait(
+            f"cd {DIRECTORY} && wc -l {' '.join(names)} >runs 2>&1 && sed -i '$d' runs && "
+            f"{manager} is-active {' '.join(names)} | sed 's/.* //' | "
+            "paste runs - | tee results && "
+            "! grep -vE '^ *2 .*\\b(active|running)$|^ *1 .*(inactive|stopped|failed)$' results"
+        )
+        host.run(f"cd {DIRECTORY}; rm {' '.join(names)}")
+        rows = map(str.split, text.splitlines())
+        return {name: (runs, STATES.get(state, state)) for runs, name, state in rows}
+
+    host.run(f"systemctl daemon-reload; systemctl start {' '.join(names)}")
+    expected = take_results("systemctl")
+    assert {state for _, state in expected.values()} == {*STATES.values()}
+    assert take_results(start_converted(host, config)) == expected
+
+
+SERVER = f"""cd {DIRECTORY}
+trap 'echo INT >>stops; exit' INT
+trap 'echo TERM >>stops; exit' TERM
+{{
+    grep -E '^(SigIgn|Umask|NoNewPrivs)' /proc/$$/status
+    readlink /proc/$$/fd/0
+    stat -c '%n %a %U' /run/generated-state /run/generated-sockets/s
+    echo "$LISTEN_FDS $LISTEN_FDNAMES"
+    awk '$4 == "0A" && $2 ~ /:'$1'$/ {{ print $2 }}' /proc/net/tcp*
+}} >>seen.part
+mv seen.part seen
+while :; do sleep 0.1; done
+"""
+
+
+def test_service_starts_and_stops_as_under_systemd(host):
+    port = 7306  # the machine has its own network namespace
+    files = {
+        "generated-server.service": (
+            f"[Service]\nExecStart=/bin/sh {DIRECTORY}/server {port:04X}\nKillSignal=SIGINT\n"
+            "User=nobody\nRestrictRealtime=yes\nSockets=generated-used.socket\n"
+            "RuntimeDirectory=generated-state\nRuntimeDirectoryMode=750\n[Install]\nWantedBy=a.target"
+        ),
+        "generated-server.socket": f"[Socket]\nListenStream={port + 1}",
+        "generated-used.socket": (
+            f"[Socket]\nListenStream={port}\nListenStream=/run/generated-sockets/s\n"
+            "SocketUser=nobody\nSocketMode=600\nService=generated-server.service"
+        ),
+        "generated-script.service": (
+            "[Service]\nType=oneshot\nRemainAfterExit=yes\n"
+            f"ExecStart=/bin/sh -c 'setsid sleep 1000 & echo $$! >{DIRECTORY}/pid'\n"
+            f"ExecStop=/bin/sh -c 'cd {DIRECTORY}; kill $$(cat pid) && echo killed >>stops'"
+        ),
+    }
+    for name, text in files.items():
+        host.write(f"{UNITS}/{name}", text)
+    host.write(f"{DIRECTORY}/server", SERVER)
+    host.run(f"chmod 777 {DIRECTORY}; systemctl daemon-reload")
+
+    def observe(manager):
+        host.run(f"{manager} start generated-server generated-script")
+        host.wait(f"test -e {DIRECTORY}/seen")
+        host.run(f"{manager} stop generated-server; {manager} stop generated-script")
+        return host.run(f"cd {DIRECTORY}; cat seen stops; rm seen stops pid")
+
+    expected = observe("systemctl")
+    assert expected.endswith("INT\nkilled\n")
+    host.run("systemctl stop generated-used.socket; rm -r /run/generated-sockets")
+    server, script = (
+        host.run(f"lowsuper convert {UNITS}/generated-{name}.service 2>/dev/null")
+        for name in ("server", "script")
+    )
+    client = start_converted(host, server + script.partition("[lowsuper]")[2])
+    host.wait(f"{client} wait generated-script")
+    assert observe(client) == expected
+    host.run(f"{client} shutdown; rm -r /run/generated-*")

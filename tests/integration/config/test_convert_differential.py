@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pwd
 import signal
 import subprocess
 import sys
@@ -40,7 +41,7 @@ def running(*words, cwd, env=None):
         words,
         cwd=cwd,
         env={**os.environ, **(env or {})},
-        stdin=subprocess.DEVNULL,
+        stdin=subprocess.PIPE,  # stays open, like a terminal
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,
@@ -68,7 +69,7 @@ def take(directory, names):
             "umask": shown["umask"],
             "env": {key: text for key, text in shown["env"].items() if key not in others},
             **{key: shown["status"][key].split() for key in ("Uid", "Gid")},
-            "has socket": shown["fds"]["0"].startswith("socket:"),
+            "stdin": shown["fds"]["0"].partition(":")[0],
         }
     return found
 
@@ -187,6 +188,46 @@ def test_programs_exit_and_restart_as_under_supervisord(masters):
     assert take_all() == wanted
 
 
+DEFAULTS = """
+[supervisord]
+nodaemon=true
+logfile={T}/supervisord.log
+pidfile={T}/supervisord.pid
+user={M}
+[program:a]
+command=/bin/sh {T}/script {T}/seen %(ENV_HOME)s
+user={U}
+environment=PLACE="/home/%(ENV_USER)s"
+stdout_logfile={T}/kept.log
+"""
+SCRIPT = """
+ignored=0x$(sed -n 's/^SigIgn:\\s*//p' /proc/$$/status)
+echo "$2 $PLACE $((ignored >> 12 & 1)) $(umask)" >"$1.part"
+mv "$1.part" "$1"
+echo output
+exec cat
+"""
+
+
+def test_programs_get_the_same_defaults_as_under_supervisord(open_masters):
+    directory, master = open_masters.directory, pwd.getpwuid(os.getuid()).pw_name
+    text = DEFAULTS.format(T=directory, M=master, U="nobody" if IS_ROOT else master)
+    (directory / "all.conf").write_text(text)
+    (directory / "script").write_text(SCRIPT)
+    env, log = {"HOME": "/start", "USER": "starter"}, directory / "kept.log"
+
+    def observe(runs):
+        wait_text(log, "output\n" * runs)
+        return (directory / "seen").read_text(), log.stat().st_mode
+
+    supervisord = find_other("supervisord")
+    with running(supervisord, "-c", str(directory / "all.conf"), cwd=directory, env=env):
+        wanted = observe(1)
+    assert wanted[0].startswith("/start /home/starter 1 ")
+    open_masters.start(convert(str(directory / "all.conf")), env=env)
+    assert observe(2) == wanted
+
+
 PROCFILE = r"""
 # What a shell makes of it counts.
 web: {D}/show.py {T}/web --port $PORT "$GREETING, %(x)s" '%(uid)s $(HOME) 50%' $(echo a b) *.none
@@ -204,7 +245,7 @@ def test_processes_have_the_same_environment_as_under_honcho(masters):
     names = ("web", "worker", "other")
     with running(find_other("honcho"), "start", cwd=directory):
         wanted = take(directory, names)
-    assert wanted["web"]["env"]["PORT"] == "7000"
+    assert (wanted["web"]["env"]["PORT"], wanted["web"]["stdin"]) == ("7000", "pipe")
     masters.start(convert(str(directory / "Procfile")))
     assert take(directory, names) == wanted
 

@@ -441,7 +441,9 @@ def test_timer_unit_schedules_its_service():
 )
 def test_timer_without_a_calendar(lines, found):
     unit = "[Service]\nType=oneshot\nExecStart=/bin/job\n"
-    form = systemd.parse(f"[Timer]\n{lines}\n", "a.timer", {"a.service": unit}.get)
+    form = systemd.parse(
+        f"[Timer]\n{lines}\n", "a.timer", lambda path: unit * (path == "a.service")
+    )
     (job,) = read_back(form)[0].daemons
     assert (job.kind, job.start) == ("oneshot", "manual" if "Fri" in lines else "auto")
     assert (job.at, job.every) == (

@@ -72,7 +72,7 @@ def test_setting_is_converted_without_a_loss(convert, name, lines, expected):
         ("a.service", "Nice=high"),
         ("a.service", "Environment=A=%b"),
         ("a.service", "Restart=on-success"),
-        ("a.conf", "pidfile=/run/a.pid"),
+        ("a.conf", "stdout_capture_maxbytes=1MB"),
         ("a.conf", "stopsignal=NOPE"),
         ("a.conf", "stdout_logfile=~/a"),
         ("a.conf", "command=service nginx start"),

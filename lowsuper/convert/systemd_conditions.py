@@ -1,0 +1,53 @@
+"""Converts the conditions, assertions and required mounts of a unit; see systemd.unit(5)."""
+
+from __future__ import annotations
+
+import os
+import re
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.convert.systemd_unit import Unit
+
+_TESTS: dict[str, tuple[str, Callable[[str], bool]]] = {  # the operator of test(1), and its meaning
+    "PathExists": ("-e", os.path.exists),
+    "PathIsDirectory": ("-d", os.path.isdir),
+    "PathIsSymbolicLink": ("-L", os.path.islink),
+    "FileNotEmpty": ("-s", lambda path: os.path.isfile(path) and os.path.getsize(path) > 0),
+    "FileIsExecutable": ("-x", lambda path: os.access(path, os.X_OK)),
+}
+_CONDITION = re.compile(r"(!?)(/[\w@+=:,./-]*)", re.ASCII)
+
+
+def apply(unit: Unit) -> None:
+    """Test paths in `pre_start` commands, and wait for mounts with `requires`."""
+    for name in _TESTS:
+        for kind in ("Condition", "Assert"):
+            for value in unit.values(kind + name):
+                _convert_test(unit, kind, name, value)
+    for path in unit.words("RequiresMountsFor"):
+        point = os.path.realpath(path)
+        while not os.path.ismount(point):
+            point = os.path.dirname(point)
+        if not os.path.exists(path) or not _CONDITION.fullmatch(point):
+            reason = "cannot find its file system; use requires = mount:PATH"
+            unit.daemon.comment_on("RequiresMountsFor", path, reason)
+        elif point == "/":
+            unit.daemon.note(f"RequiresMountsFor = {path}: currently on the root file system")
+        else:
+            unit.daemon.set("requires", f"mount:{point}")
+
+
+def _convert_test(unit: Unit, kind: str, name: str, value: str) -> None:
+    condition = _CONDITION.fullmatch(unit.expand(value))
+    if condition is None:
+        unit.daemon.comment_on(kind + name, value, "not checked; test this in a pre_start command")
+        return
+    operator, is_true = _TESTS[name]
+    negation, path = condition.groups()
+    unit.daemon.set("pre_start", f"+test {'! ' * len(negation)}{operator} {path}")
+    if kind == "Condition" and is_true(path) == bool(negation):
+        reason = "currently not met; the daemon fails to start instead of being skipped"
+        unit.daemon.comment_on(kind + name, value, reason)
