@@ -12,6 +12,8 @@ from time import monotonic
 import pytest
 
 from lowsuper.client import Client, ClientError
+from lowsuper.control.disabled_record import find_record
+from lowsuper.core.spec.model import MasterSpec
 from tests.support import control
 from tests.support.jails import make_root
 from tests.support.masters import DEADLINE, needs_root, wait_gone
@@ -238,6 +240,17 @@ def test_master_that_drops_privileges(open_masters):
     assert record_of(open_masters).stat().st_uid == 65534
     replace(open_masters, master)
     assert states(open_masters) == {"a": "stopped, disabled"}
+
+
+def test_ordinary_user_keeps_the_record_at_home(open_masters, not_root, monkeypatch):
+    not_root()
+    (home := open_masters.directory / "home").mkdir(0o700)
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    record = find_record(MasterSpec("test"), "test", None)
+    record.save(["a"])
+    assert (home / ".local/state/lowsuper/disabled/test.disabled").exists()
+    assert record.load(pytest.fail) == ("a",)
 
 
 @needs_root
