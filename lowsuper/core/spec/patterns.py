@@ -1,0 +1,127 @@
+"""The file patterns of `watch` and `watch_ignore`, matched one path component at a time."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+
+from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+ANY_DEPTH = "**"
+SKIPPED_NAMES = frozenset((".git", "node_modules", "__pycache__", "4913"))  # 4913: Vim's test file
+EDITOR_PREFIXES, EDITOR_SUFFIXES = (".#",), ("~", "#", ".swp", ".swo", ".swx")
+
+
+def has_wildcard(text: str) -> bool:
+    """Return whether a pattern or one of its components contains a wildcard."""
+    return "*" in text or "?" in text or "[" in text
+
+
+def parse_pattern(text: str) -> tuple[str]:
+    """Validate one occurrence of `watch` or `watch_ignore`."""
+    if not text or "\0" in text:
+        raise ValueError("expected a pattern such as src/**/*.py")
+    if "," in text.partition("{")[2].partition("}")[0]:
+        raise ValueError("alternatives in braces are unsupported; repeat the key instead")
+    if any(ANY_DEPTH in part and part != ANY_DEPTH for part in text.split("/")):
+        raise ValueError("** must be a whole path component, as in src/**/*.py")
+    return (text,)
+
+
+def split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:
+    """Return the path before the first wildcard, and the components from there on."""
+    parts = pattern.split("/")
+    count = next((index for index, part in enumerate(parts) if has_wildcard(part)), len(parts))
+    root = "/".join(parts[:count]) or ("/" if pattern.startswith("/") else ".")
+    return root, tuple(part for part in parts[count:] if part not in ("", "."))
+
+
+class Remainder(Record):
+    """What a pattern still has to match below some directory."""
+
+    alternatives: frozenset[tuple[str, ...]]
+
+    @staticmethod
+    def of(alternatives: Iterable[tuple[str, ...]]) -> Remainder:
+        """Return a remainder in which each leading `**` may also match nothing."""
+        found = set()
+        for parts in alternatives:
+            found.add(parts)
+            skipped = 0
+            while parts[skipped : skipped + 1] == (ANY_DEPTH,):
+                skipped += 1
+                found.add(parts[skipped:])
+        return Remainder(frozenset(found))
+
+    @property
+    def is_matched(self) -> bool:
+        """Whether the path so far matches the whole pattern."""
+        return () in self.alternatives
+
+    def after(self, name: str, *, wildcards: bool = True) -> Remainder:
+        """Return the remainder after a path component, which `wildcards` may or may not match."""
+        return Remainder.of(
+            parts if parts[0] == ANY_DEPTH else parts[1:]
+            for parts in self.alternatives
+            if parts and (parts[0] == name or (wildcards and fnmatchcase(name, parts[0])))
+        )
+
+
+class Selection(Record):
+    """The files below one directory that a `watch` pattern selects."""
+
+    watched: Remainder
+    ignored: Remainder
+
+    def enter(self, name: str) -> Selection | None:
+        """Return the selection for an entry of the directory, or None if it is irrelevant."""
+        watched = self.watched.after(name, wildcards=not _is_skipped(name))
+        if not watched.alternatives:
+            return None
+        ignored = self.ignored.after(name)
+        return None if ignored.is_matched else Selection(watched, ignored)
+
+    @property
+    def has_file(self) -> bool:
+        """Whether the entry is selected if it is a file."""
+        return self.watched.is_matched
+
+    @property
+    def has_descendants(self) -> bool:
+        """Whether files below the entry can be selected if it is a directory."""
+        return any(self.watched.alternatives)
+
+
+def select(
+    pattern: str, ignored: Iterable[str], locate: Callable[[str], str]
+) -> tuple[str, Selection]:
+    """Return the root of a `watch` pattern and its selection. `locate` makes a path absolute."""
+    root, parts = split_pattern(pattern)
+    root = locate(root)
+    if not parts or not has_wildcard(parts[-1]):
+        parts = (*parts, ANY_DEPTH)  # a directory stands for its contents
+    remainder = Remainder.of(_split_ignored(each, locate) for each in ignored)
+    for name in filter(None, root.split("/")):
+        remainder = remainder.after(name)  # a match does not count, because the root is named
+    return root, Selection(Remainder.of((parts,)), remainder)
+
+
+def _split_ignored(pattern: str, locate: Callable[[str], str]) -> tuple[str, ...]:
+    """Return the components of a `watch_ignore` pattern, starting at the root directory."""
+    root, parts = split_pattern(pattern)
+    if pattern.startswith(("/", "./", "../")):
+        parts = (*filter(None, locate(root).split("/")), *parts)
+    else:
+        parts = (ANY_DEPTH, *(name for name in root.split("/") if name not in ("", ".")), *parts)
+    # Everything below a match is ignored anyway.
+    return parts[:-1] if parts[-1:] == (ANY_DEPTH,) else parts
+
+
+def _is_skipped(name: str) -> bool:
+    """Return whether a name is watched only if a pattern spells it out."""
+    return (
+        name in SKIPPED_NAMES or name.startswith(EDITOR_PREFIXES) or name.endswith(EDITOR_SUFFIXES)
+    )

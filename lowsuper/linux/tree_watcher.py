@@ -1,0 +1,346 @@
+"""Detect when files in directory trees are created, changed or removed.
+
+The watcher keeps a signature of every selected file. An inotify event only says which name to check
+again, so a queue overflow, a replaced root and polling are all handled by comparing the whole tree
+with those signatures. The work is done in short steps, whatever the size of the tree.
+
+A `FileWatcher` follows the path to each root. Links below a root are not followed.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from errno import EMFILE, ENOSPC
+from stat import S_ISDIR
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.linux import inotify, native, pathpolicy
+from lowsuper.linux.inotify import POLL_INTERVAL, RESOURCE_ERRORS, THROTTLE_INTERVAL, FileWatcher
+from lowsuper.linux.loop import READ
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.patterns import Selection
+    from lowsuper.linux.loop import EventLoop
+
+    TreeKey = tuple[str, Selection]  # the root, and the selection below it
+    Task = tuple[Callable[["Directory", str], Iterator[None]], "Directory", str]
+
+TIMER, POLL_TIMER = "trees", "trees poll"
+TIME_SLICE: Ns = SECOND // 250
+OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+LIMITS = {ENOSPC: "fs.inotify.max_user_watches", EMFILE: "fs.inotify.max_user_instances"}
+
+
+class Tree:
+    """A watched root, which may be a directory, a file or missing."""
+
+    def __init__(self, root: str, selection: Selection, since: Ns) -> None:
+        """Create a tree that is yet to be scanned. `since` is a CLOCK_REALTIME value."""
+        self.root, self.selection = root, selection
+        self.callback: Callable[[str], None] | None = None  # None once it is no longer watched
+        self.top = Directory(self, "", selection, since)  # has the root as its only entry
+        self.has_warned = False
+
+
+class Directory:
+    """The known state of a directory."""
+
+    __slots__ = ("directories", "files", "identity", "path", "selection", "since", "tree", "watch")
+
+    def __init__(self, tree: Tree, path: str, selection: Selection, since: Ns) -> None:
+        self.tree, self.path, self.selection = tree, path, selection
+        self.since = since  # the first scan takes older files as given; 0: every new file counts
+        self.identity: tuple[int, int] | None = None  # device and inode; None once it is removed
+        self.watch = 0
+        self.files: dict[str, int] = {}  # signatures
+        self.directories: dict[str, Directory] = {}
+
+
+class TreeWatcher:
+    """Watches directory trees, using a single inotify instance."""
+
+    def __init__(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
+        self._loop, self._log_line = loop, log_line
+        self._roots = FileWatcher(loop)
+        self._fd = -1
+        self._trees: dict[TreeKey, Tree] = {}
+        self._watches: dict[int, set[Directory]] = {}  # trees can overlap
+        self._polled: set[Tree] = set()
+        self._changed: dict[Tree, str] = {}  # the first changed file in this time slice
+        self._shared_devices: set[int] = set()
+        self._tasks: dict[Task, None] = {}
+        self._work: Iterator[Ns] | None = None
+
+    def replace(self, callbacks: Mapping[TreeKey, Callable[[str], None]], since: Ns) -> None:
+        """Replace the watched trees. A callback receives the path of a file that has changed.
+
+        In a new tree, changes count from the CLOCK_REALTIME time `since`.
+        """
+        for key in self._trees.keys() - callbacks.keys():
+            tree = self._trees.pop(key)
+            tree.callback = None
+            self._queue(self._forget, tree.top)
+        for key, callback in callbacks.items():
+            if key not in self._trees:
+                self._trees[key] = Tree(*key, since)
+                self._queue(self._scan_root, self._trees[key].top)
+            self._trees[key].callback = callback
+        roots = [(tree.root, self._root_callback(tree)) for tree in self._trees.values()]
+        for problem in self._roots.replace(roots):
+            self._log_line(problem)
+
+    def _root_callback(self, tree: Tree) -> Callable[[], None]:
+        return lambda: self._queue(self._check_root, tree.top)
+
+    # Scheduling.
+
+    def _queue(
+        self, step: Callable[[Directory, str], Iterator[None]], directory: Directory, name: str = ""
+    ) -> None:
+        self._tasks[step, directory, name] = None
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._work is None:
+            self._loop.unwatch(self._fd)
+            self._work = self._run()
+            self._loop.set_timer(TIMER, self._loop.now(), self._continue)
+
+    def _continue(self) -> None:
+        """Work for one time slice, or wait for events if no work remains."""
+        assert self._work is not None
+        deadline, at = self._loop.now() + TIME_SLICE, 0
+        try:
+            for pause in self._work:
+                if pause or self._loop.now() >= deadline:
+                    at = self._loop.now() + pause
+                    break
+        finally:
+            if at:
+                self._loop.set_timer(TIMER, at, self._continue)
+            else:
+                self._rest()
+        changed, self._changed = self._changed, {}
+        for tree, path in changed.items():
+            if tree.callback is not None:
+                tree.callback(path)
+
+    def _run(self) -> Iterator[Ns]:
+        """Perform the tasks and handle events, yielding a pause after each step."""
+        while True:
+            while self._tasks:
+                task, _ = self._tasks.popitem()
+                step, directory, name = task
+                yield from (0 for _ in step(directory, name))
+                yield 0
+            events = self._read()
+            if not events:
+                return
+            yield from (0 for _ in self._dispatch(events))
+            if len(events) <= inotify.READ_BYTES - inotify.MAX_EVENT_SIZE:
+                yield THROTTLE_INTERVAL  # limits the cost of a flood
+
+    def _rest(self) -> None:
+        self._work = None
+        if self._fd >= 0 and not self._watches:
+            os.close(self._fd)
+            self._fd = -1
+        if self._fd >= 0:
+            self._loop.watch(self._fd, READ, self._wake)
+        if self._polled and not self._loop.timer_deadline(POLL_TIMER):
+            self._loop.set_timer(POLL_TIMER, self._loop.now() + POLL_INTERVAL, self._poll)
+
+    def _poll(self) -> None:
+        polled, self._polled = self._polled, set()
+        for tree in polled:
+            self._queue(self._scan_root, tree.top)
+
+    # Events.
+
+    def _read(self) -> bytes:
+        try:
+            return os.read(self._fd, inotify.READ_BYTES) if self._fd >= 0 else b""
+        except BlockingIOError:
+            return b""
+
+    def _dispatch(self, events: bytes) -> Iterator[None]:
+        for watch, mask, name in inotify.parse_events(events):
+            if mask & (inotify.IN_Q_OVERFLOW | inotify.IN_UNMOUNT):
+                for tree in self._trees.values():
+                    self._queue(self._scan_root, tree.top)
+            for directory in tuple(self._watches.get(watch, ())):
+                if name:
+                    self._queue(self._check, directory, os.fsdecode(name))
+                elif mask & inotify.IN_IGNORED:
+                    # A new directory may already have the path, and even the inode number.
+                    self._set_watch(directory, 0)
+                    self._queue(self._scan, directory)
+            yield
+
+    # Comparing the file system with the known state.
+
+    def _scan_root(self, top: Directory, _name: str) -> Iterator[None]:
+        """Compare a whole tree."""
+        self._shared_devices = inotify.shared_devices()
+        yield from self._check_root(top, "")
+        for directory in top.directories.values():
+            self._queue(self._scan, directory)
+
+    def _check_root(self, top: Directory, _name: str) -> Iterator[None]:
+        """Compare the file or directory that the root's path names now."""
+        tree = top.tree
+        if tree.callback is None:
+            return
+        try:
+            status = os.stat(tree.root)
+            if S_ISDIR(status.st_mode):
+                fd = pathpolicy.open_path(tree.root, "read", OPEN_FLAGS)
+                status = os.fstat(fd)
+                os.close(fd)
+        except (FileNotFoundError, NotADirectoryError):
+            self._update(top, tree.root, tree.selection, None)
+        except OSError as error:
+            self._warn(tree, str(pathpolicy.wrap("watch", tree.root, error)))
+            self._retry_if_temporary(tree, error)
+        else:
+            self._update(top, tree.root, tree.selection, status)
+        top.since = 0
+        yield
+
+    def _scan(self, directory: Directory, _name: str) -> Iterator[None]:
+        """Watch a directory, compare all its entries, and queue the same for its subdirectories."""
+        fd = self._open(directory)
+        if fd < 0:
+            return
+        try:
+            self._add_watch(directory)
+            missing = {*directory.files, *directory.directories}
+            with os.scandir(fd) as entries:
+                for entry in entries:
+                    missing.discard(entry.name)
+                    self._compare(directory, entry.name, fd)
+                    if entry.name in directory.directories:
+                        self._queue(self._scan, directory.directories[entry.name])
+                    yield
+            for name in missing:
+                self._compare(directory, name, fd)
+                yield
+            directory.since = 0
+        except OSError as error:
+            self._retry_if_temporary(directory.tree, error)
+        finally:
+            os.close(fd)
+
+    def _check(self, directory: Directory, name: str) -> Iterator[None]:
+        """Compare one entry of a directory."""
+        if directory.selection.enter(name) is not None and (fd := self._open(directory)) >= 0:
+            try:
+                self._compare(directory, name, fd)
+            finally:
+                os.close(fd)
+        yield
+
+    def _open(self, directory: Directory) -> int:
+        """Open a directory, or return -1. If it has been replaced, its parent gets an event."""
+        if directory.identity is None or directory.tree.callback is None:
+            return -1
+        try:
+            fd = os.open(directory.path, OPEN_FLAGS)
+        except OSError as error:
+            self._retry_if_temporary(directory.tree, error)
+        else:
+            status = os.fstat(fd)
+            if (status.st_dev, status.st_ino) == directory.identity:
+                return fd
+            os.close(fd)
+        self._set_watch(directory, 0)  # so that it is scanned if it comes back
+        return -1
+
+    def _compare(self, directory: Directory, name: str, dir_fd: int) -> None:
+        selection = directory.selection.enter(name)
+        if selection is None:
+            return
+        try:
+            self._update(directory, name, selection, os.lstat(name, dir_fd=dir_fd))
+        except FileNotFoundError:
+            self._update(directory, name, selection, None)
+        except OSError as error:
+            self._retry_if_temporary(directory.tree, error)
+
+    def _update(
+        self, parent: Directory, name: str, selection: Selection, status: os.stat_result | None
+    ) -> None:
+        """Record the status of an entry, or its absence, and report a changed file."""
+        path = os.path.join(parent.path, name)
+        is_directory = status is not None and S_ISDIR(status.st_mode)
+        if status is not None and is_directory and selection.has_descendants:
+            if name not in parent.directories:
+                parent.directories[name] = Directory(parent.tree, path, selection, parent.since)
+            directory, identity = parent.directories[name], (status.st_dev, status.st_ino)
+            if directory.identity != identity or not directory.watch:
+                directory.identity = identity
+                self._queue(self._scan, directory)
+        elif name in parent.directories:
+            self._queue(self._forget, parent.directories.pop(name))
+        before = parent.files.pop(name, None)
+        if status is not None and not is_directory and selection.has_file:
+            parent.files[name] = hash((status.st_ino, status.st_size, status.st_mtime_ns))
+            if parent.since and not parent.since < status.st_ctime_ns <= time.time_ns():
+                return
+        if parent.files.get(name) != before:
+            self._changed.setdefault(parent.tree, path)
+
+    def _forget(self, directory: Directory, _name: str) -> Iterator[None]:
+        """Discard a directory that is gone or no longer watched."""
+        directory.identity = None
+        self._set_watch(directory, 0)
+        if directory.files:
+            path = os.path.join(directory.path, next(iter(directory.files)))
+            self._changed.setdefault(directory.tree, path)
+        while directory.directories:
+            self._queue(self._forget, directory.directories.popitem()[1])
+            yield
+
+    # Kernel watches.
+
+    def _add_watch(self, directory: Directory) -> None:
+        tree = directory.tree
+        if directory.identity is not None and directory.identity[0] in self._shared_devices:
+            self._polled.add(tree)
+        try:
+            if self._fd < 0:
+                self._fd = native.inotify_create()
+            watch = native.inotify_add(self._fd, directory.path, inotify.IN_DIRECTORY)
+            self._set_watch(directory, watch)
+        except OSError as error:
+            self._set_watch(directory, 0)
+            self._retry_if_temporary(tree, error)
+            if error.errno in LIMITS:
+                advice = f"raise {LIMITS[error.errno]} or add watch_ignore"
+                interval = POLL_INTERVAL // SECOND
+                problem = f"inotify limit reached ({advice}); polling every {interval} s instead"
+                self._warn(tree, f"watch {tree.root}: {problem}")
+
+    def _set_watch(self, directory: Directory, watch: int) -> None:
+        previous, directory.watch = directory.watch, watch
+        if watch:
+            self._watches.setdefault(watch, set()).add(directory)
+        if previous and previous != watch:
+            self._watches[previous].discard(directory)
+            if not self._watches[previous]:
+                del self._watches[previous]
+                native.inotify_remove(self._fd, previous)
+
+    def _retry_if_temporary(self, tree: Tree, error: OSError) -> None:
+        if error.errno in RESOURCE_ERRORS:
+            self._polled.add(tree)
+
+    def _warn(self, tree: Tree, text: str) -> None:
+        if not tree.has_warned:
+            tree.has_warned = True
+            self._log_line(text)

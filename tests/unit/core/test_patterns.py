@@ -1,0 +1,49 @@
+"""The patterns of `watch` and `watch_ignore`."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.spec.patterns import parse_pattern, select
+from lowsuper.linux.inotify import absolute_path
+
+
+def is_selected(path: str, pattern: str, *ignored: str) -> bool:
+    def locate(text):
+        return absolute_path(text, "/tmp/[project]")
+
+    root, selection = select(pattern, ignored, locate)
+    if not f"{locate(path)}/".startswith(f"{root}/"):
+        return False
+    for name in filter(None, locate(path).removeprefix(root).split("/")):
+        if not selection.has_descendants or (selection := selection.enter(name)) is None:
+            return False
+    return selection.has_file
+
+
+@pytest.mark.parametrize(
+    ("patterns", "selected", "others"),
+    [
+        ("*.py", "a.py .a.py", "src/a.py a.pyc .#a.py"),
+        ("src/**/*.py", "src/a.py src/b/c/a.py", "a.py src/a.txt src/node_modules/a.py"),
+        ("src/*", "src/a", "src/b/a src/.a.swp src/a~ src/4913 src/#a#"),
+        ("src/", "src src/a src/b/.env", "src2 src/.git/HEAD src/b/__pycache__/a.pyc"),
+        ("*/templates", "a/templates/b/c", "templates/c a/b/templates/c"),
+        ("v[0-9]/?.c", "v1/a.c", "vx/a.c v1/ab.c"),
+        ("**/node_modules/x/**", "a/node_modules/x/b", "node_modules/y node_modules/x/.git/a"),
+        (".git/HEAD", ".git/HEAD", ".git/index"),
+        ("** *.log tmp", "a b/log", "a.log b/c.log tmp/a b/tmp/a"),
+        ("src/** src/gen/** **/*_test.py", "src/a.py src/b/gen/a", "src/gen/a src/b/a_test.py"),
+        ("** ./build", "src/build/a", "build/a"),
+        ("/srv/app/** build/** /srv/app/*.db", "/srv/app/a/b.db", "/srv/app/build/a /srv/app/b.db"),
+    ],
+)
+def test_selection(patterns, selected, others):
+    paths = (*selected.split(), *others.split())
+    assert [path for path in paths if is_selected(path, *patterns.split())] == selected.split()
+
+
+@pytest.mark.parametrize("pattern", ["", "a\0", "*.{js,ts}", "src/**.py"])
+def test_pattern_that_would_silently_miss_files_is_rejected(pattern):
+    with pytest.raises(ValueError, match=r"\w"):
+        parse_pattern(pattern)
