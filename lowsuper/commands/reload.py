@@ -114,6 +114,9 @@ def format_changes(
     for image in changes.get("uncached", ()):
         text = f"{image} is not cached yet; fetching it may change and restart its daemons"
         rows.append(("?", "(image)", text, screen.YELLOW))
+    for name, paths in (changes.get("envfiles") or {}).items():
+        text = "has changed since the daemon started; it takes effect at the next restart"
+        rows += [("!", name, f"envfile {path} {text}", screen.YELLOW) for path in paths]
     if not rows:
         return unchanged_text
     width = max(len(name) for _, name, _, _ in rows)

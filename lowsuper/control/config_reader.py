@@ -11,6 +11,7 @@ import os
 from _io import BytesIO
 from _pickle import Unpickler, UnpicklingError, dumps
 
+from lowsuper.control.preflight import Preflight
 from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.worker import Worker
@@ -81,13 +83,17 @@ def unpack(file: BytesIO, current: Mapping[str, DaemonSpec]) -> Generator[bytes,
 class ConfigReader:
     """Reads the configuration in a worker process, one read at a time."""
 
-    def __init__(self, loop: EventLoop, read: ReadConfig, on_result: ResultCallback) -> None:
+    def __init__(
+        self, loop: EventLoop, read: ReadConfig, on_result: ResultCallback, directory: str = ""
+    ) -> None:
         """Register the callbacks.
 
         Args:
             read: Parses the configuration without side effects. It runs in the worker.
             on_result: Receives the configuration and its warnings, or None and the errors.
+            directory: The master's initial directory.
         """
+        self._directory = directory
         self._loop, self._read, self._on_result = loop, read, on_result
         self._worker: Worker | None = None
         self._worker_count = 0  # workers that have not exited
@@ -95,27 +101,39 @@ class ConfigReader:
         self._current: dict[str, DaemonSpec] = {}
 
     def start(
-        self, active: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool = False
+        self,
+        active: MasterSpec,
+        started: Mapping[str, DaemonSpec],
+        states: Mapping[str, State] | None = None,
+        *,
+        applies: bool = False,
     ) -> None:
         """Start reading the configuration, cancelling any read in progress.
 
         Args:
             active: The active configuration.
             started: The specification with which each daemon was last started.
+            states: The daemons' states, for `Preflight`. None if they run in a jail.
             applies: The request is `apply`, which runs no hooks but needs the new directories.
         """
         self.close()
         self._current = {each.name: each for each in active.daemons}
         self._parts = []
 
+        preflight = (
+            None if states is None else Preflight(started, states, self._directory, applies=applies)
+        )
+
         def read() -> MasterSpec:
-            spec = self._read()
+            spec = keep_names(active, started, reject_emptied_files(active, self._read()))
             if applies:
                 make_new_directories(active, spec)
+            if preflight is not None and spec.jail is None:
+                preflight.check(active, spec)
             return spec
 
         def work(_: EventLoop) -> Iterator[bytes]:
-            return _run_worker(read, active, started, self._current)
+            return _run_worker(read, active, self._current)
 
         if self._worker_count >= MAX_WORKERS:
             self._on_result(
@@ -128,7 +146,7 @@ class ConfigReader:
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
             # process even though that blocks the event loop.
-            self._finish(*_read_config(read, active, started))
+            self._finish(*_read_config(read, active))
             return
         self._worker_count += 1
         self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)
@@ -191,16 +209,13 @@ class ConfigReader:
             self._finish(spec, lines)
 
 
-def _read_config(
-    read: ReadConfig, active: MasterSpec, started: Mapping[str, DaemonSpec]
-) -> tuple[MasterSpec | None, list[str]]:
+def _read_config(read: ReadConfig, active: MasterSpec) -> tuple[MasterSpec | None, list[str]]:
     """Return the configuration and its new warnings, or None and the errors."""
     from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
 
     try:
-        spec = reject_emptied_files(active, read())
-        lines = list(map(format_problem, find_new_warnings(active, spec)))
-        return keep_names(active, started, spec), lines
+        spec = read()
+        return spec, list(map(format_problem, find_new_warnings(active, spec)))
     except (LowsuperError, OSError, ImportError) as error:
         return None, format_error_lines(error)
 
@@ -208,13 +223,12 @@ def _read_config(
 def _run_worker(
     read: ReadConfig,
     active: MasterSpec,
-    started: Mapping[str, DaemonSpec],
     current: Mapping[str, DaemonSpec],
 ) -> Iterator[bytes]:
     """Read and serialize the configuration. This runs in the worker process."""
     old_ports, users = ports.list_ports(), passwd.start_caching()
     try:
-        spec, lines = _read_config(read, active, started)
+        spec, lines = _read_config(read, active)
     except Exception as error:  # the worker has no log, so send the traceback to the master
         yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))
         return

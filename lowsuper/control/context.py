@@ -58,6 +58,13 @@ if TYPE_CHECKING:
         def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""
 
+        @property
+        def has_envfiles(self) -> bool:
+            """Whether any daemon was started with an environment file."""
+
+        def find_changed_envfiles(self) -> dict[str, list[str]]:
+            """Return the environment files that have changed, by running daemon. For a worker."""
+
         def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
             """Verify and record a user's claim that `pid` is a smart daemon's process."""
 

@@ -26,7 +26,7 @@ from lowsuper.core.spec.values import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from lowsuper.core.reload.changes import ConfigDiff, FieldChange
 
@@ -45,8 +45,10 @@ _MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
 _DAEMON_TYPES["idle_stop"] = values.INTEGER
 
 
-def describe_changes(changes: ConfigDiff) -> dict[str, object]:
-    """Return the differences between two configurations as a JSON object."""
+def describe_changes(
+    changes: ConfigDiff, envfiles: Mapping[str, list[str]] | None = None
+) -> dict[str, object]:
+    """Return the differences between two configurations, and changed envfiles, as a JSON object."""
     return {
         "added": list(changes.added),
         "removed": list(changes.removed),
@@ -54,6 +56,7 @@ def describe_changes(changes: ConfigDiff) -> dict[str, object]:
         "master": [_key(field) for field in changes.master],
         "values": [row for value in changes.values for row in _describe_value(value)],
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
+        **({"envfiles": envfiles} if envfiles else {}),
     }
 
 

@@ -12,6 +12,8 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.control.server import LATER
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
+from lowsuper.core.base.jsonline import decode, encode
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import ENDED, STOPPING, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.hooks import find_hooks
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+ENVFILE_TIMEOUT = 3 * SECOND
 
 
 class ReloadHandler:
@@ -68,7 +72,10 @@ class ReloadHandler:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
         names = [*differences.added, *differences.removed, *differences.restarted]
-        description = describe_changes(differences)
+        envfiles = yield from self._find_changed_envfiles(connection)
+        description = describe_changes(
+            differences, {x: envfiles[x] for x in envfiles if x not in names}
+        )
         yield success_response(changes=description, names=names, runs=dict(result.runs))
 
     def diff(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -82,7 +89,8 @@ class ReloadHandler:
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
             differences = changes.compare(active, started, new)
-            return success_response(changes=describe_changes(differences))
+            envfiles = self._master.runs.find_changed_envfiles()
+            return success_response(changes=describe_changes(differences, envfiles))
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
@@ -150,6 +158,23 @@ class ReloadHandler:
                 connection, lambda: self._context.post(connection, command), is_over
             )
         )
+
+    def _find_changed_envfiles(
+        self, connection: ClientConnection
+    ) -> Generator[bytes | int, None, dict[str, list[str]]]:
+        """Return the changed environment files by daemon, or nothing if no worker can read them."""
+        runs = self._master.runs
+        if not runs.has_envfiles:
+            return {}
+        try:
+            data = yield from self._workers.gather(
+                connection,
+                lambda _: iter((encode(runs.find_changed_envfiles()).encode(),)),
+                ENVFILE_TIMEOUT,
+            )
+            return dict(decode((data or b"{}").decode()))
+        except (RequestError, OSError, ValueError):
+            return {}  # the configuration has been applied regardless
 
     def _reject_in_jail(self, request: ControlRequest) -> None:
         """Reject a request that must be handled outside the jail, where the files are."""

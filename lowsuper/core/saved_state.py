@@ -184,6 +184,7 @@ if TYPE_CHECKING:
         commands: NotRequired[SavedCommands | None]
         images: NotRequired[SavedImages | None]
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
+        envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`
         inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
         checks: dict[str, Ns]  # when the next health check is due
 

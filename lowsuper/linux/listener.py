@@ -262,6 +262,11 @@ def is_inherited(endpoint: Endpoint) -> bool:
     return _key_of(endpoint) in _unclaimed
 
 
+def list_inodes() -> set[int]:
+    """Return the inode numbers of this process's listening sockets."""
+    return {os.fstat(each.fd).st_ino for each in _open.values()}
+
+
 def close_unclaimed(keep: Iterable[Endpoint]) -> None:
     """Close the inherited sockets without a `Listener`, whose clients would wait forever."""
     for key in _unclaimed.keys() - map(_key_of, keep):

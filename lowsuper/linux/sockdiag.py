@@ -67,7 +67,7 @@ def find_tcp(netlink: NetlinkClient, host: str, port: int) -> tuple[BoundSocket,
     mapped = bytes(10) + b"\xff\xff" + target
     ranked: dict[int, list[BoundSocket]] = {}
     for family in (_socket.AF_INET, _socket.AF_INET6) if is_v4 else (_socket.AF_INET6,):
-        for address, is_v6_only, bound in _list_tcp(netlink, family, port):
+        for address, is_v6_only, bound in list_tcp(netlink, family, port):
             if family == _socket.AF_INET:
                 rank = {target: 4, bytes(4): 2}.get(address[:4], 0)
             elif is_v4:
@@ -79,9 +79,10 @@ def find_tcp(netlink: NetlinkClient, host: str, port: int) -> tuple[BoundSocket,
     return tuple(ranked[max(ranked)]) if ranked else ()
 
 
-def _list_tcp(
+def list_tcp(
     netlink: NetlinkClient, family: int, port: int
 ) -> Iterator[tuple[bytes, bool, BoundSocket]]:
+    """Yield the address, the IPV6_V6ONLY option and the socket of each listener on a port."""
     request = _INET_REQUEST.pack(family, _TCP, 0, _LISTEN, _PORT.pack(port))
     for response in netlink.query(_BY_FAMILY, DUMP, request):
         _, address, interface, uid, inode = _INET_RESPONSE.unpack_from(response)

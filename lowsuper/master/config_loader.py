@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.control.config_reader import ConfigReader
+    from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.log.master import MasterLog
@@ -233,7 +234,7 @@ class ConfigReloader:
         interfaces: MasterInterfaces,
         source: ConfigLoader | InnerChannel,
         *,
-        validate: Callable[[MasterSpec], None],
+        validate: Callable[[MasterSpec], None] | None = None,
         prepare: Callable[[MasterSpec], None],
         on_loaded: Callable[[MasterSpec | None, bool], None],
     ) -> None:
@@ -268,13 +269,19 @@ class ConfigReloader:
         raise UnsupportedError("cannot read the configuration from inside the jail")
 
     def start(
-        self, current: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool = False
+        self,
+        current: MasterSpec,
+        started: Mapping[str, DaemonSpec],
+        states: Mapping[str, State] | None = None,
+        *,
+        applies: bool = False,
     ) -> None:
         """Start reading the configuration, cancelling any read in progress.
 
         Args:
             current: The active configuration.
             started: The specification that each daemon was last started with, by name.
+            states: The state of each daemon, unless they run in a jail below this process.
             applies: Apply only the differences instead of reloading everything.
         """
         self.applies, self._current = applies, current
@@ -283,8 +290,10 @@ class ConfigReloader:
             if self._reader is None:
                 from lowsuper.control.config_reader import ConfigReader
 
-                self._reader = ConfigReader(self._loop, self._source.read, self._on_read)
-            self._reader.start(current, started, applies=applies)
+                self._reader = ConfigReader(
+                    self._loop, self._source.read, self._on_read, self._source.start_directory
+                )
+            self._reader.start(current, started, states, applies=applies)
         elif applies:
             from lowsuper.jail.handover import take_daemons
 
@@ -325,7 +334,8 @@ class ConfigReloader:
         source = self._source
         if isinstance(source, ConfigLoader):
             spec = source.accept(spec)
-        self._validate(spec)
+        if self._validate is not None:
+            self._validate(spec)
         try:
             self._prepare(spec)
             if isinstance(source, ConfigLoader):

@@ -31,9 +31,6 @@ class ConfigApplier:
         if isinstance(context.config_source, ConfigLoader):
             self._directory.set_start(context.config_source.start_directory)
 
-    def validate_reload(self, spec: MasterSpec) -> None:
-        """Raise KernelError if a new configuration cannot take effect."""
-
     def prepare_reload(self, spec: MasterSpec) -> None:
         """Set up the cgroups and state directory of a configuration before it takes effect."""
         self._context.domains.reconfigure(spec)

@@ -212,6 +212,15 @@ class DaemonRunner:
         monitor = self._context.monitor
         return None if monitor is None else monitor.notifications.status_of(name)
 
+    @property
+    def has_envfiles(self) -> bool:
+        """Whether any daemon was started with an environment file."""
+        return bool(self.starter.envfiles)
+
+    def find_changed_envfiles(self) -> dict[str, list[str]]:
+        """Return the environment files that have changed, by running daemon. For a worker."""
+        return self.starter.find_changed_envfiles()
+
     def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
         return self.get_smart().manager.request_adoption(spec, pid, uid)
@@ -333,6 +342,7 @@ class DaemonRunner:
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
+            "envfiles": self.starter.envfiles,
             "inputs": self.starter.inputs.save_state(),
             "checks": self._next_checks,
             "environments": self.preparer.save_state(),
@@ -356,6 +366,7 @@ class DaemonRunner:
     def resume_readiness(self, saved: SavedRuns) -> None:
         """Take over the notification sockets and readiness pipes."""
         self.preparer.resume(saved.get("environments", {}))
+        self.starter.envfiles = saved.get("envfiles", {})
         self.starter.inputs.resume(saved.get("inputs", {}))
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)

@@ -113,7 +113,9 @@ class MasterEffects:
     def load_config(self, *, incremental: bool) -> None:
         """Start reading the configuration for `reload` or `apply`."""
         supervisor = self._master.supervisor
-        self._master.reloader.start(supervisor.spec, supervisor.specs, applies=incremental)
+        self._master.reloader.start(
+            supervisor.spec, supervisor.specs, supervisor.states, applies=incremental
+        )
 
     def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
         """Apply a new configuration in short steps, yielding to the event loop between them."""

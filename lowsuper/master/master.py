@@ -100,7 +100,6 @@ class MasterProcess:
             context,
             self.interfaces,
             config_source,
-            validate=self.config.validate_reload,
             prepare=self.config.prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
     Exited,
     KillDomainEmpty,
@@ -56,11 +57,14 @@ class DaemonStarter:
     ) -> None:
         self._context, self._loop, self._table = context, context.loop, table
         self._preparer, self._signaller, self._get_smart = preparer, signaller, get_smart
+        self.envfiles: dict[str, dict[str, int]] = {}  # their checksums at each daemon's start
         self._launcher = DaemonLauncher(context.spawner, context.domains)
         self.inputs = InputPipes(context.loop)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration to the spare processes."""
+        states = self._context.supervisor.states
+        self.envfiles = {name: each for name, each in self.envfiles.items() if name in states}
         self._wants_spares = any(
             each.quick_restart or each.requires or each.wants for each in spec.daemons
         )
@@ -98,6 +102,9 @@ class DaemonStarter:
         if spec.listen:
             self.repair_sockets(spec)
         self._context.logs.reopen_moved(spec)
+        self.envfiles.pop(spec.name, None)
+        if spec.envfile or spec.expand_file:
+            self.envfiles[spec.name] = self._find_checksums(spec)
         start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
         plan = self._preparer.started[spec.name] = start.plan
         if spec.stdin == STDIN_PIPE:
@@ -221,6 +228,24 @@ class DaemonStarter:
         daemon_run.resume(saved_run)
         self._monitor(spec, daemon_run)
         self._request_spare(spec, run)
+
+    def _find_checksums(self, spec: DaemonSpec) -> dict[str, int]:
+        from lowsuper.process.envfile import find_checksums
+
+        return find_checksums(spec, self._context.users.uid_of(spec))
+
+    def find_changed_envfiles(self) -> dict[str, list[str]]:
+        """Return the environment files that running daemons have not seen. For a worker."""
+        with suppress(OSError):
+            os.chdir(self._context.exec_context.directory.path)  # as the next start would
+        supervisor, changed = self._context.supervisor, {}
+        for name, before in self.envfiles.items():
+            if isinstance(supervisor.states.get(name), Up):
+                now = self._find_checksums(supervisor.specs[name])
+                changed[name] = [
+                    x.removeprefix("-") for x in now if now[x] != before.get(x, now[x])
+                ]
+        return {name: paths for name, paths in changed.items() if paths}
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
         """Return a daemon's listening sockets, or raise KernelError."""

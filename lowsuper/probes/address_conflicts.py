@@ -78,7 +78,7 @@ class AddressConflicts:
     def list_tcp(self, host: str, port: int) -> tuple[BoundSocket, ...]:
         """Return the listening sockets that could accept a connection to a local address."""
         address = _WILDCARDS.get(host, host)
-        return _query(self.view, lambda netlink: sockdiag.find_tcp(netlink, address, port))
+        return query_sockets(self.view, lambda netlink: sockdiag.find_tcp(netlink, address, port))
 
     def find_tcp(self, host: str, port: int) -> str | None:
         """Describe the unrelated process that listens on a port.
@@ -107,14 +107,14 @@ class AddressConflicts:
         """Return the sockets that are bound to a path or to an abstract `@NAME`."""
         if path.startswith("@"):
             name = b"\0" + os.fsencode(path[1:])
-            return _query(self.view, lambda netlink: sockdiag.find_unix(netlink, name, None))
+            return query_sockets(self.view, lambda netlink: sockdiag.find_unix(netlink, name, None))
         try:
             status = os.stat(path)
         except OSError:
             return ()
         file = status.st_dev, status.st_ino
         # An older listener cannot be in a network namespace created for the daemon.
-        return _query(None, lambda netlink: sockdiag.find_unix(netlink, b"", file))
+        return query_sockets(None, lambda netlink: sockdiag.find_unix(netlink, b"", file))
 
     def find_unix(self, path: str) -> str | None:
         """Like `find_tcp`, for a Unix socket path or an abstract `@NAME`."""
@@ -204,7 +204,7 @@ def record_listeners(conflicts: AddressConflicts, spec: DaemonSpec, ready: Probe
         )
 
 
-def _query(
+def query_sockets(
     view: NamespaceView | None, query: Callable[[NetlinkClient], tuple[BoundSocket, ...]]
 ) -> tuple[BoundSocket, ...]:
     """Run a sock_diag(7) query in `view` or the master's namespace; () if unsupported."""

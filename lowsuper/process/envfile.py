@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from errno import EFBIG, EINVAL, ENOENT, EPERM
+from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import EnvChange
@@ -56,6 +57,17 @@ def read_bytes(path: str, uid: int) -> bytes:
         return _read(fd, path, uid)
     finally:
         os.close(fd)
+
+
+def find_checksums(spec: DaemonSpec, uid: int) -> dict[str, int]:
+    """Return a checksum of each environment file of a daemon, or -1 if it is unreadable."""
+    checksums = {}
+    for path in (*spec.envfile, *spec.expand_file):
+        try:
+            checksums[path] = crc32(read_bytes(path, uid))
+        except KernelError:
+            checksums[path] = -1
+    return checksums
 
 
 def _read(fd: int, path: str, uid: int) -> bytes:

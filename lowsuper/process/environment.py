@@ -76,6 +76,11 @@ class WorkingDirectory:
         """The absolute path of the directory before any hook changed it, or "" if unknown."""
         return (self._spec and self._spec.chdir) or self._start
 
+    @property
+    def path(self) -> str:
+        """The path of the directory in which the next process starts."""
+        return os.path.join(self.base, *self.changes)
+
     def resume(self, spec: MasterSpec, changes: tuple[str, ...]) -> None:
         """Describe the directory that was inherited across a re-exec."""
         self._spec, self.changes = spec, changes
@@ -109,12 +114,11 @@ class WorkingDirectory:
         """Repeat the changes of hooks after `enter` or `reset`."""
         self.changes = changes
         if changes:
-            self._try_enter(os.path.join(self.base, *changes))
+            self._try_enter(self.path)
 
     def follow(self) -> None:
         """Move to the directory that the path names now. Stay if there is none."""
-        changes = self.changes
-        path = os.path.join(self.base, *changes)
+        changes, path = self.changes, self.path
         if self._may_move(path) and self._try_enter(path):
             self.reset()
             try:

@@ -1,5 +1,7 @@
 """A configuration that cannot take effect fails the command and leaves the service up."""
 
+import socket
+
 import pytest
 
 from lowsuper.client import ClientError, connect
@@ -45,4 +47,38 @@ def test_file_without_a_known_section_is_refused(masters, text):
         assert control.status()["app"].pid == master.pid_of("app")
         (masters.directory / "test.ini").write_text("# intentionally empty\n")
         assert control.apply()["changes"]["removed"] == ["app"]
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        "command = ./missing",
+        "command = sleep 999\nchdir = missing",
+        "command = sleep 999\nenvfile = missing",
+        "command = sleep 999\nlisten = {{T}}/missing/socket",
+        "command = sleep 999\nlisten = 127.0.0.1:{port}",
+        "command = sleep 999\nlisten = {{T}}/taken",
+    ],
+)
+def test_change_that_is_bound_to_fail_stops_nothing(masters, command, mistake):
+    master = masters.start(APP)
+    with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(socket.AF_UNIX) as unix:
+        unix.bind(str(masters.directory / "taken"))
+        unix.listen()
+        masters.write("[daemon:app]\n" + mistake.format(port=tcp.getsockname()[1]))
+        with connect(socket_of(masters)) as control:
+            with pytest.raises(ClientError):
+                getattr(control, command)()
+            assert control.status()["app"].pid == master.pid_of("app")
+            assert "app" in control.diff()["changed"]
+    assert master.stop() == 0
+
+
+def test_missing_program_may_be_created_by_pre_start(masters):
+    master = masters.start(APP)
+    masters.write("[daemon:app]\npre_start = cp /bin/sleep sleep\ncommand = ./sleep 1000\n")
+    with connect(socket_of(masters)) as control:
+        control.apply(wait=True)
     assert master.stop() == 0

@@ -133,3 +133,19 @@ def test_reload_moves_the_files_of_the_master(masters, site):
     assert {*names} <= {each.name for each in (site / "two").iterdir()}
     assert master.stop() == 0
     assert not list(site.glob("*/pidfile"))
+
+
+def test_changed_envfile_is_reported_until_the_daemon_restarts(masters, site):
+    master = masters.start(f"chdir = current\n{APP}envfile = env\n")
+    pid = master.pid_of("app")
+    with client(site) as control:
+        control.reexec()
+        assert "envfiles" not in control.diff()
+        switch(site)
+        for changes in (control.diff(), control.apply()["changes"]):
+            assert changes["envfiles"] == {"app": ["env"]}
+            assert "two" not in str(changes)
+        assert control.status()["app"].pid == pid
+        control.restart(["app"])
+        assert "envfiles" not in control.diff()
+    assert master.stop() == 0

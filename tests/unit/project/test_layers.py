@@ -76,7 +76,7 @@ CLIENTS = (
     "core.base",
 )
 """Modules that also run outside a master, where its modules are not loaded."""
-MAX_FUNCTION_IMPORTS = 213
+MAX_FUNCTION_IMPORTS = 214
 
 
 def module_of(path):

@@ -1,0 +1,170 @@
+"""Finds reasons why a valid new configuration would fail, before any daemon is stopped for it.
+
+This runs in the worker that reads the configuration. It reports only certain failures: a hook, a
+`pre_start` command or a dependency may yet create what is missing, and a daemon that is about to
+stop may yet release an address.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
+
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.daemon import Up
+from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.linux import listener, procfs, sockdiag
+from lowsuper.linux.primitives import _socket
+from lowsuper.probes.address_conflicts import query_sockets, search_holders
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from lowsuper.core.daemon import State
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Endpoint
+    from lowsuper.linux.netlink import NetlinkClient
+    from lowsuper.linux.sockdiag import BoundSocket
+
+_HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
+_PATH_FIELDS = ("command", "chdir", "envfile")
+
+
+class Preflight:
+    """Checks a new configuration against the host and the running daemons."""
+
+    def __init__(
+        self,
+        started: Mapping[str, DaemonSpec],
+        states: Mapping[str, State],
+        start_directory: str,
+        *,
+        applies: bool,
+    ) -> None:
+        """Describe the master. `applies` is false for a reload, which also runs the hooks."""
+        self._started, self._states, self._start_directory = started, states, start_directory
+        self._applies, self._master_pid = applies, os.getpid()
+        self._own_sockets = listener.list_inodes()  # the worker may not inspect the master
+
+    def check(self, active: MasterSpec, spec: MasterSpec) -> None:
+        """Raise ConfigError if a new address is unusable, or a running daemon would not return."""
+        if any(isinstance(hook.action, ChangeDirectory) for hook in spec.hooks):
+            directory = ""
+        else:
+            directory = spec.chdir or self._start_directory
+        runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
+        known = {x.endpoint for each in active.daemons for x in each.listen}
+        problems = []
+        for daemon in spec.daemons:
+            if daemon.pidfile is not None or daemon.legion is not None:
+                continue  # it may be running already, here or elsewhere
+            is_prepared = daemon.pre_start or daemon.requires or daemon.wants or daemon.after
+            may_appear = runs_hooks or bool(is_prepared)
+            reasons = []
+            for endpoint in {each.endpoint for each in daemon.listen} - known:
+                known.add(endpoint)
+                errno = self._try_address(endpoint, directory)
+                if errno and not (may_appear and errno in _HOST_ERRNOS):
+                    reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
+            if not may_appear and self._is_stopped_first(daemon):
+                reasons += _find_missing_files(daemon, directory)
+            origin = daemon.origin.replace(key="", value="")
+            problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
+        if problems:
+            raise ConfigError(problems)
+
+    def _is_stopped_first(self, daemon: DaemonSpec) -> bool:
+        """Return whether a daemon that is serving would be stopped, with none to cover for it."""
+        state, before = self._states.get(daemon.name), self._started.get(daemon.name)
+        if not isinstance(state, Up) or not state.ready or before is None:
+            return False
+        if not self._applies:
+            return not daemon.overlap
+        is_changed = any(getattr(before, x) != getattr(daemon, x) for x in _PATH_FIELDS)
+        return is_changed and not (daemon.overlap or daemon.replica)
+
+    def _try_address(self, endpoint: Endpoint, directory: str) -> int:
+        """Return the error with which bind(2) would fail, or 0."""
+        if listener.is_inherited(endpoint):
+            return 0
+        if not endpoint.port:
+            return self._try_unix(endpoint, directory)
+        errno = _try_bind(endpoint)
+        is_ours = errno == EADDRINUSE and not self._is_foreign(lambda x: _find_tcp(x, endpoint))
+        return 0 if is_ours else errno
+
+    def _try_unix(self, endpoint: Endpoint, directory: str) -> int:
+        name, file = b"\0" + os.fsencode(endpoint.host), None
+        if endpoint.kind == "unix":
+            path = os.path.join(directory, endpoint.host)
+            if _is_missing(os.path.dirname(path)):
+                return ENOENT
+            if not (path.startswith("/") and os.path.exists(path)):
+                return 0
+            status = os.stat(path)
+            if not stat.S_ISSOCK(status.st_mode):
+                return EADDRINUSE
+            name, file = b"", (status.st_dev, status.st_ino)
+        return EADDRINUSE if self._is_foreign(lambda x: sockdiag.find_unix(x, name, file)) else 0
+
+    def _is_foreign(self, find: Callable[[NetlinkClient], tuple[BoundSocket, ...]]) -> bool:
+        """Return whether one of these sockets is open in neither the master nor a daemon."""
+        own = [self._master_pid, *(x.pid for x in self._states.values() if isinstance(x, Up))]
+        for bound in query_sockets(None, find):
+            holders = (pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid)
+            if bound.inode in self._own_sockets or any(
+                pid == top or procfs.is_descendant(pid, top) for pid in holders for top in own
+            ):
+                continue
+            return True
+        return False
+
+
+def _try_bind(endpoint: Endpoint) -> int:
+    """Bind a TCP address without listening; return the error if that is certain to last, or 0."""
+    try:
+        sock = _socket.socket(_socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET)
+    except OSError:
+        return 0
+    try:
+        sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
+        sock.bind((endpoint.host, endpoint.port))
+    except OSError as error:
+        return error.errno if error.errno in (EACCES, EADDRINUSE, EADDRNOTAVAIL) else 0
+    finally:
+        sock.close()
+    return 0
+
+
+def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, ...]:
+    """Return the listening sockets that conflict with an address."""
+    found = sockdiag.find_tcp(netlink, endpoint.host, endpoint.port)
+    if endpoint.host in ("0.0.0.0", "::"):
+        family = _socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET
+        found += tuple(bound for _, _, bound in sockdiag.list_tcp(netlink, family, endpoint.port))
+    return found
+
+
+def _find_missing_files(daemon: DaemonSpec, directory: str) -> Iterator[str]:
+    """Describe the missing files without which a daemon cannot start."""
+    paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
+    if not (daemon.root or daemon.mounts or has_private_mounts(daemon)):
+        directory = os.path.join(directory, daemon.chdir or "")
+        if daemon.chdir:
+            paths.append(("chdir", directory))
+        if "/" in daemon.command.argv[0] and not daemon.expand_command:
+            paths.append(("program", os.path.join(directory, daemon.command.argv[0])))
+    return (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
+
+
+def _is_missing(path: str) -> bool:
+    """Return whether a file is known not to exist. A relative path has an unknown directory."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return path.startswith("/") and error.errno == ENOENT
+    return False
