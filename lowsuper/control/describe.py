@@ -207,7 +207,6 @@ def describe_daemon(
         "failed_checks": state.failed_checks if isinstance(state, Up) else 0,
         "rollout": info.rollout,
         "standby": info.standby,
-        "disabled": info.disabled,
         "min_uptime_until": seconds(confirm_at) if confirm_at else None,
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
@@ -217,6 +216,7 @@ def describe_daemon(
         "words": description,
         "leaf": info.leaf,
         "status_text": info.status_text,
+        "disabled": info.disabled,
     }
 
 

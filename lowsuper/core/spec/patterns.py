@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
-
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.wildcards import has_pattern, matches
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,11 +12,6 @@ if TYPE_CHECKING:
 ANY_DEPTH = "**"
 SKIPPED_NAMES = frozenset((".git", "node_modules", "__pycache__", "4913"))  # 4913: Vim's test file
 EDITOR_PREFIXES, EDITOR_SUFFIXES = (".#",), ("~", "#", ".swp", ".swo", ".swx")
-
-
-def has_wildcard(text: str) -> bool:
-    """Return whether a pattern or one of its components contains a wildcard."""
-    return "*" in text or "?" in text or "[" in text
 
 
 def parse_pattern(text: str) -> tuple[str]:
@@ -34,7 +28,7 @@ def parse_pattern(text: str) -> tuple[str]:
 def split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:
     """Return the path before the first wildcard, and the components from there on."""
     parts = pattern.split("/")
-    count = next((index for index, part in enumerate(parts) if has_wildcard(part)), len(parts))
+    count = next((index for index, part in enumerate(parts) if has_pattern(part)), len(parts))
     root = "/".join(parts[:count]) or ("/" if pattern.startswith("/") else ".")
     return root, tuple(part for part in parts[count:] if part not in ("", "."))
 
@@ -66,7 +60,7 @@ class Remainder(Record):
         return Remainder.of(
             parts if parts[0] == ANY_DEPTH else parts[1:]
             for parts in self.alternatives
-            if parts and (parts[0] == name or (wildcards and fnmatchcase(name, parts[0])))
+            if parts and (parts[0] == name or (wildcards and _matches(parts[0], name)))
         )
 
 
@@ -101,7 +95,7 @@ def select(
     """Return the root of a `watch` pattern and its selection. `locate` makes a path absolute."""
     root, parts = split_pattern(pattern)
     root = locate(root)
-    if not parts or not has_wildcard(parts[-1]):
+    if not parts or not has_pattern(parts[-1]):
         parts = (*parts, ANY_DEPTH)  # a directory stands for its contents
     remainder = Remainder.of(_split_ignored(each, locate) for each in ignored)
     for name in filter(None, root.split("/")):
@@ -118,6 +112,10 @@ def _split_ignored(pattern: str, locate: Callable[[str], str]) -> tuple[str, ...
         parts = (ANY_DEPTH, *(name for name in root.split("/") if name not in ("", ".")), *parts)
     # Everything below a match is ignored anyway.
     return parts[:-1] if parts[-1:] == (ANY_DEPTH,) else parts
+
+
+def _matches(part: str, name: str) -> bool:
+    return part == ANY_DEPTH or matches(part, name)
 
 
 def _is_skipped(name: str) -> bool:

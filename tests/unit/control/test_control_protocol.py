@@ -71,6 +71,7 @@ def test_schema_lists_the_goals_errors_and_fields():
         "failed_checks",
         "rollout",
         "standby",
+        "disabled",
     }
     codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_COMMAND, protocol.UNKNOWN_NAME,
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
