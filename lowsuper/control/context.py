@@ -122,8 +122,8 @@ if TYPE_CHECKING:
         def find_disabled_record(self, *, must_persist: bool) -> DisabledRecord:
             """Return the record of disabled daemons; see `master.disabled`."""
 
-        def preview(self) -> MasterSpec:
-            """Read and validate the configuration without applying it."""
+        def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
+            """Return a function that loads the configuration in a worker, or None in a jail."""
 
 
 class RequestContext:

@@ -25,6 +25,7 @@ from lowsuper.core.spec.model import starts_with_master
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Generator
+    from typing import NoReturn
 
     from lowsuper.control.commands import CommandHandler
     from lowsuper.control.context import RequestContext
@@ -80,12 +81,12 @@ class ReloadHandler:
 
     def diff(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make."""
-        if self._context.front_pid:
+        read = self._master.take_preview(self._supervisor.spec)
+        if read is None:
             self._reject_in_jail(request)
 
         def compare() -> bytes:
             active, started = self._supervisor.spec, self._supervisor.specs
-            read = self._master.preview
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
             differences = changes.compare(active, started, new)
@@ -176,7 +177,7 @@ class ReloadHandler:
         except (RequestError, OSError, ValueError):
             return {}  # the configuration has been applied regardless
 
-    def _reject_in_jail(self, request: ControlRequest) -> None:
+    def _reject_in_jail(self, request: ControlRequest) -> NoReturn:
         """Reject a request that must be handled outside the jail, where the files are."""
         reason = (
             f"{request.command}: this connection is to the jailed master, which cannot read "

@@ -9,16 +9,20 @@ keep open until the jail exits), `entered`, `accepted` (the hooks have succeeded
 `finished CODE` and `front FIELDS`.
 
 The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
-`jail.control`) and `daemons NUMBER` (daemon specifications from a new configuration).
+`jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and `diff` (a
+socket for the response, and daemon specifications to compare with).
 """
 
 from __future__ import annotations
 
+import marshal
 import os
 
 from lowsuper.control.permissions import ClientIdentity
+from lowsuper.core.base.serialize import find_classes, from_plain
 from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.report.messages import format_log_event
+from lowsuper.core.spec import command, model, values
 from lowsuper.linux import discard, unix
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
@@ -29,6 +33,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.server import ControlServer
     from lowsuper.core.report.log_events import HookFailed
+    from lowsuper.core.spec.model import MasterSpec
 
 MAX_MESSAGE_SIZE = 8192
 EXIT_FAILED = 125
@@ -61,6 +66,13 @@ def _read(fd: int) -> bytes:
         return file.read()
 
 
+def replace_daemons(spec: MasterSpec, data: bytes) -> MasterSpec:
+    """Return a configuration with the daemons from `handover.encode_daemons`."""
+    # Unmarshalling is safe here: the data comes from the trusted outer process.
+    daemons = from_plain(marshal.loads(data), find_classes((command, model, values)))  # noqa: S302
+    return spec.replace(daemons=daemons)
+
+
 class InnerChannel:
     """The jailed master's connection to the outer process. EOF terminates the master."""
 
@@ -69,6 +81,7 @@ class InnerChannel:
         "_daemons",
         "_may_start",
         "_offer",
+        "_previews",
         "cgroup_fd",
         "disabled",
         "fd",
@@ -89,6 +102,7 @@ class InnerChannel:
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
         self.reload_failed = False  # this jail replaces one whose configuration failed
+        self._previews: list[bytes] = []
         self._may_start, self._daemons, self._offer = False, b"", ""
 
     def send(self, *fields: str, fds: tuple[int, ...] = ()) -> None:
@@ -130,16 +144,18 @@ class InnerChannel:
                 os.close(fds[0])
                 self.on_redirect()
             case ["client", pid, uid, subcommands]:
-                self._adopt_client(int(pid), int(uid), subcommands, *fds)
+                self._adopt_client(int(pid), int(uid), subcommands, fds[0], _read(fds[1]))
+            case ["diff"]:
+                self._previews.append(_read(fds[1]))
+                self._adopt_client(0, 0, "diff", fds[0], b'{"do":"diff"}\n')
             case ["daemons", number]:
                 self._daemons, self._offer = _read(fds[0]), number
             case _:
                 os._exit(EXIT_FAILED)  # the outer process has exited
 
     def _adopt_client(
-        self, pid: int, uid: int, subcommands: str, client_fd: int, data_fd: int
+        self, pid: int, uid: int, subcommands: str, client_fd: int, data: bytes
     ) -> None:
-        data = _read(data_fd)
         connection = _socket.socket(
             _socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd)
         )
@@ -153,6 +169,13 @@ class InnerChannel:
     def has_pending_daemons(self) -> bool:
         """Whether new daemon specifications are waiting to be applied."""
         return bool(self._daemons)
+
+    def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
+        """Return a function that decodes the configuration of the next `diff` message, if any."""
+        if not self._previews:
+            return None
+        data = self._previews.pop(0)
+        return lambda: replace_daemons(current, data)
 
     def take_daemons(self) -> bytes:
         """Return and clear the pending encoded daemon specifications, or b"" if none."""

@@ -28,6 +28,7 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
 from lowsuper.control.worker import (
+    MAX_OUTPUT_BYTES,
     HookRun,
     ReloadResult,
     ReloadWaiters,
@@ -44,12 +45,14 @@ from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import has_smart_daemons
 from lowsuper.core.verbs import REQUESTS
 from lowsuper.jail.handover import encode_daemons
-from lowsuper.linux import native
+from lowsuper.linux import discard, native
+from lowsuper.linux.loop import READ
+from lowsuper.linux.primitives import _socket
 from lowsuper.process.listen import list_low_ports
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
     from typing import Protocol
 
     from lowsuper.control.disabled_record import DisabledRecord
@@ -58,7 +61,6 @@ if TYPE_CHECKING:
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.loop import EventLoop
-    from lowsuper.linux.primitives import _socket
 
     class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""
@@ -101,6 +103,9 @@ if TYPE_CHECKING:
 
         def send(self, fields: list[str], fds: tuple[int, ...] = ()) -> None:
             """Send a message and descriptors to the jailed master."""
+
+
+DIFF_TIMEOUT = 5 * SECOND  # for the jailed master's part
 
 
 def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
@@ -313,13 +318,59 @@ class OuterRequestHandler:
     enable = disable
 
     def diff(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
-        """Respond with the changes that `apply` would make."""
+        """Respond with the changes that `apply` would make.
+
+        Only the jailed master knows which configuration each daemon runs, and can read its files.
+        """
 
         def compare() -> bytes:
-            _, diff = _compare(self._outer.preview, self._outer.spec)
-            return success_response(changes=describe_changes(diff))
+            new, diff = _compare(self._outer.preview, self._outer.spec)
+            return config_reader.dump((describe_changes(diff), encode_daemons(new.daemons)))
 
-        yield from self._workers.respond(connection, lambda _: iter((compare(),)))
+        data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
+        if not data:
+            raise RequestError(FAILED, timeout_message())
+        if data.startswith(b"{"):  # a JSON error response
+            yield data
+            return
+        description, daemons = config_reader.load(BytesIO(data))
+        inner = (yield from self._ask_for_diff(connection, daemons)) if self._outer.is_open else {}
+        keys = ("envfiles",) if description["master"] else ("changed", "values", "envfiles")
+        yield success_response(changes=description | {x: inner[x] for x in keys if x in inner})
+
+    def _ask_for_diff(
+        self, connection: ClientConnection, daemons: bytes
+    ) -> Generator[bytes | int, None, dict[str, object]]:
+        """Return the jailed master's comparison with these daemons, or {} if it sends none."""
+        own, other = _socket.socketpair(
+            _socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_NONBLOCK
+        )
+        timer, deadline = ("control diff", connection.fd), self._loop.now() + DIFF_TIMEOUT
+        response = b""
+        try:
+            try:
+                self._send(["diff"], daemons, other.fileno())
+            finally:
+                other.close()
+            self._loop.set_timer(timer, deadline, connection.wake)
+            self._loop.watch(own.fileno(), READ, connection.wake)
+            while not response.endswith(b"\n") and len(response) < MAX_OUTPUT_BYTES:
+                if self._loop.now() >= deadline:
+                    return {}
+                try:
+                    response += (part := own.recv(MAX_OUTPUT_BYTES))
+                except BlockingIOError:
+                    yield PARK
+                else:
+                    if not part:
+                        break
+            return dict(decode(response.decode())["changes"])
+        except (RequestError, OSError, ValueError, KeyError, TypeError):
+            return {}
+        finally:
+            self._loop.cancel_timer(timer)
+            self._loop.unwatch(own.fileno())
+            discard.close_connection(own)
 
     def apply(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Send the new daemons to the jailed master, then forward the client to apply them."""

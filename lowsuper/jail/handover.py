@@ -9,8 +9,8 @@ from __future__ import annotations
 import marshal
 
 from lowsuper.core.base.errors import SpawnPlanError
-from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
-from lowsuper.core.spec import command, model, values
+from lowsuper.core.base.serialize import to_plain
+from lowsuper.jail.channel import replace_daemons
 from lowsuper.process.user import resolve
 
 TYPE_CHECKING = False
@@ -37,9 +37,7 @@ def take_daemons(
     if not data:
         log_line("apply: the master outside the jail sent no daemon configuration")
         return None
-    # Unmarshalling is safe here: the data comes from the trusted outer process.
-    daemons = from_plain(marshal.loads(data), find_classes((command, model, values)))  # noqa: S302
-    spec = spec.replace(daemons=daemons)
+    spec = replace_daemons(spec, data)
     try:
         resolve(spec)
     except SpawnPlanError as error:  # the jail's user database can differ from the one validated

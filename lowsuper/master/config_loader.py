@@ -7,7 +7,7 @@ from errno import ENOENT
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import find_logical_directory
-from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
+from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.model import (
     apply_defaults,
     master_log_use,
@@ -257,16 +257,14 @@ class ConfigReloader:
         self.messages: list[str] = []
         """The lines logged while the configuration was last loaded."""
 
-    def preview(self) -> MasterSpec:
-        """Return the configuration that a reload would load. For a short-lived worker.
+    def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
+        """Return a function with which a worker gets the configuration that a reload would load.
 
-        Raises:
-            ConfigError, PlanError: The configuration is invalid.
-            UnsupportedError: The master runs inside a jail.
+        In a jail, the result is None unless the outer process has sent one.
         """
         if isinstance(self._source, ConfigLoader):
-            return self._source.preview()
-        raise UnsupportedError("cannot read the configuration from inside the jail")
+            return self._source.preview
+        return self._source.take_preview(current)
 
     def start(
         self,

@@ -103,7 +103,7 @@ class MasterProcess:
             prepare=self.config.prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
-        self.preview = self.reloader.preview
+        self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
 
     def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 
@@ -98,4 +99,23 @@ def test_reload_repeats_mkdir_and_keeps_stopped_daemons_stopped(masters, jail):
         assert ctl(masters, "reload").returncode == 0
         assert ctl(masters, "wait", "web").returncode == 0
         assert ctl(masters, "is-active", "db").stdout == "stopped\n"
+    assert master.stop() == 0
+
+
+def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
+    def write(command):
+        replicas = f"[daemon:web]\ncommand = {command}\nreplicas = 2\n"
+        masters.write(f"{jail}{replicas}[daemon:db]\ncommand = /bin/sleep 1000\nenvfile = /env\n")
+
+    (tmp_path / "root/env").write_text("A=old\n")
+    write("/bin/sleep 1000")
+    master = masters.launch("test.ini").wait_ready()
+    (tmp_path / "root/env").write_text("A=new\n")
+    write("/bin/sh -c 'exit 1'")
+    assert ctl(masters, "apply").returncode == 1
+    changes = json.loads(ctl(masters, "diff", "--json").stdout)["changes"]
+    assert "web-2" in changes["changed"]
+    assert changes["envfiles"] == {"db": ["/env"]}
+    write("/bin/sleep 1000")
+    assert "web-2" not in json.loads(ctl(masters, "diff", "--json").stdout)["changes"]["changed"]
     assert master.stop() == 0
