@@ -46,10 +46,14 @@ static int is_same_file(int dir_fd, const char *name, const struct stat *other)
 /* Return whether the master runs under chroot(2). This changes the root and working directory. */
 static int is_chrooted(void)
 {
-	struct stat root;
+	const int root_fd = open("/", O_PATH | O_CLOEXEC);
+	char path[2]; /* holds only "/"; inode numbers cannot tell a bind mount of / from / */
+	const int is_same = root_fd >= 0 &&
+			    !enter_namespace(AT_FDCWD, "/proc/self/ns/mnt", CLONE_NEWNS) &&
+			    !fchdir(root_fd) && syscall(SYS_getcwd, path, sizeof path) > 0;
 
-	return stat("/", &root) || enter_namespace(AT_FDCWD, "/proc/self/ns/mnt", CLONE_NEWNS) ||
-	       !is_same_file(AT_FDCWD, "/", &root);
+	close(root_fd);
+	return !is_same;
 }
 
 /*

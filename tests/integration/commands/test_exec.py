@@ -12,7 +12,15 @@ from contextlib import closing
 import pytest
 
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, RUNTIME, needs_root, status_of, wait_gone, wait_text
+from tests.support.masters import (
+    DEADLINE,
+    RUNTIME,
+    need,
+    needs_root,
+    status_of,
+    wait_gone,
+    wait_text,
+)
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 
@@ -105,11 +113,13 @@ def test_session_survives_reexec_and_forwards_signals(masters):
         assert process.wait(DEADLINE) == 7
 
 
-def test_command_dies_with_the_client(masters):
-    masters.start(DAEMON)
+@pytest.mark.parametrize("victim", ["client", "master"])
+def test_command_dies_with_the_client_or_the_master(masters, victim):
+    master = masters.start(DAEMON)
     process, pid = begin(masters, "sleep 1000 & echo $!; wait")
     with process:
-        process.kill()
+        (process.kill if victim == "client" else master.stop)()
+        assert process.wait(DEADLINE) != 0
     wait_gone(int(pid))
 
 
@@ -154,6 +164,20 @@ def test_command_joins_the_container_and_has_only_its_privileges(masters, tmp_pa
 
 
 @needs_root
+def test_command_stays_in_the_container_of_a_chrooted_master(masters, tmp_path):
+    (tmp_path / "outer").mkdir()
+    path = masters.write(DAEMON + container(tmp_path))
+    script = 'mount --rbind / outer && exec chroot outer "$@"'
+    command = ("unshare", "-m", "sh", "-c", script, "sh", *LOWSUPER, str(path))
+    with subprocess.Popen(command, cwd=tmp_path, env=environment(masters)) as master:
+        try:
+            wait_until(lambda: lowsuper(masters, "is-active", "web").returncode == 0)
+            assert shell(masters, "ls /").split() == sorted(os.listdir(tmp_path / "root"))
+        finally:
+            master.terminate()
+
+
+@needs_root
 def test_only_exec_and_probes_join_a_bare_pid_namespace(masters, tmp_path):
     show = "echo $MAINPID $(readlink /proc/self/ns/pid) >{T}/"
     keys = f"ns_pid = true\nready = exec:{show}probe\nreload_command = {show}reload"
@@ -192,6 +216,7 @@ def test_file_probe_follows_links_inside_the_root(masters, tmp_path):
 @needs_root
 def test_mounts_of_a_daemons_own_user_namespace_are_not_joined(masters, tmp_path):
     """Set-user-ID programs would trust the files that the daemon has mounted."""
+    need(subprocess.call(["unshare", "-U", "true"]) == 0, "user namespaces")
     command = "unshare -Urm sh -c 'mount -t tmpfs none /mnt; : >/mnt/x; echo up; exec sleep 1000'"
     master = masters.start(f"[uwsgi]\n[daemon:web]\ncommand = {command}\nprotect_system = yes")
     master.wait_output("up$")
