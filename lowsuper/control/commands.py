@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.control import describe
 from lowsuper.control.adopt import adopt
-from lowsuper.control.execute import execute
+from lowsuper.control.execute import execute, image_env
 from lowsuper.control.protocol import (
     BAD_REQUEST,
     FAILED,
@@ -139,6 +139,10 @@ class CommandHandler:
     def adopt(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Adopt a running process as a smart daemon."""
         return adopt(request, connection, self._context)
+
+    def image_env(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
+        """Respond with the variables of the image in which a process runs."""
+        return image_env(request, self._supervisor)
 
     def execute(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Run a command in the context of a daemon."""

@@ -1,6 +1,8 @@
-"""The `exec` request, which runs a command in a daemon's context; see `process.exec_session`."""
+"""The requests behind `lowsuper exec` (see `process.exec_session`) and `lowsuper enter`."""
 
 from __future__ import annotations
+
+import os
 
 from lowsuper.control import describe
 from lowsuper.control.protocol import (
@@ -8,10 +10,12 @@ from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     RequestError,
     error_response,
+    image_env_response,
     quote,
     success_response,
 )
 from lowsuper.control.server import PARK, SEND_FLAGS
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.linux import unix
@@ -58,3 +62,19 @@ def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpe
             return specs[name]
     state = describe.describe(states[names[0]])
     raise RequestError(NOT_POSSIBLE, f"{pattern} is not running: {state}")
+
+
+def image_env(request: ControlRequest, supervisor: Supervisor) -> ResponseJob:
+    """Respond with the variables of the image in whose PID namespace a process runs."""
+    for name, spec in supervisor.specs.items():
+        state = supervisor.states.get(name)
+        if spec.image is not None and isinstance(state, Up) and _are_peers(state.pid, request.pid):
+            yield image_env_response(spec.image_env)
+            return
+    yield image_env_response(())
+
+
+def _are_peers(first: int, second: int) -> bool:
+    with suppress(OSError):
+        return os.path.samefile(f"/proc/{first}/ns/pid", f"/proc/{second}/ns/pid")
+    return False

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import EnvChange
 
     ErrorCode = Literal[
         "bad-request",
@@ -354,6 +355,14 @@ def resolve_names(
 def success_response(**fields: object) -> bytes:
     """Serialize a success response as a JSON line."""
     return f"{encode({'schema': SCHEMA, 'ok': True, **fields})}\n".encode()
+
+
+def image_env_response(changes: Collection[EnvChange]) -> bytes:
+    """Serialize the response to `image-env`, without the default HOME that lowsuper has added."""
+    variables = {each.name: each.value for each in changes}
+    if sum(each.name == "HOME" for each in changes) == 1:
+        del variables["HOME"]
+    return success_response(env=variables)
 
 
 def error_response(error: RequestError, **fields: object) -> bytes:

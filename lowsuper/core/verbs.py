@@ -110,6 +110,8 @@ DAEMON_VERBS = (
     Verb("exec", "execute.execute", "run a command in the context of a running daemon",
          ONE_OR_MORE, synopsis="NAME [-- COMMAND...]",
          handler="commands.execute", access=OWNER, required=("name", "argv"), uses_files=True),
+    Verb("image-env", handler="commands.image_env", access=OWNER, required=("pid",),
+         outside_jail=True),
 )  # fmt: skip
 
 MASTER_VERBS = (

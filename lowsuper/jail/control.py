@@ -23,6 +23,7 @@ from lowsuper.control.protocol import (
     RUNNING,
     TIMEOUT,
     RequestError,
+    image_env_response,
     resolve_names,
     success_response,
 )
@@ -190,7 +191,7 @@ class OuterRequestHandler:
         """Return a job that responds to a request or forwards the client to the jail."""
         if not REQUESTS[request.command].outside_jail:
             return self._forward()
-        job: ResponseJob = getattr(self, request.command)(request, connection)
+        job: ResponseJob = getattr(self, request.command.replace("-", "_"))(request, connection)
         return job
 
     def forward_connection(
@@ -246,6 +247,11 @@ class OuterRequestHandler:
             "phase": outer.phase,
         }
         yield success_response(instance=instance, **timestamp_fields(monotonic_ns()))
+
+    def image_env(self, _request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
+        """Respond with the variables of the jail's image."""
+        jail = self._outer.spec.jail
+        yield image_env_response(() if jail is None else jail.image_env)
 
     def _forward(self) -> ResponseJob:
         if not self._outer.is_open:

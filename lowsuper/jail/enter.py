@@ -34,13 +34,13 @@ from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 from lowsuper.linux import mount, native, passwd, proc, procfs
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
-from lowsuper.process.plan import DEFAULT_PATH
+from lowsuper.process.plan import DEFAULT_PATH, Environment
 from lowsuper.process.spawn import wait_readable
 from lowsuper.process.terminal import EXIT_FAILED, monitor_command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from typing import Never
 
     from lowsuper.linux.passwd import User
@@ -293,14 +293,16 @@ def _read_children(pid: int) -> list[int]:
 # Preparing the command.
 
 
-def prepare(target: TargetProcess, command: Sequence[str], user: str, term: str) -> EnterCommand:
+def prepare(
+    target: TargetProcess, command: Sequence[str], user: str, variables: Mapping[str, str]
+) -> EnterCommand:
     """Build the command to execute, using the jail's user database.
 
     Args:
         target: The jailed process to join.
         command: Program and arguments; if empty, the user's shell.
         user: User name or UID; if empty, root.
-        term: Value of TERM, or "" if unknown.
+        variables: Override the default environment.
 
     Raises:
         NoJailError: The user does not exist in the jail.
@@ -320,12 +322,11 @@ def prepare(target: TargetProcess, command: Sequence[str], user: str, term: str)
         "USER": account.pw_name,
         "LOGNAME": account.pw_name,
         "SHELL": shell,
+        **variables,
     }
-    if term:
-        environment["TERM"] = term
     if command:
         argv = tuple(command)
-        programs = _list_programs(argv[0])
+        programs = tuple(map(os.fsdecode, Environment(environment).locate(argv[0])))
     else:
         argv = (shell.rpartition("/")[2],)
         programs = tuple(dict.fromkeys((shell, DEFAULT_SHELL)))
@@ -342,12 +343,6 @@ def _find_user(user: str) -> User:
     if user in ("", "root", "0"):
         return passwd.User("root", 0, 0, "/")  # the jail may have no passwd file
     raise NoJailError(f"user {user} does not exist in the jail")
-
-
-def _list_programs(name: str) -> tuple[str, ...]:
-    if "/" in name:
-        return (name,)
-    return tuple(f"{directory}/{name}" for directory in DEFAULT_PATH.split(":"))
 
 
 # The intermediate process.

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import closing
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control import discovery
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
+from lowsuper.linux.primitives import _socket
+from lowsuper.linux.procfs import is_descendant
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
 from lowsuper.process.terminal import EXIT_FAILED, TerminalJob
@@ -36,6 +41,7 @@ It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,
 and 127 if COMMAND is not found.
 """
 EXIT_USAGE = 125
+QUERY_TIMEOUT = 5.0  # seconds
 JAIL_EXIT_TIMEOUT_MS = (
     200  # after the command is killed, wait this long to see if the jail exits too
 )
@@ -71,10 +77,10 @@ def _usage_error(text: str) -> int:
     return EXIT_USAGE
 
 
-def _find_jail(target: str) -> TargetProcess:
-    """Return the jailed process to join, given a PID, instance name or configuration file."""
+def _find_jail(target: str) -> tuple[TargetProcess, str | None]:
+    """Return the process to join and any configured runtime directory, for a PID, name or file."""
     if target.isascii() and target.isdigit():
-        return enter.find_jail(int(target))
+        return enter.find_jail(int(target)), None
     directory = None
     pid = _find_instance(target, None)
     if not pid:
@@ -84,13 +90,13 @@ def _find_jail(target: str) -> TargetProcess:
         directory = spec.runtime_dir
         pid = _find_instance(target, directory) if directory else 0
         if not pid:
-            return enter.find_jail(_read_pidfiles(target, spec), is_master=True)
+            return enter.find_jail(_read_pidfiles(target, spec), is_master=True), directory
     process = enter.find_jail(pid)
     # The master may have exited, and its PID been reused, before the pidfd was opened.
     if _find_instance(target, directory) != pid:
         process.close()
         raise enter.NoJailError(f"the master of {target} has just exited")
-    return process
+    return process, directory
 
 
 def _find_instance(target: str, directory: str | None) -> int:
@@ -121,11 +127,32 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
     raise enter.NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
 
 
+def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:
+    """Return the variables of the image in which a process runs, if its master reports any.
+
+    /proc/PID/environ would not do: servers overwrite it, and a jail's first process has the host's.
+    """
+    for master in discovery.find_instances(directory):
+        if not (master.socket and is_descendant(pid, master.pid)):
+            continue
+        # `enter` must work even if the master hangs or is from an earlier release.
+        with suppress(OSError, ValueError), closing(discovery.connect(master.socket)) as connection:
+            connection.settimeout(QUERY_TIMEOUT)
+            connection.sendall(f"{encode({'do': 'image-env', 'pid': pid})}\n".encode())
+            connection.shutdown(_socket.SHUT_WR)
+            response = b"".join(iter(lambda: connection.recv(1 << 16), b""))
+            if variables := decode(response.decode()).get("env"):
+                return dict(variables)
+    return {}
+
+
 def _enter(target: str, command: Sequence[str], user: str) -> int:
-    process = _find_jail(target)
+    process, directory = _find_jail(target)
     try:
-        invocation = enter.prepare(process, command, user, os.environ.get("TERM", ""))
-        return _run(process, invocation)
+        variables = _query_image_env(process.pid, directory)
+        if term := os.environ.get("TERM"):
+            variables["TERM"] = term
+        return _run(process, enter.prepare(process, command, user, variables))
     finally:
         process.close()
 

@@ -31,7 +31,7 @@ def parse(name, fields):
 def test_request_has_a_handler_in_the_master_and_outside_a_jail(verb):
     owner, _, method = verb.handler.partition(".")
     assert len(inspect.signature(getattr(HANDLERS[owner], method)).parameters) == 3
-    assert hasattr(OuterRequestHandler, verb.name) == verb.outside_jail
+    assert hasattr(OuterRequestHandler, verb.name.replace("-", "_")) == verb.outside_jail
 
 
 def test_only_queries_are_granted_by_read():
