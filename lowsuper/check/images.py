@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
     """Apply the cached images to a configuration, fetching nothing; return it and the problems."""
     try:
-        resolved = resolve_images(spec, fetch=False)
+        resolved = resolve_images(spec, fetch=False, is_check=True)
     except ConfigError as error:
         return error.spec or spec, list(error.problems)
     problems = list(resolved.notices[len(spec.notices) :])

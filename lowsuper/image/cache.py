@@ -2,8 +2,12 @@
 
     roots/DIGEST/rootfs        an unpacked image; never modified
     roots/DIGEST/config.json   its OCI configuration
+    roots/DIGEST/sources       the digests that its sources have for it, one per line, latest last
     references/HASH            JSON: a reference, its current digest and its earlier digests
     scratch/[DIGEST-]RANDOM    a run's overlay, a pull in progress, or a root being deleted
+
+DIGEST is that of the image's OCI manifest. A source has another digest for the same image if it
+uses Docker's format, other compression or a list of platforms; users see only the source's digest.
 
 Entries appear and disappear by rename(2). A root or scratch directory is in use while a process
 holds an flock(2) on it, so anything that a killed process leaves behind is recognizably stale.
@@ -14,7 +18,12 @@ from __future__ import annotations
 import fcntl
 import os
 
-from lowsuper.config.daemon.images import split_file_reference
+from lowsuper.config.daemon.images import (
+    DIGEST_SIZE,
+    complete_name,
+    split_digest,
+    split_file_reference,
+)
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.linux import mount, safepath
@@ -22,6 +31,7 @@ from lowsuper.linux.statedir import DIRECTORY
 from lowsuper.process.plan import DEFAULT_PATH
 
 DEFAULT_DIRECTORY = "/var/lib/lowsuper/images"
+UNKNOWN_DIGEST = "no cached image has this digest; see lowsuper image list"
 _SUBDIRECTORIES = ("roots", "references", "scratch")
 
 
@@ -32,9 +42,13 @@ class ImageError(LowsuperError):
 
 
 def normalize(reference: str) -> str:
-    """Make the path in a reference absolute."""
-    transport, path, tag = split_file_reference(reference)
-    return f"{transport}:{os.path.abspath(path)}{tag}" if path else reference
+    """Return the one spelling of a reference under which the cache records it."""
+    transport, path, rest = split_file_reference(reference)
+    if path:
+        return f"{transport}:{os.path.abspath(path)}{rest.removesuffix(':')}"
+    if reference.startswith("docker://"):
+        return f"docker://{complete_name(rest.removeprefix('//'))}"
+    return reference
 
 
 def lock(path: str, operation: int) -> int:
@@ -82,6 +96,15 @@ def rename_over(source: str, target: str, scratch: str) -> None:
     except (IsADirectoryError, NotADirectoryError):
         os.rename(target, f"{scratch}/{os.urandom(8).hex()}")
         os.rename(source, target)
+
+
+def replace_file(path: str, data: bytes, scratch: str) -> None:
+    """Atomically write a file, using a temporary file in `scratch`."""
+    with open(f"{scratch}/replacement", "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    rename_over(file.name, path, scratch)
 
 
 def _remove_tree(path: str) -> None:
@@ -160,17 +183,52 @@ class ImageCache:
             if digest and os.path.isdir(self.root_of(digest))
         }
 
+    def find(self, reference: str) -> str:
+        """Return the digest of the cached image that a reference names, or ""."""
+        digests, name = self.list_references(), normalize(reference)
+        # Earlier releases recorded each spelling separately, possibly with different images.
+        for each in (reference, name, *(each for each in digests if normalize(each) == name)):
+            if each in digests:
+                return digests[each]
+        prefix = split_digest(name)[1]
+        matches = [
+            digest
+            for digest in (self._list("roots") if prefix else ())
+            if any(each.startswith(prefix) for each in (digest, *self._list_sources(digest)))
+            and os.path.isdir(self.root_of(digest))
+        ]
+        if len({self.source_digest(each) for each in matches}) > 1 and len(prefix) < DIGEST_SIZE:
+            raise ImageError("several cached images match; specify the whole digest")
+        return matches[0] if matches else ""
+
+    def _list_sources(self, digest: str) -> list[str]:
+        with suppress(OSError), open(f"{self.path_of(digest)}/sources", "rb") as file:
+            return os.fsdecode(file.read()).split()
+        return []
+
+    def source_digest(self, digest: str) -> str:
+        """Return the digest that an image had at the source from which it was last pulled."""
+        return [digest, *self._list_sources(digest)][-1]
+
+    def add_source(self, digest: str, source_digest: str, scratch: str) -> None:
+        """Record the digest that a source has for an image."""
+        others = (each for each in self._list_sources(digest) if each != source_digest)
+        text = "".join(f"{each}\n" for each in (*others, source_digest))
+        replace_file(f"{self.path_of(digest)}/sources", os.fsencode(text), scratch)
+
     def set_reference(self, reference: str, digest: str, scratch: str) -> None:
-        """Atomically point a reference to an image, using a temporary file in `scratch`."""
-        path = self._record_path(reference)
-        _, previous, earlier = _read_record(path)
-        earlier = sorted({previous, *earlier}.intersection(self._list("roots")) - {digest})
-        record = {"reference": reference, "digest": digest, "earlier": earlier}
-        with open(f"{scratch}/reference", "w", encoding="ascii") as file:
-            file.write(jsonline.encode(record))
-            file.flush()
-            os.fsync(file.fileno())
-        rename_over(file.name, path, scratch)
+        """Atomically point a normalized reference, in all its spellings, to an image."""
+        others = {each for each in self.list_references() if normalize(each) == reference}
+        earlier = set()
+        for each in (reference, *others):
+            _, previous, older = _read_record(self._record_path(each))
+            earlier |= {previous, *older}
+        earlier = earlier.intersection(self._list("roots")) - {digest}
+        record = {"reference": reference, "digest": digest, "earlier": sorted(earlier)}
+        replace_file(self._record_path(reference), jsonline.encode(record).encode(), scratch)
+        for each in others - {reference}:
+            with suppress(FileNotFoundError):
+                os.unlink(self._record_path(each))
 
     def list_images(self) -> dict[str, list[str]]:
         """Return the references of each image, by digest."""
@@ -215,7 +273,7 @@ class ImageCache:
         return any(map(self.is_used, earlier))
 
     def prune(self) -> dict[str, list[str]]:
-        """Delete the images that no running master needs; return them as `list_images` does.
+        """Delete the images that no running master needs; return their references by source digest.
 
         A master also needs the image that its next reload or start will switch to.
         """
@@ -231,8 +289,8 @@ class ImageCache:
                     path = self._record_path(reference)
                     if _read_record(path)[:2] == (reference, digest):  # a pull may have changed it
                         os.unlink(path)
+                removed[self.source_digest(digest)] = references
                 os.rename(self.path_of(digest), f"{self.directory}/scratch/{os.urandom(8).hex()}")
-                removed[digest] = references
             finally:
                 unlock(fd)
         self.sweep()

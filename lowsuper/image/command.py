@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 
-from lowsuper.config.daemon.images import parse_reference
+from lowsuper.config.daemon.images import SHORT_DIGEST_SIZE, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
 from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
@@ -32,6 +32,7 @@ Manage the cache of OCI images.
   --image-dir DIR  the cache (default: $LOWSUPER_IMAGE_DIR or {DEFAULT_DIRECTORY})
 
 A REFERENCE is docker://NAME[:TAG], oci-archive:FILE or any other source of skopeo(1).
+pull prints the source's digest. sha256:DIGEST and REFERENCE@sha256:DIGEST name a cached image.
 Exit status: 0 on success, 1 on failure, 2 for a usage error, 78 if FILE is invalid.
 """
 _OPTIONS = (HELP, OptionSpec("json"), OptionSpec("image-dir", metavar="DIR"))
@@ -72,7 +73,7 @@ def _dispatch(operands: list[str], options: dict[str, str]) -> int:
         case ["prune"]:
             cache.open(create=False)
             for digest, references in cache.prune().items():
-                stdio.write(" ".join(("removed", digest[:12], *references)) + "\n")
+                stdio.write(" ".join(("removed", digest[:SHORT_DIGEST_SIZE], *references)) + "\n")
         case _:
             stdio.write(USAGE, 2)
             return EXIT_USAGE
@@ -95,20 +96,25 @@ def _pull(cache: ImageCache, reference: str) -> None:
         digest = pull(cache, name, print_progress)
     except (ImageError, OSError, ValueError) as error:
         raise ImageError(f"cannot pull {reference}: {error}") from None
-    stdio.write(f"sha256:{digest}\n")
+    stdio.write(f"sha256:{cache.source_digest(digest)}\n")
 
 
 def _format_table(cache: ImageCache) -> str:
     lines = ["DIGEST        USED  REFERENCE\n"]
     for digest, references in sorted(cache.list_images().items(), key=lambda item: item[1]):
         used = "yes" if cache.is_used(digest) else "no"
-        lines += [f"{digest[:12]}  {used:4}  {each}\n" for each in references or ["-"]]
+        short = cache.source_digest(digest)[:SHORT_DIGEST_SIZE]
+        lines += [f"{short}  {used:4}  {each}\n" for each in references or ["-"]]
     return "".join(lines)
 
 
 def _format_json(cache: ImageCache) -> str:
     images = [
-        {"digest": f"sha256:{digest}", "references": references, "used": cache.is_used(digest)}
+        {
+            "digest": f"sha256:{cache.source_digest(digest)}",
+            "references": references,
+            "used": cache.is_used(digest),
+        }
         for digest, references in cache.list_images().items()
     ]
     return json.dumps({"schema": 1, "images": images}) + "\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import json
 import os
 import re
@@ -12,11 +13,19 @@ import subprocess
 from contextlib import ExitStack
 from errno import EEXIST, ENOENT, ENOTEMPTY
 
-from lowsuper.config.daemon.images import split_file_reference
-from lowsuper.core.base.errors import KernelError, suppress
-from lowsuper.image.cache import ImageError, lock, remove_scratch, rename_over, unlock
+from lowsuper.config.daemon.images import DIGEST_PREFIX, split_digest
+from lowsuper.core.base.errors import suppress
+from lowsuper.image.cache import (
+    UNKNOWN_DIGEST,
+    ImageError,
+    lock,
+    remove_scratch,
+    rename_over,
+    replace_file,
+    unlock,
+)
 from lowsuper.image.settings import read_settings
-from lowsuper.linux import pathpolicy
+from lowsuper.image.sources import pin_source
 from lowsuper.linux.fork import die_with
 from lowsuper.linux.native import openat2
 from lowsuper.linux.safepath import make_directory
@@ -32,6 +41,11 @@ TOOLS = ("skopeo", "umoci")
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 _DISK_ADVICE = "free some space (see lowsuper image prune), or set image-dir"
+_SOURCE_ADVICE = (
+    "check the reference for typos, and make sure that the image source is reachable and intact"
+)
+_LOGIN_ADVICE = "run skopeo login REGISTRY as root, and check that the account may read this image"
+_LOGIN_ERRORS = "unauthorized|authentication required|invalid username|resource is denied"
 
 
 def require_tools() -> None:
@@ -56,6 +70,10 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
     Raises:
         ImageError, OSError: The pull failed; the reference keeps its previous image.
     """
+    if reference.startswith(DIGEST_PREFIX):
+        if digest := cache.find(reference):
+            return digest
+        raise ImageError(UNKNOWN_DIGEST)
     require_tools()
     cache.sweep()
     scratch, scratch_fd = cache.create_scratch()
@@ -63,13 +81,7 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
         stack.callback(remove_scratch, scratch)
         stack.callback(unlock, scratch_fd)
         progress(f"fetching {reference}")
-        source = _pin_source(reference, stack)
-        copy = ["copy", "--remove-signatures", "--", source, "oci:layout:image"]
-        advice = (
-            "check the reference for typos, and make sure that the image "
-            "source is reachable and intact"
-        )
-        _run(["skopeo", "--tmpdir", scratch, *copy], scratch, progress, advice)
+        source_digest = _fetch(reference, scratch, progress)
         digest, config = _read_layout(f"{scratch}/layout")
         pin_fd = cache.pin(digest)
         if pin_fd < 0:
@@ -87,21 +99,31 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
                 progress(f"unpacking {reference} again because its cached files are missing")
                 _unpack(scratch, config, progress)
                 _install(f"{scratch}/image/rootfs", root, scratch)
+        cache.add_source(digest, source_digest, scratch)
         cache.set_reference(reference, digest, scratch)
     return digest
 
 
-def _pin_source(reference: str, stack: ExitStack) -> str:
-    """Return a reference whose file, if it has one, no other user can redirect."""
-    transport, path, tag = split_file_reference(reference)
-    if not path:
-        return reference
-    try:
-        file = stack.enter_context(pathpolicy.pin("open", path, "read"))
-    except KernelError as error:
-        raise ImageError(str(error)) from None
-    pinned = file.path if file.is_fixed else f"/proc/{os.readlink('/proc/self')}/fd/{file.fd}"
-    return f"{transport}:{pinned}{tag}"
+def _fetch(reference: str, scratch: str, progress: Callable[[str], None]) -> str:
+    """Copy an image to the layout in `scratch`; return the digest that the source has for it."""
+    name, wanted = split_digest(reference)
+    is_verified = bool(wanted) and reference.startswith("docker://")  # by skopeo
+    skopeo = ["skopeo", "--tmpdir", scratch]
+    with ExitStack() as stack:
+        source = pin_source(reference if is_verified else name, scratch, stack)
+        digest = wanted
+        if not is_verified:
+            # The copy cannot tell: it converts the manifest, and selects one from a list.
+            with open(f"{scratch}/manifest", "w+b") as file:
+                inspect = [*skopeo, "inspect", "--raw", "--", source]
+                _run(inspect, scratch, progress, _SOURCE_ADVICE, output=file.fileno())
+                file.seek(0)
+                digest = hashlib.file_digest(file, "sha256").hexdigest()
+        if wanted not in ("", digest):
+            raise ImageError(f"the source now has the digest sha256:{digest}; use that digest")
+        copy = [*skopeo, "copy", "--remove-signatures", "--", source, "oci:layout:image"]
+        _run(copy, scratch, progress, _SOURCE_ADVICE)
+    return digest
 
 
 def _install(source: str, target: str, scratch: str) -> None:
@@ -120,11 +142,7 @@ def _restore_config(fetched: str, cached: str, scratch: str) -> None:
     with suppress(OSError), open(cached, "rb") as file:
         if file.read() == data:
             return
-    with open(f"{scratch}/config.json", "wb") as copy:
-        copy.write(data)
-        copy.flush()
-        os.fsync(copy.fileno())
-    rename_over(copy.name, cached, scratch)
+    replace_file(cached, data, scratch)
 
 
 def _read_layout(layout: str) -> tuple[str, str]:
@@ -152,6 +170,7 @@ def _unpack(scratch: str, config: str, progress: Callable[[str], None]) -> None:
     os.mkdir(f"{scratch}/image", 0o700)
     shutil.copyfile(config, f"{scratch}/image/config.json")
     settings = read_settings(f"{scratch}/image")
+    _decompress_zstd(scratch, progress)
     unpack = ["umoci", "raw", "unpack", "--image", "layout:image", "image/rootfs"]
     _run(unpack, scratch, progress, "the image is damaged or requires a newer version of umoci")
     shutil.rmtree(f"{scratch}/layout")
@@ -161,6 +180,22 @@ def _unpack(scratch: str, config: str, progress: Callable[[str], None]) -> None:
     # After a power failure, a root that has its final name must be complete.
     sync = shutil.which("sync", path=DEFAULT_PATH) or "sync"
     _run([sync, "-f", "image"], scratch, progress, "check the disk")
+
+
+def _decompress_zstd(scratch: str, progress: Callable[[str], None]) -> None:
+    """Replace the layout if it has zstd layers, which umoci before 0.5 cannot read."""
+    layout = f"{scratch}/layout"
+    with open(f"{layout}/blobs/sha256/{_read_layout(layout)[0]}", "rb") as manifest:
+        if b"zstd" not in manifest.read():
+            return
+    # The signature policy has accepted the source; these are private copies of it.
+    copy = ["skopeo", "--insecure-policy", "--tmpdir", scratch, "copy", "--quiet"]
+    advice = "the image's zstd layers are damaged"
+    _run([*copy, "--dest-decompress", "oci:layout:image", "dir:plain"], scratch, progress, advice)
+    shutil.rmtree(layout)
+    copy.append("--dest-oci-accept-uncompressed-layers")
+    _run([*copy, "dir:plain", "oci:layout:image"], scratch, progress, advice)
+    shutil.rmtree(f"{scratch}/plain")
 
 
 def _make_directories(root: str, path: str) -> None:
@@ -180,8 +215,13 @@ def _make_directories(root: str, path: str) -> None:
             stack.callback(os.close, parent_fd)
 
 
-def _run(argv: list[str], directory: str, progress: Callable[[str], None], advice: str) -> None:
-    """Run a program that dies with this process; raise ImageError with its last message."""
+def _run(
+    argv: list[str], directory: str, progress: Callable[[str], None], advice: str, output: int = -1
+) -> None:
+    """Run a program that dies with this process; raise ImageError with its last message.
+
+    Standard output is written to the descriptor `output`, if there is one.
+    """
     parent = os.getpid()
 
     def prepare() -> None:
@@ -193,14 +233,13 @@ def _run(argv: list[str], directory: str, progress: Callable[[str], None], advic
         argv,
         cwd=directory,
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        stdout=subprocess.PIPE if output < 0 else output,
+        stderr=subprocess.STDOUT if output < 0 else subprocess.PIPE,
         errors="replace",
         umask=0o022,
         preexec_fn=prepare,  # noqa: PLW1509  # lowsuper has no threads
     ) as process:
-        assert process.stdout is not None
-        for raw in process.stdout:
+        for raw in process.stdout or process.stderr or ():
             line = "".join(filter(str.isprintable, raw)).strip()
             if line.startswith("Copying blob"):
                 progress(line[:32].lower())
@@ -210,4 +249,6 @@ def _run(argv: list[str], directory: str, progress: Callable[[str], None], advic
         message = re.sub(r'^time=.*? msg="(.*)"$|^\W+', r"\1", last).replace('\\"', '"')
         if re.search("no space left|quota exceeded", message, re.IGNORECASE):
             advice = _DISK_ADVICE
+        elif argv[0] == "skopeo" and re.search(_LOGIN_ERRORS, message, re.IGNORECASE):
+            raise ImageError(f"login failed or required: {message}; {_LOGIN_ADVICE}")
         raise ImageError(f"{argv[0]}: {message or f'status {process.returncode}'}; {advice}")

@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_SIGNAL
+from lowsuper.config.daemon.images import (
+    DIGEST_PREFIX,
+    IMAGE_COMMAND,
+    IMAGE_SIGNAL,
+    split_file_reference,
+)
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
-from lowsuper.image.cache import ImageCache, ImageError, normalize
+from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
+from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
 from lowsuper.linux import passwd
 from lowsuper.process.container import find_linked_mount_point
@@ -32,15 +38,17 @@ if TYPE_CHECKING:
 _UNQUOTED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_@%+=:,./-")
 
 
-def resolve_images(spec: MasterSpec, *, fetch: bool) -> MasterSpec:
+def resolve_images(spec: MasterSpec, *, fetch: bool, is_check: bool = False) -> MasterSpec:
     """Return the configuration with its images applied.
 
     Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
+    With `is_check`, the wrong architecture is an error. A master only warns, because some images
+    are mislabeled.
 
     Raises:
         ConfigError: An image is unavailable or does not fit the configuration.
     """
-    resolver = _Resolver(spec, fetch=fetch)
+    resolver = _Resolver(spec, fetch=fetch, is_check=is_check)
     if spec.jail is not None and spec.jail.image is not None:
         spec = resolver.resolve_jail(spec.jail.image)
     else:
@@ -51,11 +59,10 @@ def resolve_images(spec: MasterSpec, *, fetch: bool) -> MasterSpec:
 
 
 class _Resolver:
-    def __init__(self, spec: MasterSpec, *, fetch: bool) -> None:
-        self._spec, self._fetch = spec, fetch
+    def __init__(self, spec: MasterSpec, *, fetch: bool, is_check: bool) -> None:
+        self._spec, self._fetch, self._is_check = spec, fetch, is_check
         self._cache = ImageCache(spec.image_dir)
         self._images: dict[str, tuple[str, ImageSettings] | None] = {}
-        self._digests: dict[str, str] = {}  # the cache's references, as last read
         self.problems: list[ConfigProblem] = []
 
     def _origin_of(self, reference: str) -> ConfigOrigin:
@@ -72,18 +79,24 @@ class _Resolver:
             self._images[reference] = None
             try:
                 if digest := self._find_digest(reference):
-                    self._images[reference] = self._inspect(digest)
+                    self._images[reference] = self._inspect(reference, digest)
             except (ImageError, OSError) as error:
                 self.problems.append(ConfigProblem(self._origin_of(reference), str(error)))
         return self._images[reference]
 
-    def _inspect(self, digest: str) -> tuple[str, ImageSettings]:
+    def _inspect(self, reference: str, digest: str) -> tuple[str, ImageSettings]:
         """Return the root and settings of a cached image, or raise ImageError if it is unsafe."""
         root = self._cache.root_of(digest)
         if path := find_linked_mount_point(root):
             advice = "rebuild the image with a directory there"
             raise ImageError(f"{path} in the image is a symbolic link; {advice}")
-        return root, read_settings(self._cache.path_of(digest))
+        settings = read_settings(self._cache.path_of(digest))
+        if reason := describe_mismatch(settings, os.uname().machine):
+            advice = "use an image that was built for this host"
+            is_error = self._is_check and not is_emulated(settings)
+            origin = self._origin_of(reference)
+            self.problems.append(ConfigProblem(origin, reason, "", advice, is_error=is_error))
+        return root, settings
 
     def _find_digest(self, reference: str) -> str | None:
         if os.geteuid() and not self._fetch:
@@ -96,20 +109,20 @@ class _Resolver:
         self._cache.open(create=self._fetch)
         if self._fetch:
             self._cache.sweep()  # overlays of a master that was killed
-        name = normalize(reference)
-        if name not in self._digests:
-            self._digests = self._cache.list_references()
-        if name in self._digests and self._has_settings(self._digests[name]):
-            return self._digests[name]
+        digest = self._cache.find(reference)
+        if digest and self._has_settings(digest):
+            return digest
+        if reference.startswith(DIGEST_PREFIX):
+            raise ImageError(UNKNOWN_DIGEST)
         from lowsuper.image.pull import print_progress, pull, require_tools  # slow to import
 
         if self._fetch:
-            return pull(self._cache, name, print_progress)
+            return pull(self._cache, normalize(reference), print_progress)
         require_tools()
-        transport, path, *_ = name.split(":")
+        transport, path, _ = split_file_reference(normalize(reference))
         if transport.endswith("-archive") and not os.path.exists(path):
             raise ImageError(f"{path} does not exist")
-        state = "damaged in the cache" if name in self._digests else "not cached yet"
+        state = "damaged in the cache" if digest else "not cached yet"
         reason = f"not checked because the image is {state}"
         option = ("--image-dir", self._spec.image_dir) if self._spec.image_dir else ()
         self._warn(reference, reason, f"run lowsuper image pull {_join((*option, reference))}")

@@ -22,13 +22,18 @@ class ImageSettings(Record):
     directory: str
     stop_signal: int
     volumes: tuple[str, ...]
+    ports: tuple[str, ...]  # PORT/PROTOCOL
+    system: str  # like `architecture`, as the OCI specification names it; "" if it is missing
+    architecture: str
 
 
 def read_settings(directory: str) -> ImageSettings:
     """Read config.json in an image's directory, or raise ImageError."""
     try:
         with open(f"{directory}/config.json", "rb") as file:
-            config = jsonline.decode(file.read().decode()).get("config") or {}
+            image = jsonline.decode(file.read().decode())
+        config = image.get("config") or {}
+        ports = _strings(list(config.get("ExposedPorts") or ()))
         pairs = (each.partition("=") for each in _strings(config.get("Env")))
         env = {"PATH": DEFAULT_PATH} | {name: value for name, equals, value in pairs if equals}
         user, workdir, stop_signal = _strings(
@@ -43,6 +48,8 @@ def read_settings(directory: str) -> ImageSettings:
             _absolute(workdir),
             parse_signal(stop_signal or "TERM"),
             tuple(map(_absolute, _strings(list(config.get("Volumes") or ())))),
+            tuple(each if "/" in each else f"{each}/tcp" for each in ports),
+            *_strings([image.get(key) or "" for key in ("os", "architecture")]),
         )
     except (ValueError, TypeError, AttributeError) as error:
         raise ImageError(f"invalid image configuration: {error}; rebuild the image") from None

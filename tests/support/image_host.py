@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.guides import Shell, Step
-from tests.support.images import build_image
+from tests.support.images import build_image, require
 
 CACHE = "/run/images"
 IMAGE = "oci-archive:app.tar"
@@ -66,6 +66,22 @@ class Host(Shell):
         self.write(f"logto = log\n{text}\ncontrol = true")
         self.output("rm -f log /run/out/result; lowsuper app.ini")
         return " ".join(self.output("cat /run/out/result").split())
+
+    def start_registry(self, **settings: object) -> str:
+        """Start a registry, whose PID is $registry; return the start of its references."""
+        settings |= {
+            "version": "0.1",
+            "storage": {"filesystem": {"rootdirectory": "/run/registry"}},
+            "http": {"addr": "127.0.0.1:5000"},
+        }
+        (self.directory / "registry.yml").write_text(json.dumps(settings))
+        registries = self.directory / ".config/containers/registries.conf"
+        registries.parent.mkdir(parents=True)
+        registries.write_text('[[registry]]\nlocation = "127.0.0.1:5000"\ninsecure = true\n')
+        program = require("docker-registry")
+        self.output(f"{program} serve registry.yml >/dev/null 2>&1 & registry=$!")
+        self.wait("curl -s http://127.0.0.1:5000/v2/")
+        return "docker://127.0.0.1:5000"
 
     def images(self) -> list[tuple[int, bool]]:
         """Return the number of references of each image, and whether it is in use."""

@@ -6,6 +6,7 @@ import gzip
 import hashlib
 import io
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from tests.support.masters import need
 
 _MEDIA = "application/vnd.oci.image"
 _APPLETS = "sh cat chown env grep id ls mkdir sleep stat test touch unshare"
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
 ACCOUNTS = {
     "/etc/passwd": "root:x:0:0::/root:/bin/sh\napp:x:4321:4322::/home/app:/bin/sh\n",
     "/etc/group": "root:x:0:\napp:x:4322:\nextra:x:4323:app\n",
@@ -59,6 +61,7 @@ def build_image(
     *programs: str,
     trees: Iterable[str] = (),
     files: Mapping[str, str | dict] | None = None,
+    architecture: str = ARCHITECTURE,
     **config: object,
 ) -> None:
     """Write an archive with busybox, `programs` and their libraries.
@@ -69,10 +72,13 @@ def build_image(
     require("skopeo")
     require("umoci")
     paths = [*map(require, ("busybox", *programs))]
-    write_archive(path, _build_layer(paths, trees, {**ACCOUNTS, **(files or {})}), config)
+    layer = _build_layer(paths, trees, {**ACCOUNTS, **(files or {})})
+    write_archive(path, layer, config, architecture)
 
 
-def write_archive(path: Path, layer: bytes, config: Mapping[str, object]) -> None:
+def write_archive(
+    path: Path, layer: bytes, config: Mapping[str, object], architecture: str = ARCHITECTURE
+) -> None:
     """Write an OCI archive whose only layer is the given tar file."""
     with tarfile.open(path, "w") as archive:
 
@@ -87,7 +93,7 @@ def write_archive(path: Path, layer: bytes, config: Mapping[str, object]) -> Non
             }
 
         rootfs = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]}
-        image = {"architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs}
+        image = {"architecture": architecture, "os": "linux", "config": config, "rootfs": rootfs}
         manifest = {
             "schemaVersion": 2,
             "config": add_blob("config.v1+json", image),

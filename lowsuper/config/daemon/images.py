@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 FILE_TRANSPORTS = ("oci", "oci-archive", "docker-archive", "dir", "sif", "tarball")
 _TRANSPORTS = ("docker", "docker-daemon", "containers-storage", "ostree", *FILE_TRANSPORTS)
+_HUB = "docker.io"
+DIGEST_PREFIX = "sha256:"
+SHORT_DIGEST_SIZE, DIGEST_SIZE = 12, 64
 
 # Placeholders that `image.resolve` replaces with the values of the image.
 IMAGE_COMMAND = Command("", ("image",))
@@ -25,20 +28,44 @@ _IMAGE_DEFAULTS = (("stopsignal", "stop_signal", IMAGE_SIGNAL), ("stop_group", "
 """The keys that have another default in an image, with their fields and that default."""
 
 
+def split_digest(reference: str) -> tuple[str, str]:
+    """Split NAME@sha256:DIGEST or sha256:DIGEST into the name and the digits; either may be ""."""
+    if reference.startswith(DIGEST_PREFIX):
+        return "", reference.removeprefix(DIGEST_PREFIX)
+    name, separator, digest = reference.partition(f"@{DIGEST_PREFIX}")
+    return (name, digest) if separator and len(digest) == DIGEST_SIZE else (reference, "")
+
+
+def complete_name(name: str) -> str:
+    """Add the defaults for the registry and tag to a name; a digest replaces the tag."""
+    name, at, digest = name.partition("@")
+    first, slash, rest = name.partition("/")
+    has_registry = slash and (first == "localhost" or "." in first or ":" in first)
+    registry, path = (first, rest) if has_registry else (_HUB, name)
+    repository, _, tag = path.partition(":")
+    if registry in (_HUB, f"index.{_HUB}"):
+        registry = _HUB if "/" in repository else f"{_HUB}/library"
+    return f"{registry}/{repository}{at + digest or ':' + (tag or 'latest')}"
+
+
 def split_file_reference(reference: str) -> tuple[str, str, str]:
     """Return the transport, the path and the rest of a reference; the path is "" if it has none."""
-    transport, _, name = reference.partition(":")
-    if transport not in FILE_TRANSPORTS:
+    transport, colon, name = reference.partition(":")
+    if transport not in FILE_TRANSPORTS or not colon:
         return transport, "", name
-    path, colon, tag = name.partition(":")
-    return transport, path or ".", colon + tag
+    path = split_digest(reference)[0].split(":")[1]
+    return transport, path or ".", name[len(path) :]
 
 
 def parse_reference(text: str) -> str:
-    """Validate a reference of the form TRANSPORT:NAME; see containers-transports(5)."""
+    """Validate sha256:DIGEST, or TRANSPORT:NAME as in containers-transports(5)."""
     transport, _, name = text.partition(":")
     if not text or not text.isprintable():
         raise ValueError("expected a reference such as docker://NAME:TAG or oci-archive:FILE")
+    if text.startswith(DIGEST_PREFIX):
+        if name.strip("0123456789abcdef") or not SHORT_DIGEST_SIZE <= len(name) <= DIGEST_SIZE:
+            raise ValueError(f"expected {SHORT_DIGEST_SIZE} to {DIGEST_SIZE} hexadecimal digits")
+        return text
     if transport not in _TRANSPORTS or (transport == "docker" and not name.startswith("//")):
         is_file = text.startswith(("/", ".")) or text.endswith(".tar")
         guess = f"oci-archive:{text}" if is_file else f"docker://{text.rpartition('://')[2]}"
@@ -60,6 +87,8 @@ def parse_entrypoint(text: str) -> tuple[str, ...]:
 
 def name_after(reference: str) -> str:
     """Derive a daemon name from a reference: docker://example.org/redis:7 becomes redis."""
+    if reference.startswith(DIGEST_PREFIX):
+        return "image"
     name = reference.partition(":")[2].partition("@")[0].rstrip("/").rpartition("/")[2]
     return name.partition(":")[0].removesuffix(".tar")
 

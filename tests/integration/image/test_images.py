@@ -15,7 +15,6 @@ import pytest
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.image.resolve import _join
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
-from tests.support.images import require
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
@@ -278,18 +277,7 @@ def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
         User="app",
         StopSignal="SIGINT",
     )
-    registry = {
-        "version": "0.1",
-        "storage": {"filesystem": {"rootdirectory": "/run/registry"}},
-        "http": {"addr": "127.0.0.1:5000"},
-    }
-    (host.directory / "registry.yml").write_text(json.dumps(registry))
-    settings = host.directory / ".config/containers/registries.conf"
-    settings.parent.mkdir(parents=True)
-    settings.write_text('[[registry]]\nlocation = "127.0.0.1:5000"\ninsecure = true\n')
-    reference = "docker://127.0.0.1:5000/postgres:latest"
-    host.output(f"{require('docker-registry')} serve registry.yml >/dev/null 2>&1 & registry=$!")
-    host.wait("curl -s http://127.0.0.1:5000/v2/")
+    reference = f"{host.start_registry()}/postgres:latest"
     host.output(f"skopeo copy {IMAGE} {reference}")
     host.output(f"lowsuper image pull {reference}-unknown", 1)
     config = LAYOUTS["daemon"].replace(IMAGE, reference) + "ready = exec:pg_isready"
