@@ -303,10 +303,10 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.output("lowsuper is-ready app")
     host.write(f"exec-pre-jail = true\n{on_a_file}")  # a hook might correct the mistake
     assert "/version" in host.output("lowsuper reload", 1)
-    host.wait("test $(grep -c /version log) -ge 3")
+    host.wait("cat /run/out/runs", "1 1")  # with the previous configuration
     host.write(LAYOUTS["jail"])
     host.output("lowsuper reload")
-    host.wait("cat /run/out/runs", "1 1")
+    host.wait("cat /run/out/runs", "1 1 1")
     host.stop()
 
 
