@@ -9,6 +9,7 @@ from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.base.wildcards import has_pattern, matches
 from lowsuper.core.verbs import REQUESTS
 
 TYPE_CHECKING = False
@@ -262,59 +263,6 @@ def quote(text: str) -> str:
 
 
 # Names.
-
-
-def has_pattern(name: str) -> bool:
-    """Return whether a name contains shell wildcards."""
-    return any(mark in name for mark in "*?[")
-
-
-def matches(pattern: str, name: str) -> bool:
-    """Return whether a name matches a shell pattern: `*`, `?`, `[a-z]`, `[!a-z]`.
-
-    The worst-case time is proportional to the product of the two lengths.
-    """
-    index = name_index = 0
-    star = star_name_index = -1
-    while name_index < len(name):
-        matched, after = _match_one(pattern, index, name[name_index])
-        if matched:
-            index, name_index = after, name_index + 1
-        elif index < len(pattern) and pattern[index] == "*":
-            star, star_name_index, index = index, name_index, index + 1
-        elif star >= 0:
-            star_name_index += 1
-            index, name_index = star + 1, star_name_index
-        else:
-            return False
-    return not pattern[index:].strip("*")
-
-
-def _match_one(pattern: str, index: int, char: str) -> tuple[bool, int]:
-    """Match `char` against one pattern element; return the result and the next index."""
-    if index >= len(pattern) or pattern[index] == "*":
-        return False, index
-    if pattern[index] == "?":
-        return True, index + 1
-    end = (
-        pattern.find("]", index + 2 + pattern.startswith("!", index + 1))
-        if pattern[index] == "["
-        else -1
-    )
-    if end < 0:
-        return pattern[index] == char, index + 1
-    inner = pattern[index + 1 : end]
-    is_negated = inner.startswith("!")
-    inner = inner[1:] if is_negated else inner
-    found, i = False, 0
-    while i < len(inner):
-        if inner[i + 1 : i + 2] == "-" and i + 2 < len(inner):
-            found |= inner[i] <= char <= inner[i + 2]
-            i += 3
-        else:
-            found |= inner[i] == char
-            i += 1
-    return found is not is_negated, end + 1
 
 
 def resolve_names(

@@ -12,6 +12,7 @@ from lowsuper import Client, cli
 from lowsuper.commands.subcommands import LOCAL_SUBCOMMANDS, SPECIFIC_OPTIONS
 from lowsuper.config.instance.control import parse_rule
 from lowsuper.control.commands import CommandHandler
+from lowsuper.control.disable import DisableHandler
 from lowsuper.control.protocol import BAD_REQUEST, RequestError, parse_request
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
@@ -19,7 +20,12 @@ from lowsuper.core.verbs import OWNER, READ, REQUESTS, SUBCOMMANDS
 from lowsuper.jail.control import OuterRequestHandler
 
 ROOT = Path(__file__).resolve().parents[3]
-HANDLERS = {"queries": QueryHandler, "commands": CommandHandler, "reloads": ReloadHandler}
+HANDLERS = {
+    "queries": QueryHandler,
+    "commands": CommandHandler,
+    "reloads": ReloadHandler,
+    "disabled": DisableHandler,
+}
 FIELDS = {"names": ["web"], "name": "web", "pid": 2, "signal": "HUP", "argv": ["id"]}
 
 
