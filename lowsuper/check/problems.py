@@ -23,6 +23,7 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import LOG_FILE_HOOKS
 from lowsuper.core.spec.protection import hides
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.native import lib
 from lowsuper.process.plan import DEFAULT_PATH
@@ -651,9 +652,11 @@ def _find_after_oneshots(daemons: Sequence[DaemonSpec]) -> set[str]:
         for name in (*daemon.requires, *daemon.wants, *daemon.after):
             dependents.setdefault(name, []).append(daemon.name)
     found: set[str] = set()
+    sets = {daemon.name: replica_set_of(daemon) for daemon in daemons}
     pending = [daemon.name for daemon in daemons if daemon.kind == "oneshot"]
     while pending:
-        later = dependents.pop(pending.pop(), [])
+        name = pending.pop()
+        later = dependents.pop(name, []) + dependents.pop(sets.get(name, ""), [])
         found.update(later)
         pending += later
     return found

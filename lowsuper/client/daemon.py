@@ -68,6 +68,7 @@ class Daemon(_JsonObject):
     pidfile: str | None = None
     type: str = "simple"  # simple or oneshot
     requires: list[str] = []  # noqa: RUF012  # required dependencies; never mutated
+    blocked_by: list[str] = []  # noqa: RUF012  # those it waits for that are not being started
     command: str = ""
     words: str = ""  # human-readable description of the state
     leaf: str | None = None  # cgroup directory
@@ -94,3 +95,4 @@ class Reasons(Daemon):
     no_lines: str | None = None  # why no output is available
     history: list[Fields] = []  # noqa: RUF012  # recent log events: monotonic, time, line
     decision: str = ""  # whether, when and why the daemon will be restarted
+    deployment: str | None = None  # its part in an unfinished deployment

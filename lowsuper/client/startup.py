@@ -82,13 +82,14 @@ def start_and_wait(
     # Subscribe first, so that no event after the request is missed.
     with EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
         response = master.request(do, names=names)
-        runs: dict[str, int] = response.get("runs", {})
+        if response.get("after_reload"):
+            reason = "a reload is in progress and may be waiting for this process"
+            raise ClientError("not-possible", f"{reason}; the daemons start when it has finished")
         pending = [name for name in response["names"] if name not in skipped]
-        watched: dict[str, int] = {}
-        allowed: set[str] = set()
-        while pending := _find_pending(
-            master, pending, runs, watched, allowed, needs_new_run=do != "start"
-        ):
+        tracker = _StartTracker(
+            master, response.get("runs", {}), response.get("on_trial"), needs_new_run=do != "start"
+        )
+        while pending := tracker.find_pending(pending):
             waiter.wait(pending)
 
 
@@ -113,13 +114,10 @@ def await_up(
         return
     with EventWaiter(master, end, on_progress, "in time") as waiter:
         pending = list(runs)
-        watched: dict[str, int] = {}
-        allowed: set[str] = set()
+        tracker = _StartTracker(master, runs, None, needs_new_run=True)
         while pending:
             try:
-                if pending := _find_pending(
-                    master, pending, runs, watched, allowed, needs_new_run=True
-                ):
+                if pending := tracker.find_pending(pending):
                     waiter.wait(pending)
             except ClientError as error:
                 if error.code != "unknown-name":
@@ -224,70 +222,100 @@ class EventWaiter:
         return _query_daemons(self._master, pending)
 
 
-def _find_pending(
-    master: MasterClient,
-    names: list[str],
-    runs: dict[str, int],
-    watched: dict[str, int],
-    allowed: set[str],
-    *,
-    needs_new_run: bool,
-) -> list[str]:
-    """Return the names of the daemons that are still starting; raise if one has failed.
+class _StartTracker:
+    """Decides from the status of daemons whether their starts have succeeded."""
 
-    `watched` records the runs seen waiting for `min_uptime`. A later run means that the start
-    failed, even if the restart delay was too short to observe. `allowed` records the daemons that
-    were not on standby, because a changed legion setting makes them wait for an election.
-    """
-    pending: list[str] = []
-    waiting: list[Daemon] = []
-    for daemon in _query_daemons(master, names):
+    def __init__(
+        self,
+        master: MasterClient,
+        runs: dict[str, int],
+        on_trial: list[str] | None,
+        *,
+        needs_new_run: bool,
+    ) -> None:
+        """Begin with each daemon's run number before the request.
+
+        Args:
+            on_trial: The daemons whose `rollout` field concerns this request; None for all.
+        """
+        self._master, self._runs, self._on_trial = master, runs, on_trial
+        self._needs_new_run = needs_new_run
+        # The runs seen waiting for `min_uptime`. A later run means that the start failed, even if
+        # the restart delay was too short to observe.
+        self._watched: dict[str, int] = {}
+        # Seen while not on standby. The others may wait for an election after a changed setting.
+        self._allowed: set[str] = set()
+        self._rolled: set[str] = set()  # seen in a deployment
+
+    def find_pending(self, names: list[str]) -> list[str]:
+        """Return the daemons that are still starting; raise ClientError if one has failed."""
+        pending = [each for each in _query_daemons(self._master, names) if self._is_pending(each)]
+        waiting = [each for each in pending if each.state == "waiting"]
+        _check_dependencies(self._master, waiting)
+        _check_devices(self._master, waiting)
+        return [each.name for each in pending]
+
+    def _is_pending(self, daemon: Daemon) -> bool:
+        name = daemon.name
         if daemon.standby is None:
-            allowed.add(daemon.name)
-        elif daemon.name in allowed and daemon.state != "failed":
+            self._allowed.add(name)
+        elif name in self._allowed and daemon.state != "failed":
             reason = f"this node is no longer the lord of legion {daemon.standby}"
-            raise ClientError("failed", f"{daemon.name}: start cancelled: {reason}", vars(daemon))
-        if daemon.rollout in ("failed", "skipped"):
-            raise _rollout_error(master, daemon)
-        if daemon.rollout:  # the master decides whether this start succeeds
-            pending.append(daemon.name)
-            waiting += [daemon] if daemon.state == "waiting" else []
-            continue
-        has_run = daemon.run > runs.get(daemon.name, 0)
-        was_replaced = daemon.run > watched.get(daemon.name, daemon.run)
-        has_run = has_run or daemon.name in watched
+            raise ClientError("failed", f"{name}: start cancelled: {reason}", vars(daemon))
+        stage, has_run = daemon.rollout, daemon.run > self._runs.get(name, 0)
+        if self._on_trial is not None and (name not in self._on_trial or stage == "skipped"):
+            stage = None
+        if stage in ("failed", "skipped"):
+            raise _rollout_error(self._master, daemon)
+        if stage:  # the master decides whether this start succeeds
+            self._rolled.add(name)
+            return True
+        if name in self._rolled and not has_run:
+            if daemon.state in ("stopping", "stopped"):
+                return False  # an operator has taken it out
+            reason = "another request has cancelled its restart"
+            raise ClientError("failed", f"{name}: {reason}", vars(daemon))
+        return self._is_starting(daemon, has_run=has_run or name in self._watched)
+
+    def _is_starting(self, daemon: Daemon, *, has_run: bool) -> bool:
         if (
-            was_replaced
+            daemon.run > self._watched.get(daemon.name, daemon.run)
             or daemon.state == "failed"
             or (has_run and daemon.state in ("backoff", "stopped", "stopping"))
         ):
-            raise _start_error(master, daemon)
+            raise _start_error(self._master, daemon)
+        is_old_run = self._needs_new_run and not has_run
+        if daemon.min_uptime_until is not None and not is_old_run:
+            self._watched[daemon.name] = daemon.run
+            return True
         is_up = daemon.state == "done" or (daemon.ready and daemon.is_active)
-        if daemon.min_uptime_until is not None and (has_run or not needs_new_run):
-            watched[daemon.name] = daemon.run
-            is_up = False
-        if not is_up or (needs_new_run and not has_run and runs.get(daemon.name, 0)):
-            pending.append(daemon.name)
-            waiting += [daemon] if daemon.state == "waiting" else []
-    _check_dependencies(master, waiting)
-    _check_devices(master, waiting)
-    return pending
+        return not is_up or (is_old_run and bool(self._runs.get(daemon.name)))
 
 
 def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
-    """Return the error for a rolling restart that failed at or before this daemon."""
+    """Return the error for a deployment that failed at or before this daemon."""
     daemons = master.status().values()
-    failed = next((each for each in (daemon, *daemons) if each.rollout == "failed"), None)
     skipped = ", ".join(each.name for each in daemons if each.rollout == "skipped")
     suffix = skipped and f"; not restarted: {skipped}"
-    if failed is None:
+    family = daemon.name.rpartition("-")[0] or daemon.name
+    # Prefer a replica of the same set, and one that has exited to one that was merely on trial.
+    failed = sorted(
+        (each for each in daemons if each.rollout == "failed"),
+        key=lambda each: (not each.name.startswith(family), each.ready, -each.restarts),
+    )
+    if not (failed and failed[0].name.startswith(family)):
+        for each in daemons:
+            if each.name in daemon.requires and each.state in ("failed", "backoff", "stopped"):
+                return _start_error(master, each, daemon, suffix=suffix)
+    if not failed:
         return ClientError("failed", f"rolling restart failed{suffix}", vars(daemon))
-    return _start_error(master, failed, suffix=suffix)
+    return _start_error(master, failed[0], suffix=suffix)
 
 
 def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
     """Raise ClientError if a required dependency has failed or is in backoff."""
-    dependents = {name: daemon for daemon in waiting for name in daemon.requires}
+    # An older master does not say which dependencies are the obstacle.
+    dependents = {name: x for x in waiting for name in vars(x).get("blocked_by", x.requires)}
     for each in _query_daemons(master, list(dependents)):
         if each.state in ("failed", "backoff"):
             raise _start_error(master, each, dependents[each.name])
@@ -346,6 +374,8 @@ def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     """Say whether a process from before the failed start is still serving."""
     others = master.status().values()
     old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
+    if replicas := [x.name for x in others if x.rollout == "skipped" and x.ready and not old]:
+        return f"the old release is still serving in {', '.join(replicas)}"
     if not old:
         return "no old process is serving"
     return f"the old process (pid {old[-1].pid}) is still serving"

@@ -113,7 +113,7 @@ def _is_healthy(daemon: Daemon) -> bool:
     is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
     is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
     now = clock_gettime(CLOCK_MONOTONIC)
-    return is_inactive or (is_up and not is_flapping(daemon, now))
+    return not daemon.rollout and (is_inactive or (is_up and not is_flapping(daemon, now)))
 
 
 def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
@@ -186,6 +186,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         ("failure", reasons.failure or ""),
         ("next try", next_try),
         ("decision", reasons.decision),
+        ("deployment", reasons.deployment or ""),
         ("output", "" if reasons.lines else reasons.no_lines or ""),
     ]
     return [(label, screen.escape(text)) for label, text in rows]

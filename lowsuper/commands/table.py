@@ -99,14 +99,15 @@ def is_flapping(daemon: Daemon, now: float) -> bool:
 
 def describe_note(daemon: Daemon, now: float) -> str:
     """Return the NOTE column: the next start, the sd_notify status or details of the state."""
+    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
     if daemon.next_try is not None:
-        return f"next try in {format_short(daemon.next_try - now + 0.999)}"
+        note = f"next try in {format_short(daemon.next_try - now + 0.999)}"
+        return f"{note}; {rollout}" if rollout else note
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
-    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
-    if note := ("disabled" if daemon.disabled else "") or health or rollout or daemon.status_text:
-        return escape(note)
+    if detail := ("disabled" if daemon.disabled else "") or health or rollout or daemon.status_text:
+        return escape(detail)
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
     if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:

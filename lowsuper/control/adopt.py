@@ -15,8 +15,8 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER
 from lowsuper.core.base.errors import AdoptionError
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Up
-from lowsuper.core.master import RUNNING, is_ready
-from lowsuper.core.master.dependencies import find_unmet_devices
+from lowsuper.core.master import RUNNING
+from lowsuper.core.master.dependencies import Availability, find_unmet_devices
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -84,7 +84,8 @@ def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -
     elif devices := find_unmet_devices(spec, master):
         reason = f"{name} is waiting for {', '.join(devices)}"
     else:
-        missing = [each for each in spec.requires if each in states and not is_ready(states[each])]
+        nodes = Availability(supervisor.spec, master, states)
+        missing = [x for x in spec.requires if not (x in spec.devices or nodes.is_available(x))]
         if missing:
             reason = (
                 f"{name} requires {', '.join(missing)}; run lowsuper start "

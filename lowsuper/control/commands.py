@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from os import getpid
+
 from lowsuper.control import describe
 from lowsuper.control.adopt import adopt
 from lowsuper.control.execute import execute, image_env
@@ -17,8 +19,10 @@ from lowsuper.control.server import LATER, PARK
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
 from lowsuper.core.master.disabled import find_blocked
+from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.model import STDIN_PIPE
+from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,7 +73,21 @@ class CommandHandler:
             command = "rolling-restart"
         self._context.post(connection, command, *targets)
         yield LATER
-        yield success_response(names=names, runs=runs)
+        yield success_response(
+            names=names, runs=runs, **self._describe_outlook(command, connection)
+        )
+
+    def _describe_outlook(self, command: str, connection: ClientConnection) -> dict[str, object]:
+        """Return the fields that tell a client how to wait for the result of a start or restart."""
+        master = self._supervisor.master
+        if command not in ("start", "restart", "try-restart"):
+            return {}
+        # Of an unfinished deployment, only an overlapping restart is decided by this request.
+        owners = [name for name, _ in master.deployment.old_instances if command != "start"]
+        fields: dict[str, object] = {"on_trial": sorted({*owners})}
+        if START in master.tasks and master.booted and is_descendant(connection.peer.pid, getpid()):
+            fields["after_reload"] = True  # the reload may be waiting for this very client
+        return fields
 
     def signal(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Send a signal to the main process of each selected daemon."""

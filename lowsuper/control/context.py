@@ -171,7 +171,8 @@ class RequestContext:
         Raises:
             RequestError: Only old instances were selected.
         """
-        old_instances = {alias: name for name, alias in self.supervisor.master.old_instances}
+        pairs = self.supervisor.master.deployment.old_instances
+        old_instances = {alias: name for name, alias in pairs}
         remaining = [name for name in names if name not in old_instances]
         if names and not remaining:
             name = old_instances[names[0]]

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.control.protocol import Goal
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
+    from lowsuper.core.master import MasterState
     from lowsuper.core.report.history import DaemonHistory, LastExit
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.devices import DeviceStatus
@@ -49,6 +50,7 @@ class DaemonRuntimeInfo(Record):
     leaf: str | None = None  # path of the daemon's cgroup
     status_text: str | None = None
     missing: tuple[str, ...] = ()  # dependencies that are not ready
+    blocked_by: tuple[str, ...] = ()  # required daemons that are not being started either
     next_run: Ns | None = None  # next scheduled run, CLOCK_REALTIME
     listens: bool = False  # socket activation is enabled
     rollout: str | None = None  # the stage in a rolling restart
@@ -212,6 +214,7 @@ def describe_daemon(
         "pidfile": spec.pidfile,
         "type": spec.kind,
         "requires": [name for name in spec.requires if name not in spec.devices],
+        "blocked_by": list(info.blocked_by),
         "command": spec.command.text,
         "words": description,
         "leaf": info.leaf,
@@ -318,6 +321,32 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         case _:
             on_exit = "the master shuts down" if spec.control else f"restart = {spec.restart}"
             return f"running or starting; on exit: {on_exit}"
+
+
+def name_stage(stage: str | None) -> str | None:
+    """Return the `rollout` field for a stage. A trial that a sibling has ended has failed too."""
+    return "failed" if stage == "unconfirmed" else stage
+
+
+def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | None:
+    """Explain a daemon's part in an unfinished deployment; return None if it has none."""
+    deployment = master.deployment
+    old = [alias for owner, alias in deployment.old_instances if owner == name]
+    serves = f"; the previous process runs as {', '.join(old)}" if old else ""
+    is_applied = name in deployment.pinned or not deployment.pinned.isdisjoint(old)
+    command = "apply" if is_applied or (deployment.pinned and not old) else "restart"
+    command += " --rolling" if command == "restart" and not old else ""
+    advice = f"; fix or revert the release, then run lowsuper {command}"
+    if stage == "failed" and old and any(each.name == name for each in deployment.trials):
+        advice = "; a retry that succeeds will replace it"
+    texts = {
+        "queued": "waiting for its turn in a rolling restart",
+        "active": f"the new process is on trial{serves}",
+        "failed": f"the new release has failed{serves}{advice}",
+        "unconfirmed": f"the new release has failed in another replica{serves}{advice}",
+        "skipped": f"still on the previous release after a failed deployment{advice}",
+    }
+    return None if stage is None else texts[stage]
 
 
 def explain_standby(legion: str, view: LegionStatus | None, failed: Sequence[str] = ()) -> str:

@@ -25,11 +25,11 @@ from lowsuper.control.server import timestamp_fields
 from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
-from lowsuper.core.master import find_unmet_dependencies, find_waiting
-from lowsuper.core.master.dependencies import find_unmet_devices
+from lowsuper.core.master import find_pending, find_waiting
+from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.legion import find_resigned, is_disallowed
-from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 from lowsuper.log.streams import stderr_spec
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from lowsuper.control.worker import WorkerPool
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Names
+    from lowsuper.core.master.dependencies import Unmet
     from lowsuper.core.spec.model import DaemonSpec
 
 BATCH_SIZE = 8  # uncached daemons per response chunk
@@ -68,7 +68,6 @@ class QueryHandler:
         self._name, self._events, self._waiters = name, events, waiters
         self._output = OutputReader(context.master, workers)
         self._status_cache: dict[str, tuple[object, str]] = {}  # see `_render`
-        self._rollout_stages: dict[str, str] = {}
 
     def invalidate(self, name: str) -> None:
         """Discard the cached status of a daemon."""
@@ -104,7 +103,7 @@ class QueryHandler:
         for name in names:
             spec = self._supervisor.specs.get(name)
             if spec is not None:  # a concurrent reload may have removed it
-                fields = describe.describe_start(spec, histories.get(name))
+                fields = describe.describe_start(self._expand(spec), histories.get(name))
                 yield (comma + encode(fields)).encode()
                 comma = ","
         yield b"]}\n"
@@ -125,7 +124,7 @@ class QueryHandler:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
         waiting = self._find_waiting().get(name)
-        self._update_rollout_stages()
+        unmet = () if waiting is None else waiting.names
         history = self._master.histories.get(name)
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
@@ -149,13 +148,14 @@ class QueryHandler:
                 state,
                 now,
                 waiting=waiting is not None,
-                missing=[(other, self._describe_dependency(other)) for other in waiting or ()],
+                missing=[(other, self._describe_dependency(other)) for other in unmet],
                 held=name in master.manually_stopped,
                 disabled=self._is_disabled(spec),
                 standby_reason=self._explain_standby(spec),
                 has_resigned=spec.legion in find_resigned(master),
                 next_run=format_time(self._master.next_run(name)),
             ),
+            deployment=describe.explain_rollout(name, self._find_rollout_stage(name), master),
             **timestamp_fields(now),
         )
 
@@ -166,7 +166,7 @@ class QueryHandler:
             names = self._context.exclude_triggered(names, request)
         old_instances: list[str] = []  # old instances must stop too; see `overlap`
         if request.goal == STOPPED:
-            overlaps = self._supervisor.master.old_instances
+            overlaps = self._supervisor.master.deployment.old_instances
             old_instances = [
                 alias for name, alias in overlaps if name in names and alias not in names
             ]
@@ -209,7 +209,7 @@ class QueryHandler:
         state_name = describe.state_name(
             spec,
             state,
-            waiting=name in self._supervisor.master.waiting,
+            waiting=find_pending(self._supervisor.master, name).is_waiting,
             idle_state=self._trigger_info(name, spec).idle_state,
         )
         fields = {
@@ -228,7 +228,6 @@ class QueryHandler:
     def _render_daemons(self, names: Iterable[str]) -> ResponseJob:
         """Yield the status of each daemon as comma-separated JSON objects."""
         waiting = self._find_waiting()
-        self._update_rollout_stages()
         parts: list[str] = []
         size = uncached = 0
         comma = ""
@@ -247,11 +246,12 @@ class QueryHandler:
         if parts:
             yield (comma + ",".join(parts)).encode()
 
-    def _render(self, name: str, spec: DaemonSpec, waiting: Names | None) -> tuple[str, bool]:
+    def _render(self, name: str, spec: DaemonSpec, waiting: Unmet | None) -> tuple[str, bool]:
         """Return a daemon's status as JSON, and whether it came from the cache."""
         # The key holds the facts that can change without a state change.
         trigger = None if starts_with_master(spec) else self._trigger_info(name, spec)
-        key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec)
+        stage = self._find_rollout_stage(name)
+        key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec), stage
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:
             return cached[1], True
@@ -259,27 +259,36 @@ class QueryHandler:
         self._status_cache[name] = key, text
         return text, False
 
-    def _describe(self, name: str, spec: DaemonSpec, waiting: Names | None) -> dict[str, object]:
+    def _describe(self, name: str, spec: DaemonSpec, waiting: Unmet | None) -> dict[str, object]:
         runs = self._master.runs
         info = self._trigger_info(name, spec).replace(
             waiting=waiting is not None,
             leaf=runs.leaf_of(name),
             status_text=runs.status_of(name),
-            missing=waiting or (),
-            rollout=self._rollout_stages.get(name),
+            missing=() if waiting is None else waiting.names,
+            blocked_by=() if waiting is None else waiting.lost,
+            rollout=describe.name_stage(self._find_rollout_stage(name)),
             standby=self._find_standby(spec),
             disabled=self._is_disabled(spec),
         )
         state = self._supervisor.states[name]
-        return describe.describe_daemon(spec, state, self._master.histories.get(name), info)
+        return describe.describe_daemon(
+            self._expand(spec), state, self._master.histories.get(name), info
+        )
 
-    def _update_rollout_stages(self) -> None:
-        """Look up the rolling restarts, and discard the cached status that they outdate."""
+    def _find_rollout_stage(self, name: str) -> str | None:
         master = self._supervisor.master
-        if master.rollouts or master.failed_rollouts or self._rollout_stages:
-            previous, self._rollout_stages = self._rollout_stages, find_stages(master)
-            for name, _ in previous.items() ^ self._rollout_stages.items():
-                self.invalidate(name)
+        if not master.deployment.is_unfinished or name not in self._supervisor.table.configured:
+            return None
+        return find_pending(master, name).rollout
+
+    def _expand(self, spec: DaemonSpec) -> DaemonSpec:
+        """Return a specification whose dependencies name replicas instead of their sets."""
+        index = index_of(self._supervisor.spec)
+        if not index.sets:
+            return spec
+        requires, wants, after = map(index.expand, (spec.requires, spec.wants, spec.after))
+        return spec.replace(requires=requires, wants=wants, after=after)
 
     def _trigger_info(self, name: str, spec: DaemonSpec) -> DaemonRuntimeInfo:
         """Return a daemon's next scheduled run and whether socket activation is enabled."""
@@ -320,22 +329,16 @@ class QueryHandler:
     def _describe_dependency(self, name: str) -> str:
         if (device := self._master.devices.get(name)) is not None:
             return device.text
-        return describe.describe(self._supervisor.states.get(name, Down()))
+        states, replicas = self._supervisor.states, index_of(self._supervisor.spec).expand((name,))
+        return ", ".join(dict.fromkeys(describe.describe(states.get(n, Down())) for n in replicas))
 
-    def _find_waiting(self) -> dict[str, Names]:
+    def _find_waiting(self) -> dict[str, Unmet]:
         """Map each daemon with a pending start to the dependencies that it is waiting for."""
-        specs, states = self._supervisor.specs, self._supervisor.states
-        waiting = find_waiting(self._supervisor.spec, self._supervisor.master)
-        blockers = {
-            name: find_unmet_dependencies(specs[name], states)
-            + find_unmet_devices(specs[name], self._supervisor.master)
-            for name in waiting
-            if name in specs
-        }
-        for predecessors, successors in self._supervisor.master.successions:
-            blockers |= {
-                name: (*blockers[name], *predecessors) for name in successors if name in blockers
-            }
+        spec, master = self._supervisor.spec, self._supervisor.master
+        blockers = find_unmet(spec, master, find_waiting(spec, master), self._supervisor.states)
+        for predecessors, successors in master.order.successions:
+            for name in blockers.keys() & successors:
+                blockers[name] = blockers[name].replace(names=blockers[name].names + predecessors)
         return blockers
 
     def _explain_standby(self, spec: DaemonSpec) -> str:

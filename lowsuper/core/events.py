@@ -48,6 +48,12 @@ class Restart(Record):
     reason: str = "restart"
 
 
+class CheckHealth(Record):
+    """Run the health check now. Failures do not count before `health_grace` has passed."""
+
+    ready_at: Ns  # when the daemon became ready
+
+
 class Terminate(Record):
     """Stop the daemon gracefully, even if it is a smart daemon."""
 
@@ -242,6 +248,7 @@ PlainEvent = (
     | NotReady
     | HealthCheckResult
     | HealthConfigChanged
+    | CheckHealth
     | WatchdogMissed
     | TimerExpired
     | ExecOk
@@ -362,6 +369,12 @@ class StartOutcome(Record):
     first: bool
 
 
+class RunFailed(Record):
+    """A run has ended or could not begin, without a request. Sent only during a deployment."""
+
+    name: str
+
+
 class DaemonDown(Record):
     """A daemon has been stopped or released and has no supervised processes."""
 
@@ -457,6 +470,7 @@ class ConfigApplied(Record):
     changed: tuple[str, ...]
     successions: Successions = ()  # see `core.reload.succession`
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
+    new_dependencies: tuple[tuple[str, str], ...] = ()  # (changed daemon, added dependency)
 
 
 class ConfigRestored(Record):
@@ -469,6 +483,8 @@ class ConfigRejected(Record):
 
 class DaemonStateChanged(Record):
     """A daemon has changed state, so deferred work may now be possible."""
+
+    names: frozenset[str] | None = None  # the daemons that have changed; None: any may have
 
 
 class HookFinished(Record):
@@ -539,6 +555,7 @@ MasterEvent = (
     | HookFinished
     | HookFileTouched
     | DaemonStateChanged
+    | RunFailed
     | DaemonNotification
     | LordChanged
     | DeviceChanged
@@ -551,7 +568,7 @@ MasterEvent = (
 
 
 class Dispatch(Record):
-    """Send an event to one daemon. A Start also switches it to the current configuration."""
+    """Send an event to one daemon. A Start switches it to the current file, unless pinned."""
 
     name: str
     event: DaemonEvent
@@ -565,6 +582,13 @@ class Broadcast(Record):
 
 class RenameOldInstance(Record):
     """Rename a daemon's running instance so that a new one can start alongside it."""
+
+    name: str
+    alias: str
+
+
+class RestoreOldInstance(Record):
+    """Give a daemon the configuration of its old instance, which has exited."""
 
     name: str
     alias: str
@@ -643,6 +667,7 @@ MasterAction = (
     | Dispatch
     | Broadcast
     | RenameOldInstance
+    | RestoreOldInstance
     | RemoveDaemon
     | RunHook
     | KillHook

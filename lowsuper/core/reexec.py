@@ -84,7 +84,7 @@ def busy_reason(
     """Describe the operation that must finish before a re-exec, or return ""."""
     # A start or reload that only waits for daemons to become ready may never finish.
     is_idle = master.tasks == (STARTED,) or (master.phase == RUNNING and not master.tasks)
-    if not is_idle or master.hook is not None or master.loading:
+    if not is_idle or master.hook is not None or master.reload.loading:
         return "the master is starting, reloading or running a hook"
     for name, state in states.items():
         if _is_unfinished(specs[name], state):

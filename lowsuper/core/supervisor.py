@@ -11,6 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
+from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,
@@ -48,7 +49,9 @@ from lowsuper.core.events import (
     RenameOldInstance,
     ReopenLogs,
     RestoreConfig,
+    RestoreOldInstance,
     RunCommands,
+    RunFailed,
     RunHook,
     ScheduleHealthCheck,
     SelectFifo,
@@ -58,15 +61,18 @@ from lowsuper.core.events import (
     SpawnFailed,
     Start,
     StartOutcome,
+    Stop,
     StopIfRunning,
+    Terminate,
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.master import legion, rollout
+from lowsuper.core.master import legion, overlap
+from lowsuper.core.master.conditions import has_run_failed
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
+from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.reload import changes, succession
-from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
-from lowsuper.core.spec.replicas import follow_scaling
+from lowsuper.core.spec.model import is_scheduled, master_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -200,6 +206,9 @@ if TYPE_CHECKING:
         def restore_config(self, spec: MasterSpec) -> Iterator[None]:
             """Undo the last `activate_config`, and raise an alert."""
 
+        def update_resources(self) -> None:
+            """Follow daemons that have changed generation, and release what none uses any more."""
+
         def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
             """Write the master's pidfiles that are due before or after dropping privileges."""
 
@@ -235,16 +244,6 @@ class PendingConfig(Record):
     incremental: bool
 
 
-class DaemonEntry:
-    """A daemon's state and the specification it was last started with."""
-
-    __slots__ = ("spec", "state")
-
-    def __init__(self, spec: DaemonSpec) -> None:
-        self.spec = spec
-        self.state: State = machine.Down()
-
-
 class Supervisor:
     """Routes events to the state machines and performs their actions.
 
@@ -254,30 +253,28 @@ class Supervisor:
     def __init__(self, spec: MasterSpec, effects: Effects) -> None:
         """Create a supervisor with all daemons down; post a Boot event to start them."""
         self._effects = effects
-        self._daemons: dict[str, DaemonEntry] = {}
-        self._states: dict[str, State] = {}
-        self._specs: dict[str, DaemonSpec] = {}
+        self.table = DaemonTable(spec)
+        self.spec = spec
         self._queue: deque[QueuedEvent] = deque()
         self._followups: deque[QueuedEvent] = deque()
         self._activation: Iterator[None] | None = None  # activation of a new configuration
         self._shutdown_queued = False  # a shutdown request has been queued
         self._skipped_starts: list[str] = []  # starts skipped because of that request
-        self._chdir_changed = False
         self._previous = spec  # the configuration to which a failed reload returns
         self._state_change_queued = False  # a DaemonStateChanged event is queued
+        self._changed: set[str] | None = set()  # the `names` of that event
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
-        self._install_spec(spec)
 
     @property
     def states(self) -> Mapping[str, State]:
         """The state of every daemon by name, in file order; read only."""
-        return self._states
+        return self.table.states
 
     @property
     def specs(self) -> Mapping[str, DaemonSpec]:
         """The specification that each daemon was last started with, by name; read only."""
-        return self._specs
+        return self.table.specs
 
     @property
     def is_drained(self) -> bool:
@@ -292,23 +289,19 @@ class Supervisor:
         Args:
             daemons: Each daemon's last started specification and its state, in file order.
         """
-        self.master = rollout.restore(state)
-        for spec, daemon_state in daemons:
-            daemon = self._daemons.setdefault(spec.name, DaemonEntry(spec))
-            daemon.spec, daemon.state = spec, daemon_state
-        self._states = {name: daemon.state for name, daemon in self._daemons.items()}
-        self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
+        self.master = state
+        self.table.resume(daemons)
 
     def has_active_daemons(self, name: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
         return any(
-            daemon.spec.legion == name and not master.is_inactive(daemon.state)
-            for daemon in self._daemons.values()
+            spec.legion == name and not master.is_inactive(self.table.states[spec.name])
+            for spec in self.table.specs.values()
         )
 
     def legion_of(self, name: str) -> str | None:
         """Return a daemon's legion, or None if it has none."""
-        return self._daemons[name].spec.legion
+        return self.table.specs[name].legion
 
     def post(self, event: MasterEvent) -> None:
         """Queue an event for the master state machine."""
@@ -347,85 +340,70 @@ class Supervisor:
                 continue
             name, event = (followups or queue).popleft()
             if type(event) is PendingConfig:
-                if self.master.loading:  # otherwise a shutdown has just begun
+                if self.master.reload.loading:  # otherwise a shutdown has just begun
                     self._activation = self._activate(event.spec, incremental=event.incremental)
             elif name is None:
                 self._step_master(event)  # type: ignore[arg-type]  # the queue holds both kinds
-            elif (daemon := self._daemons.get(name)) is None:
+            elif (state := self.table.states.get(name)) is None:
                 continue
-            elif (
-                type(event) is Start and self._shutdown_queued and master.is_inactive(daemon.state)
-            ):
+            elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
             else:
-                self._step_daemon(name, daemon, event)  # type: ignore[arg-type]
+                self._step_daemon(name, event)  # type: ignore[arg-type]
 
     def _install_spec(self, spec: MasterSpec) -> None:
         """Install a configuration. Removed daemons are kept until they are down."""
         self.spec = spec
-        self._configured = {daemon.name: daemon for daemon in spec.daemons}
-        removed = [daemon for name, daemon in self._daemons.items() if name not in self._configured]
-        entries = {
-            name: self._daemons.get(name) or DaemonEntry(configured)
-            for name, configured in self._configured.items()
-        }
-        self._daemons = entries | {daemon.spec.name: daemon for daemon in removed}
-        for name, daemon in entries.items():
-            self._refresh_spec(name, daemon)
-        self._states = {name: daemon.state for name, daemon in self._daemons.items()}
-        self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
+        self.table.install(spec)
 
-    def _refresh_spec(self, name: str, daemon: DaemonEntry) -> None:
-        """Switch an inactive daemon to its newly configured specification.
+    def _refresh(self, names: Iterable[str]) -> None:
+        """Move daemons to the current configuration, unless they are pinned or need a restart."""
+        pinned = self.master.deployment.pinned
+        for name in names:
+            if name in self.table.specs and name not in pinned and self.table.refresh(name):
+                self._followups.append((name, HealthConfigChanged()))
 
-        An active daemon keeps the specification it was started with, unless only its health check
-        settings have changed.
-        """
-        configured = self._configured.get(name)
-        if configured is None or configured is daemon.spec:
-            return
-        if configured.replica_sets or daemon.spec.replica_sets:
-            daemon.spec = self._specs[name] = follow_scaling(daemon.spec, configured)
-        if master.is_inactive(daemon.state):
-            daemon.spec = self._specs[name] = configured
-        elif differs_only_in_health(daemon.spec, configured):
-            daemon.spec = self._specs[name] = configured
-            self._followups.append((name, HealthConfigChanged()))
-
-    def _step_daemon(self, name: str, daemon: DaemonEntry, event: DaemonEvent) -> None:
-        if daemon.spec.legion is not None and (
-            stop := legion.stop_before(self.master, daemon.spec, daemon.state, event)
+    def _step_daemon(self, name: str, event: DaemonEvent) -> None:
+        table = self.table
+        spec, before = table.specs[name], table.states[name]
+        if spec.legion is not None and (
+            stop := legion.stop_before(self.master, spec, before, event)
         ):
-            self._step_daemon(name, daemon, stop)
-        state, actions = machine.step(daemon.spec, daemon.state, event, self._effects.now())
-        if state is not daemon.state:
-            daemon.state = self._states[name] = state
+            self._step_daemon(name, stop)
+            spec, before = table.specs[name], table.states[name]
+        state, actions = machine.step(spec, before, event, self._effects.now())
+        if state is not before:
+            table.states[name] = state
             self._effects.on_state_changed(name, state)
             if master.awaits_state_changes(self.master):
-                self._queue_state_change()
+                self._queue_state_change(name)
+                if self.master.deployment.is_active and has_run_failed(before, event, state):
+                    self._followups.append((None, RunFailed(name)))
         for action in actions:
             try:
-                self._perform_daemon(name, daemon.spec, action)
+                self._perform_daemon(name, spec, action)
             except Exception as error:  # one daemon's error must not affect the others
                 self._effects.on_action_failed(name, action, error)
                 failure = _daemon_failure_event(action, error)
                 if failure is not None:
                     self._followups.append((name, failure))
-        if daemon.spec.on_failure or self.spec.on_failure:
-            self._check_failure(daemon.spec, actions)
+        if spec.on_failure or self.spec.on_failure:
+            self._check_failure(spec, actions)
         if type(state) is machine.Down:
-            self._refresh_spec(name, daemon)
+            self._refresh((name,))
 
     def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""
-        owners = [name for name, alias in self.master.old_instances if alias == spec.name]
-        if not owners:
+        owner = overlap.find_owner(self.master, spec.name)
+        if owner is None:
             self._effects.runs.check_failure(spec, actions)
         elif is_scheduled(spec):
-            self._effects.runs.check_failure(spec.replace(name=owners[0]), actions)
+            self._effects.runs.check_failure(spec.replace(name=owner), actions)
 
-    def _queue_state_change(self) -> None:
+    def _queue_state_change(self, *names: str) -> None:
         """Queue DaemonStateChanged, to be handled once the current event is complete."""
+        if self._changed is not None:
+            self._changed.update(names)
         if not self._state_change_queued:
             self._state_change_queued = True
             self._queue.appendleft((None, DaemonStateChanged()))
@@ -491,10 +469,15 @@ class Supervisor:
                 assert_never(action)
 
     def _step_master(self, event: MasterEvent) -> None:
-        if type(event) is DaemonStateChanged:
-            self._state_change_queued = False
-        now = self._effects.now()
-        self.master, actions = master.step(self.spec, self.master, event, self._states, now)
+        if type(event) is DaemonStateChanged and self._state_change_queued:
+            event = DaemonStateChanged(None if self._changed is None else frozenset(self._changed))
+            self._state_change_queued, self._changed = False, set()
+        now, pinned = self._effects.now(), self.master.deployment.pinned
+        self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
+        if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
+            self._refresh(self.table.configured)
+        elif pinned is not self.master.deployment.pinned:
+            self._refresh(pinned)
         for action in actions:
             try:
                 self._perform_master(action)
@@ -503,29 +486,40 @@ class Supervisor:
                 failure = _master_failure_event(action, error)
                 if failure is not None:
                     self._followups.append((None, failure))
-        if master.awaits_state_changes(self.master) and master.has_dispatch(actions):
+        self._finish_master_step(event, actions)
+
+    def _finish_master_step(self, event: MasterEvent, actions: tuple[MasterAction, ...]) -> None:
+        """Queue or perform what follows from a step of the master without being an action."""
+        if self.table.has_moved:
+            self.table.has_moved = False
+            self._effects.update_resources()
+        if self.master.order.restart_waiting and not isinstance(event, NOTIFICATIONS):
+            self._changed = None  # a request can remove obstacles without changing any daemon
+            self._queue_state_change()
+        elif master.awaits_state_changes(self.master) and master.has_dispatch(actions):
             self._queue_state_change()
         if self._skipped_starts and self.master.phase == master.STOPPING:
             skipped, self._skipped_starts = self._skipped_starts, []
             self._followups.extend((None, DaemonDown(name)) for name in skipped)
 
-    def _perform_master(self, action: MasterAction) -> None:  # noqa: C901
+    def _perform_master(self, action: MasterAction) -> None:  # noqa: C901, PLR0912
         effects = self._effects
         match action:
             case Dispatch(name=name, event=event):
-                if isinstance(event, Start | StopIfRunning) and name in self._configured:
-                    # The old specification was only needed to stop the previous run.
-                    self._daemons[name].spec = self._specs[name] = self._configured[name]
-                if name in self._daemons:
-                    self._followups.append((name, self._annotate_reload(name, event)))
+                if isinstance(event, Start | StopIfRunning):
+                    self._move(name)
+                if name in self.table.specs:
+                    self._followups.append((name, self._adapt_stop(name, event)))
             case Broadcast(event=event):
                 self._followups.extend(
-                    (name, self._annotate_reload(name, event)) for name in reversed(self._daemons)
+                    (name, self._adapt_stop(name, event)) for name in reversed(self.table.specs)
                 )
             case RenameOldInstance(name=name, alias=alias):
                 self._rename_old_instance(name, alias)
+            case RestoreOldInstance(name=name, alias=alias):
+                self.table.restore(name, alias)
             case RemoveDaemon(name=name):
-                del self._daemons[name], self._states[name], self._specs[name]
+                self.table.remove(name)
                 effects.on_daemon_removed(name)
             case RunHook(hook=hook):
                 effects.run_hook(hook)
@@ -534,43 +528,44 @@ class Supervisor:
             case Log(event=log_event):
                 effects.log_event(log_event)
             case LogStats():
-                effects.log_stats(self._states)
+                effects.log_stats(self.table.states)
             case SetTimer(run=run, at=at):
                 effects.runs.set_timer(MASTER_TIMER, run, at)
             case _:
                 self._perform_process(action)
 
+    def _move(self, name: str) -> None:
+        """Let a daemon's next run use the current configuration, unless it is pinned."""
+        if name not in self.master.deployment.pinned:
+            self.table.move(name)
+
     def _rename_old_instance(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias` and mark the daemon as down."""
-        old = self._daemons[name]
-        # The old instance is never restarted or health-checked.
-        spec = old.spec.replace(
-            name=alias, restart="never", on_give_up="stop", health=None, groups=()
-        )
+        run = self.table.states[name].run
         self._effects.rename(name, alias)
         for queue in (self._queue, self._followups):
             for _ in range(len(queue)):  # redirect the queued events of this run
                 owner, event = queue.popleft()
-                is_old_run = owner == name and getattr(event, "run", None) == old.state.run
+                is_old_run = owner == name and getattr(event, "run", None) == run
                 queue.append((alias if is_old_run else owner, event))
-        for key, entry_spec, state in (
-            (alias, spec, old.state),
-            (name, self._configured[name], machine.Down(old.state.run)),
-        ):
-            daemon = self._daemons[key] = DaemonEntry(entry_spec)
-            daemon.state = self._states[key] = state
-            self._specs[key] = entry_spec
-            self._effects.on_state_changed(key, state)
+        self.table.split(name, alias)
+        self._move(name)
+        for each in (alias, name):
+            self._effects.on_state_changed(each, self.table.states[each])
 
-    def _annotate_reload(self, name: str, event: DaemonEvent) -> DaemonEvent:
-        """Set `pidfile_changed` on a Reload event; return other events unchanged."""
-        configured = self._configured.get(name)
-        if not isinstance(event, Reload) or configured is None:
+    def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
+        """Do not leave a smart daemon running if the new configuration cannot adopt it."""
+        pidfile, configured = self.table.specs[name].pidfile, self.table.configured.get(name)
+        if configured is None:
+            if pidfile is None or not self.table.is_surplus(name):
+                return event
+            if isinstance(event, Reload):
+                return Reload(pidfile_changed=True)
+            return Terminate() if isinstance(event, Stop) else event
+        if not isinstance(event, Reload) or (pidfile is None and configured.pidfile is None):
             return event
-        pidfile = self._daemons[name].spec.pidfile
-        if pidfile is None and configured.pidfile is None:
-            return event
-        moved = self._chdir_changed and pidfile is not None and not pidfile.startswith("/")
+        inherited = master_of(self.table.specs[name], self.spec)
+        moved = inherited.chdir != self.spec.chdir and not (pidfile or "/").startswith("/")
         return Reload(pidfile_changed=moved or configured.pidfile != pidfile)
 
     def _perform_process(
@@ -617,20 +612,23 @@ class Supervisor:
 
     def _activate(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
         """Activate a configuration in short steps. No events are handled in the meantime."""
-        diff = changes.compare(self.spec, self._specs, spec)
+        diff = changes.compare(self.spec, self.table.specs, spec)
         yield
-        successions = succession.find_successions(self._specs, spec)
+        successions = succession.find_successions(self.table.specs, spec)
         yield
         yield from self._effects.activate_config(spec, diff)
-        self._chdir_changed = spec.chdir != self.spec.chdir  # affects relative pidfile paths
         self._previous = self.spec
         self._install_spec(spec)
         yield
         loaded = ConfigApplied(
-            diff.added, diff.removed, diff.restarted, successions, diff.updated_in_place
+            diff.added,
+            diff.removed,
+            diff.restarted,
+            successions,
+            diff.updated_in_place,
+            diff.new_dependencies,
         )
-        changed = tuple(self._configured) if self._chdir_changed else (*diff.added, *diff.restarted)
-        reloaded = ConfigReloaded(successions, changed)
+        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted))
         self._followups.append((None, loaded if incremental else reloaded))
 
     def _restore(self) -> Iterator[None]:

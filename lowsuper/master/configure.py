@@ -43,11 +43,16 @@ class ConfigApplier:
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the users, listening sockets and process title of a configuration."""
-        self._context.users.configure(spec)
         self._subsystems.configure_activation(spec)
-        self._runs.configure(spec)
+        self.configure_daemons(spec)
         if spec.procname_master or spec.auto_procname:
             set_title(spec)
+
+    def configure_daemons(self, spec: MasterSpec) -> None:
+        """Provide the users, sockets and images of a configuration and of earlier generations."""
+        in_effect = self._context.supervisor.table.in_effect(spec)
+        self._context.users.configure(spec, in_effect)
+        self._runs.configure(spec, in_effect)
 
     def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
         """Watch the files of a configuration. `locate` makes a pidfile's path absolute."""
@@ -72,4 +77,4 @@ class ConfigApplier:
     def configure_logs(self, spec: MasterSpec) -> None:
         """Apply the log settings, unless they have to wait for the privilege drop."""
         if self.has_final_user(spec):
-            self._context.logs.configure(spec)
+            self._context.logs.configure(self._context.supervisor.table.in_effect(spec))

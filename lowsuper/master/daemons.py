@@ -105,7 +105,7 @@ class DaemonRunner:
     def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
         """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
         self._directory.follow()
-        self.get_commands().run(spec, action)
+        self._directory.visit(spec, lambda: self.get_commands().run(spec, action))
 
     def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Schedule the `on_failure` commands if the actions of a step call for an alert."""
@@ -120,7 +120,10 @@ class DaemonRunner:
         """Start a daemon. An immediate failure is returned; later results are events."""
         if spec.pidfile is None:  # otherwise it must start where `find_running` has looked
             self._directory.follow()
-        failure = self.starter.start(spec, run)
+        if spec.generation is None:
+            failure = self.starter.start(spec, run)
+        else:
+            failure = self._directory.visit(spec, lambda: self.starter.start(spec, run))
         self._collect_overlays()
         if failure is None or spec.legion is None or self._context.legions is None:
             return failure
@@ -157,18 +160,19 @@ class DaemonRunner:
         """Return the PID of a daemon's main process, and a function that returns its plan."""
         daemon_run = self.table.current.get(spec.name)
         pid = 0 if daemon_run is None or daemon_run.run != run else daemon_run.known_pid
-        return pid, lambda: self.preparer.plan_of(spec)
+        return pid, lambda: self._directory.visit(spec, lambda: self.preparer.plan_of(spec))
 
     def find_running(
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
         self._directory.follow()
-        return self.get_smart().find_running(spec, run)
+        return self._directory.visit(spec, lambda: self.get_smart().find_running(spec, run))
 
     def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
         """Write a pidfile on behalf of a running daemon."""
-        return self.get_smart().manager.write_daemon_pidfile(spec, run)
+        manager = self.get_smart().manager
+        return self._directory.visit(spec, lambda: manager.write_daemon_pidfile(spec, run))
 
     def remove_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that the master wrote, unless it has been replaced."""
@@ -231,15 +235,14 @@ class DaemonRunner:
 
     # Changes that affect several components.
 
-    def configure(self, spec: MasterSpec) -> None:
-        """Apply a configuration whose users have been resolved."""
+    def configure(self, spec: MasterSpec, in_effect: MasterSpec) -> None:
+        """Apply a configuration whose users have been resolved; see `DaemonTable.in_effect`."""
         running = (each.name for each in spec.daemons if each.name in self.table.current)
         self.table.reserve.hold(running, len(self.table.current), self.table.count_stop_fds())
         self.preparer.configure(spec)
-        if has_smart_daemons(spec):
-            self.get_smart().manager.configure(
-                spec, self._context.users.identities, self._context.exec_context.environment.path
-            )
+        if has_smart_daemons(spec) or has_smart_daemons(in_effect):
+            path = self._context.exec_context.environment.path
+            self.get_smart().manager.configure(in_effect, self._context.users.identities, path)
         self.starter.configure(spec)
         if has_lifecycle_commands(spec):
             self.get_commands().configure(spec)

@@ -149,6 +149,13 @@ class MasterEffects:
         attempt(lambda: self._master.subsystems.configure(spec))
         exec_context.directory.repeat(directory_changes)
 
+    def update_resources(self) -> None:
+        """Follow daemons that have changed generation, and release what none uses any more."""
+        config, spec = self._master.config, self._master.spec
+        self._master.context.attempt(
+            lambda: config.configure_daemons(spec), lambda: config.configure_logs(spec)
+        )
+
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
         """Write the master's pidfiles that are due before or after the privilege drop."""
         self._master.interfaces.write_pidfiles(

@@ -88,7 +88,7 @@ class MainLoop:
                 attempt(self._report_to_outside)
         phase = self._supervisor.master.phase
         self._context.domains.is_shutting_down = phase == STOPPING
-        if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
+        if not self._supervisor.master.reload.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
@@ -112,7 +112,9 @@ class MainLoop:
         A oneshot daemon, such as a database migration, is allowed to finish first.
         """
         channel, supervisor = self._context.jail_channel, self._supervisor
-        is_reloadable = only_awaits_readiness(supervisor.master, supervisor.states) and not any(
+        is_reloadable = only_awaits_readiness(
+            supervisor.master, supervisor.states, or_pre_start=False
+        ) and not any(
             isinstance(state, Up) and not state.ready and supervisor.specs[name].kind == "oneshot"
             for name, state in supervisor.states.items()
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import has_private_mounts, needs_monitoring
+from lowsuper.core.spec.model import has_private_mounts, master_of, needs_monitoring
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     DEFAULT_PATH,
@@ -62,10 +62,12 @@ class StartPreparer:
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration whose users have been resolved."""
         self._cache.clear()
-        if self.overlays is not None or any(daemon.image for daemon in spec.daemons):
-            self.get_overlays().configure(spec)
-        if self._sockets is not None or any(daemon.listen for daemon in spec.daemons):
-            self.listen_sockets.configure(spec, self._users.identities)
+        # A socket or image is kept for as long as a daemon of an earlier generation uses it.
+        daemons = (*spec.daemons, *self._context.supervisor.specs.values())
+        if self.overlays is not None or any(daemon.image for daemon in daemons):
+            self.get_overlays().configure(spec.replace(daemons=daemons))
+        if self._sockets is not None or any(daemon.listen for daemon in daemons):
+            self.listen_sockets.configure(spec, self._users.identities, daemons)
 
     def get_overlays(self) -> OverlayManager:
         """Return the manager of images and overlays, importing and creating it on first use."""
@@ -176,6 +178,9 @@ class StartPreparer:
         if cached is not None and cached[0] is spec and not refresh:
             return cached[1]
         master, is_smart = self._context.spec, spec.pidfile is not None
+        if spec.generation is not None:
+            master = master_of(spec, master)
+            spec = self._exec_context.complete(spec, spec.generation)
         domain_type, role = self._context.domains.choose_type(spec, master)
         stdin = 0 if spec.stdin is True or master.daemons_honour_stdin else self._context.null_fd
         output, log_path = self._find_output(spec)
@@ -219,12 +224,12 @@ class StartPreparer:
     def _expand_command(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         from lowsuper.process.variables import expand_command, read_variables
 
-        inherited = self._exec_context.environment.variables
+        inherited = self._exec_context.environment_of(spec).variables
         variables = read_variables(spec, inherited, self._users.uid_of(spec))
         return expand_command(plan, spec.expand_command, spec.command.text, variables)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
-        environment = self._exec_context.environment
+        environment = self._exec_context.environment_of(spec)
         if spec.image is not None:
             environment = Environment({})
         elif spec.clean_env:
@@ -245,7 +250,7 @@ class StartPreparer:
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables
 
-        variables = read_variables(spec, self._exec_context.environment.variables, uid)
+        variables = read_variables(spec, self._exec_context.environment_of(spec).variables, uid)
         if spec.credentials:
             variables["CREDENTIALS_DIRECTORY"] = f"{self._context.runtime_directory}/credentials"
         return (

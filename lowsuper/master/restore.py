@@ -22,6 +22,7 @@ from lowsuper.control.instance_lock import InstanceLock
 from lowsuper.core import reexec
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
+from lowsuper.core.events import DaemonStateChanged
 from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
@@ -182,7 +183,9 @@ class MasterRestorer:
         with self._step("the stats sockets"):
             master.subsystems.serve_stats(spec)
         with self._step("the listening sockets"):
-            listener.close_unclaimed(x.endpoint for each in spec.daemons for x in each.listen)
+            daemons = (*spec.daemons, *self.supervisor.specs.values())
+            listener.close_unclaimed(x.endpoint for each in daemons for x in each.listen)
+        self.supervisor.post(DaemonStateChanged())  # a converted trial has no timer yet
         with self._step("the child processes"):
             master.context.reap()
         with self._step("the modules"):

@@ -134,7 +134,7 @@ class DaemonStarter:
     ) -> tuple[ChildProcess, LeafCgroup | None]:
         """Return a run's process and cgroup, using an early-boot or spare process if possible."""
         existing = None if self.early is None else self.early.take(start)
-        if existing is None and self.spares is not None:
+        if existing is None and self.spares is not None and spec.generation is None:
             existing = self.spares.take(start)
         previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
         legions = self._context.legions

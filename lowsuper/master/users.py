@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from errno import ENOENT
 
-from lowsuper.core.base.errors import KernelError, SpawnPlanError
+from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.spec.model import master_of
 from lowsuper.process.user import resolve
 
 TYPE_CHECKING = False
@@ -25,10 +26,21 @@ class DaemonUsers:
         self.identities: Mapping[str, UserIdentity] = {}  # by daemon name
         self._configured: dict[str, DaemonSpec] = {}  # the daemons that they were resolved for
 
-    def configure(self, spec: MasterSpec) -> None:
-        """Resolve the users of a configuration, or raise SpawnPlanError."""
-        self.identities = resolve(spec)
+    def configure(self, spec: MasterSpec, in_effect: MasterSpec) -> None:
+        """Resolve the users of a configuration, or raise SpawnPlanError.
+
+        A replica that lags behind in `in_effect` keeps its user.
+        """
+        identities = resolve(spec)
         self._configured = {daemon.name: daemon for daemon in spec.daemons}
+        for daemon in () if in_effect is spec else in_effect.daemons:
+            if _user_settings(daemon) != _user_settings(self._configured[daemon.name]):
+                with suppress(SpawnPlanError):  # `find` reports it at the next start
+                    earlier = _resolve_alone(daemon, spec)
+                    identities.pop(daemon.name, None)
+                    identities |= earlier
+                    self._configured[daemon.name] = daemon
+        self.identities = identities
 
     def uid_of(self, spec: DaemonSpec) -> int:
         """Return the user that a daemon runs as."""
@@ -42,15 +54,22 @@ class DaemonUsers:
             KernelError: The user no longer exists.
         """
         configured = self._configured.get(spec.name)
-        if configured is not None and (configured.user, configured.group) == (
-            spec.user,
-            spec.group,
+        if configured is spec or (
+            configured and _user_settings(configured) == _user_settings(spec)
         ):
             return self.identities.get(spec.name)
         # A daemon that a reload has removed or changed may restart before it is stopped. It must
         # run as its old user, and never fall back to root.
         try:
-            return resolve(self._supervisor.spec.replace(daemons=(spec,))).get(spec.name)
+            return _resolve_alone(spec, self._supervisor.spec).get(spec.name)
         except SpawnPlanError as error:
             subject = error.problem.origin.value
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None
+
+
+def _user_settings(daemon: DaemonSpec) -> tuple[object, ...]:
+    return daemon.user, daemon.group, daemon.image_ids, daemon.generation
+
+
+def _resolve_alone(daemon: DaemonSpec, spec: MasterSpec) -> dict[str, UserIdentity]:
+    return resolve(master_of(daemon, spec).replace(daemons=(daemon,)))

@@ -15,6 +15,7 @@ import os
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.events import HookFinished
 from lowsuper.core.spec.hook import SetVariable
+from lowsuper.core.spec.model import master_of
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy
 from lowsuper.process.plan import (
@@ -27,11 +28,14 @@ from lowsuper.process.plan import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import TypeVar
 
     from lowsuper.core.saved_state import SavedEnvironment
     from lowsuper.core.spec.hook import ChangeDirectory
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, Generation, MasterSpec
     from lowsuper.process.plan import UserIdentity
+
+    T = TypeVar("T")
 
 FAILED = 1 << 8  # the wait status of exit(1)
 
@@ -126,6 +130,30 @@ class WorkingDirectory:
             finally:
                 self.repeat(changes)
 
+    def path_of(self, generation: Generation) -> str:
+        """Return the working directory of an earlier generation."""
+        return os.path.join(generation.chdir or self._start, *self.changes)
+
+    def visit(self, daemon: DaemonSpec, call: Callable[[], T]) -> T:
+        """Call a function in the directory against which a daemon's paths are resolved.
+
+        If that directory is gone, the daemon's start reports it; see `ExecContext.complete`.
+        """
+        if daemon.generation is None or (daemon.generation.chdir or self._start) == self.base:
+            return call()
+        return_fd = -1
+        try:
+            with suppress(OSError):
+                return_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+                spec = self._spec and master_of(daemon, self._spec.replace(daemons=(daemon,)))
+                enter_working_directory(self.path_of(daemon.generation), spec)
+            return call()
+        finally:
+            if return_fd >= 0:
+                with suppress(OSError):  # `follow` tries again
+                    os.fchdir(return_fd)
+                os.close(return_fd)
+
     def _may_move(self, path: str) -> bool:
         """Return whether a path names an acceptable directory other than the current one."""
         try:
@@ -179,8 +207,25 @@ class ExecContext:
         self.directory.reset()
 
     def _set_environment(self, env: tuple[EnvChange, ...]) -> None:
+        self.environment = self._build_environment(env)
+
+    def _build_environment(self, env: tuple[EnvChange, ...]) -> Environment:
         changes = (*env, *self._user_variables, *self._hook_variables.values())
-        self.environment = build_environment(self._inherited, changes)
+        return build_environment(self._inherited, changes)
+
+    def environment_of(self, daemon: DaemonSpec) -> Environment:
+        """Return the environment that a daemon inherits from its generation."""
+        old = daemon.generation
+        return self.environment if old is None else self._build_environment(old.env)
+
+    def complete(self, daemon: DaemonSpec, generation: Generation) -> DaemonSpec:
+        """Return a daemon with the umask and directory that it can no longer inherit."""
+        umask = self._umask if generation.umask is None else generation.umask
+        directory = os.path.join(self.directory.path_of(generation), daemon.chdir or "")
+        return daemon.replace(
+            umask=umask if daemon.umask is None else daemon.umask,
+            chdir=directory if daemon.root is None else daemon.chdir,
+        )
 
     def export_hook_variables(self) -> None:
         """Apply the hooks' variable changes to `os.environ`."""

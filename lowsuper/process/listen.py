@@ -50,15 +50,17 @@ class ListenSockets:
         self._mode: int | None = None
         self._identities: Mapping[str, UserIdentity] = {}
 
-    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
-        """Apply a configuration: open new sockets and close those no longer used.
+    def configure(
+        self, spec: MasterSpec, identities: Mapping[str, UserIdentity], users: Iterable[DaemonSpec]
+    ) -> None:
+        """Apply a configuration: open new sockets and close those that none of `users` has.
 
         A failure is retried and reported when the daemon starts. The sockets of smart and legion
         daemons are only opened then, because those daemons may already be running. A socket file is
         owned by its daemon's entry in `identities`.
         """
         self._mode, self._identities = spec.socket_mode, identities
-        wanted = {each.endpoint for daemon in spec.daemons for each in daemon.listen}
+        wanted = {each.endpoint for daemon in users for each in daemon.listen}
         close_each(self._close, self._listeners.keys() - wanted)
         for daemon in spec.daemons:
             if daemon.listen and daemon.pidfile is None and daemon.legion is None:

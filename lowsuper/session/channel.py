@@ -22,7 +22,7 @@ from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.events import ControlCommand
-from lowsuper.core.master import BOOTING, ENDED, STOPPING, is_inactive, is_ready
+from lowsuper.core.master import BOOTING, ENDED, STOPPING, find_pending, is_inactive, is_ready
 from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonAdopted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -299,7 +299,7 @@ class RunnerChannel:
         if self._next_progress_at:
             for name in unready[:MAX_LISTED]:
                 reason = messages.describe_state(supervisor.states[name], now)
-                if name in supervisor.master.waiting:
+                if find_pending(supervisor.master, name).is_waiting:
                     reason = "its dependencies are not ready"
                 self._master.log_line(f"run: waiting for {name}: {reason}")
             if unready[MAX_LISTED:]:
@@ -358,7 +358,7 @@ class RunnerChannel:
         """Return a failure report with a daemon's state, last exit, command and recent output."""
         supervisor, now = self._supervisor, self._master.loop.now()
         state, spec = supervisor.states[name], supervisor.specs[name]
-        waiting = name in supervisor.master.waiting
+        waiting = find_pending(supervisor.master, name).is_waiting
         report = [messages.describe_state(state, now)]
         if waiting:
             report = [describe.explain_next_action(spec, state, now, waiting=True, held=False)]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from lowsuper.core import events, master
-from lowsuper.core.base.serialize import from_plain, to_plain
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.daemon import Backoff, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.events import (
     AnnounceReady,
@@ -58,12 +58,14 @@ from lowsuper.core.master import (
     dependencies,
     step,
 )
+from lowsuper.core.master.states import Ordering, Reloading
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.reload.succession import exclusive_resources, find_successions
 from lowsuper.core.report.log_events import ShutdownStarted
 from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
+from lowsuper.master import resume
 from tests.support.effort import times
 
 ORIGIN = ConfigOrigin("f", 1, "", "")
@@ -108,9 +110,7 @@ SPECS = st.builds(
     die_on_term=st.booleans(),
     exit_on_reload=st.sampled_from([False, False, False, True]),
 )
-CLASSES = {
-    each.wire_name: each for each in (MasterState, Hook, Exec, Exit, Print, Command, ConfigOrigin)
-}
+CLASSES = find_classes(resume.MODULES)
 UP = Up(1, 0, 1, 7)
 UNREADY = Up(1, 0, 1, 77, ready=False, first_attempt=True)
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
@@ -128,14 +128,12 @@ MASTERS = st.builds(
     active_count=st.integers(0, 4),
     pending_starts=st.integers(0, 4),
     dropped=st.booleans(),
-    loading=st.booleans(),
-    forced_reload=st.booleans(),
-    reload_pending=st.booleans(),
+    reload=st.builds(Reloading, loading=st.booleans(), forced=st.booleans(), pending=st.booleans()),
     stop_requested=st.booleans(),
     forced_stop=st.booleans(),
     code=st.sampled_from([0, 1, 125]),
     manually_stopped=NAMED,
-    restarting=NAMED,
+    order=st.builds(Ordering, restarting=NAMED.map(frozenset)),
     lord_of=st.sampled_from([(), ("l",)]),
 )
 EVENTS = st.one_of(
@@ -519,7 +517,9 @@ class MasterMachine(RuleBasedStateMachine):
             over = {name for name, state in self.daemons.items() if isinstance(state, Finished)}
             # A daemon stopped along with a required dependency starts again with it.
             absent = set(
-                dependencies.with_dependents(self.spec, over | self.held | self.find_barred())
+                dependencies.with_dependents(
+                    self.spec, self.state, over | self.held | self.find_barred(), self.daemons
+                )
             )
             wanted = {daemon.name for daemon in self.spec.daemons} - absent
             up = {name for name, s in self.daemons.items() if isinstance(s, Up)}

@@ -578,9 +578,9 @@ class SimulatedSmartManager:
                 self.world.rule(name not in self.lives, f"{name} is down but held")
         held = set(self.host.locked_by(self.world))
         wanted = {
-            daemon.spec.pidfile
-            for daemon in self.world.supervisor._daemons.values()
-            if not isinstance(daemon.state, Down)
+            spec.pidfile
+            for name, spec in self.world.supervisor.specs.items()
+            if not isinstance(self.world.supervisor.states[name], Down)
         }
         self.world.rule(held <= wanted, f"locks held without a daemon: {held - wanted}")
 

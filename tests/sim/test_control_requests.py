@@ -132,7 +132,7 @@ def test_files_are_read_after_earlier_operations_complete():
     world.run(SECOND // 2)
     world.reload(new)
     world.run(SECOND // 2)
-    assert world.supervisor.master.reload_pending
+    assert world.supervisor.master.reload.pending
     world.steer("stop", ("a", "b"))
     world.run(60 * SECOND)
     assert up(world).keys() == {"c"}

@@ -7,7 +7,6 @@ import random
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import DeviceChanged
-from lowsuper.core.master.dependencies import with_dependents
 from tests.sim import test_random as scenarios
 from tests.sim.world import SimulatedMaster
 from tests.support.effort import times
@@ -28,7 +27,7 @@ def pick_config(source):
 def set_available(world, is_available):
     world.log(f"{DISK}: available: {is_available}")
     if not is_available:  # permit signals to smart daemons
-        world.ended |= dict.fromkeys(with_dependents(world.spec_now, USERS), world.time)
+        world.ended |= dict.fromkeys(world.with_dependents(USERS), world.time)
     world.requested |= dict.fromkeys(scenarios.NAMES, world.time)
     world.ask(DeviceChanged(DISK, is_available))
 

@@ -10,7 +10,6 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Up
 from lowsuper.core.events import LordChanged
 from lowsuper.core.master.legion import find_resigned
-from lowsuper.core.master.rollout import find_stages
 from lowsuper.core.report.log_events import DaemonDied, RolloutFinished
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
@@ -57,7 +56,7 @@ def test_lost_leadership_cancels_only_the_legions_part_of_a_rollout():
     cancelled, completed = world.logged(RolloutFinished)
     assert (cancelled.last, cancelled.skipped, bool(cancelled.reason)) == ("a", ("b",), True)
     assert (completed.last, completed.succeeded) == ("c", True)
-    assert not find_stages(world.supervisor.master)
+    assert not world.supervisor.master.deployment.is_unfinished
 
 
 @pytest.mark.parametrize(

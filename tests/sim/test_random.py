@@ -221,10 +221,10 @@ def check_recovers(world, scripts):
     blocked = hangs or any(daemon.after for daemon in world.spec_now.daemons)
     if not hangs:
         assert runs or world.supervisor.master.phase == RUNNING, tail(world)
-        assert not world.supervisor.master.waiting, tail(world)
+        assert not world.supervisor.master.order.waiting, tail(world)
     if not hangs:
         aside = {
-            place for _, place in world.supervisor.master.old_instances
+            place for _, place in world.supervisor.master.deployment.old_instances
         }  # runs that overlap with later ones
         names = {each.name for each in world.spec_now.daemons}
         assert set(world.supervisor.states) == names | aside

@@ -140,10 +140,10 @@ def test_repeated_trigger_is_delayed_but_not_lost(kind):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_job_is_restarted_by_one_reload_and_then_left_to_finish(layout):
+def test_reload_lets_an_unchanged_job_finish(layout):
     spec = LAYOUTS[layout](daemon("job", kind="oneshot", every=3600 * SECOND, restart="never"))
     world = SimulatedMaster(spec, scripts={"job": [Behaviour(lives=10 * SECOND)]}).boot()
-    for runs in (2, 4):
+    for runs in (1, 2):
         world.call(("job",))
         for _ in range(4):
             world.run(SECOND).reload(spec)

@@ -32,7 +32,7 @@ from lowsuper.core.events import (
     StartTriggered,
     TimerExpired,
 )
-from lowsuper.core.master import ENDED, is_ready
+from lowsuper.core.master import ENDED, MasterState, is_ready
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.legion import find_reloading
 from lowsuper.core.master.states import START, STOPPING
@@ -200,8 +200,12 @@ class SimulatedMaster:
         self.log(f"{verb} {' '.join(names)}")
         self._request_all()
         if verb in ("stop", "restart", "try-restart"):
-            self.ended |= dict.fromkeys(with_dependents(self.spec_now, names), self.time)
+            self.ended |= dict.fromkeys(self.with_dependents(names), self.time)
         self.ask(ControlCommand(verb, names))
+
+    def with_dependents(self, names) -> tuple[str, ...]:
+        """Return these daemons and all that may stop with them, even if a replica could cover."""
+        return with_dependents(self.spec_now, MasterState(), names, {})
 
     def touch_reload(self, path: str) -> None:
         self.ask(ReloadFileTouched(path))
@@ -287,7 +291,7 @@ class SimulatedMaster:
         first = sum(
             getattr(state, "first_attempt", False) for state in self.supervisor.states.values()
         )
-        waiting = set(master.waiting) - set(master.blocked)
+        waiting = set(master.order.waiting) - set(master.order.blocked)
         counted = find_reloading(self.spec_now, master, self.supervisor.states)
         expected = first + len(waiting) + len(counted)
         self.rule(master.pending_starts == expected, f"pending_starts should be {expected}")
@@ -326,7 +330,7 @@ class SimulatedMaster:
         self.rule(before is None or before.empty, f"{name}.{run} was started beside another")
         states = self.supervisor.states
         missing = [other for other in spec.requires if not is_ready(states.get(other, Down()))]
-        aside = self.supervisor.master.old_instances
+        aside = self.supervisor.master.deployment.old_instances
         covered = {owner for owner, place in aside if is_ready(states[place])}
         missing = [other for other in missing if other not in covered]
         if missing:  # dependency changes take effect immediately
@@ -607,6 +611,9 @@ class SimulatedMaster:
     def restore_config(self, spec: MasterSpec) -> Iterator[None]:
         self.done.append(("restore", spec))
         yield from self.activate_config(spec, None)
+
+    def update_resources(self) -> None:
+        pass
 
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
         self.done.append(("pidfiles", dropped))

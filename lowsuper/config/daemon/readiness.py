@@ -6,6 +6,7 @@ from lowsuper.config.daemon.devices import check_device, parse_mount
 from lowsuper.config.values import parse_choice, parse_name
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
+from lowsuper.core.spec.replicas import find_members, replica_set_of
 from lowsuper.core.spec.values import ProbeSpec
 
 TYPE_CHECKING = False
@@ -217,6 +218,7 @@ def find_problems(daemons: Sequence[DaemonSpec], names: Iterable[str] = ()) -> I
         yield from _check_health(daemon)
         if daemon.ready is not None:
             yield from _check_probe(daemon, daemon.ready)
+    yield from _check_shared_health(daemons)
     yield from _check_dependencies(daemons, {*names, *(daemon.name for daemon in daemons)})
 
 
@@ -248,6 +250,23 @@ def _check_health(daemon: DaemonSpec) -> Iterator[Finding]:
                 f"add health = {_HEALTH_SYNTAX}",
                 True,
             )
+
+
+def _check_shared_health(daemons: Sequence[DaemonSpec]) -> Iterator[Finding]:
+    """Warn about a health check that any of several replicas may answer."""
+    seen = set()
+    for daemon in daemons:
+        health = daemon.health
+        if daemon.replica and health is not None and health.kind in ("tcp", "unix", "http"):
+            key = replica_set_of(daemon), health.kind, health.target
+            if key in seen:
+                reason = (
+                    "the replicas share this address, so a faulty replica can get a healthy one "
+                    "restarted"
+                )
+                advice = "use watchdog, or give each replica an address with %(replica)"
+                yield daemon.name, "health", reason, advice, False
+            seen.add(key)
 
 
 def _check_probe(daemon: DaemonSpec, ready: ProbeSpec) -> Iterator[Finding]:
@@ -282,12 +301,19 @@ def _check_log_probe(daemon: DaemonSpec) -> Iterator[Finding]:
 
 def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Iterator[Finding]:
     edges: dict[str, tuple[str, ...]] = {}
-    not_autostarted = {each.name: each for each in daemons if not starts_with_master(each)}
+    members = find_members(daemons)
+    names = names | members.keys()
+    not_autostarted = {
+        name: each
+        for each in daemons
+        if not starts_with_master(each)
+        for name in (each.name, replica_set_of(each))
+    }
     suggestions: dict[str, str] = {}
     for daemon in daemons:
         for key in ("requires", "wants", "after"):
             for other in getattr(daemon, key):
-                if other == daemon.name:
+                if other in (daemon.name, replica_set_of(daemon)):
                     yield (
                         daemon.name,
                         key,
@@ -313,13 +339,32 @@ def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Itera
                         "remove the dependency",
                         True,
                     )
-        others = (*daemon.requires, *daemon.wants, *daemon.after)
-        edges[daemon.name] = tuple(other for other in dict.fromkeys(others) if other != daemon.name)
+        others = dict.fromkeys((*daemon.requires, *daemon.wants, *daemon.after))
+        edges[daemon.name] = tuple(
+            x for x in others if x not in (daemon.name, replica_set_of(daemon))
+        )
+    edges |= {name: tuple(replicas) for name, replicas in members.items()}
+    yield from _check_cycles(daemons, edges)
+
+
+def _check_cycles(
+    daemons: Sequence[DaemonSpec], edges: dict[str, tuple[str, ...]]
+) -> Iterator[Finding]:
+    """Yield each dependency cycle once, however many replicas take part in it."""
+    by_name = {each.name: each for each in daemons}
+    node_of = {each.name: replica_set_of(each) or each.name for each in daemons}
+    reported = set()
     for cycle in find_cycles(edges):
-        first = next(daemon for daemon in daemons if daemon.name == cycle[0])
-        key = next(key for key in ("requires", "wants", "after") if cycle[1] in getattr(first, key))
-        reason = f"dependency cycle: {' -> '.join(cycle)}"
-        yield first.name, key, reason, "remove one dependency", True
+        steps = [(a, b) for a, b in zip(cycle, cycle[1:], strict=False) if a in by_name]  # noqa: RUF007
+        nodes = frozenset(node_of[name] for name, _ in steps)
+        if nodes not in reported:
+            reported.add(nodes)
+            first, other = by_name[steps[0][0]], steps[0][1]
+            key = next(
+                key for key in ("requires", "wants", "after") if other in getattr(first, key)
+            )
+            path = " -> ".join((steps[-1][1], *(each for _, each in steps)))
+            yield first.name, key, f"dependency cycle: {path}", "remove one dependency", True
 
 
 def _explain_invalid_dependency(daemon: DaemonSpec) -> str:

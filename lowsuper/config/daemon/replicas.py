@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config.values import MAX_NAME_LENGTH
 from lowsuper.core.spec.model import ON_DEMAND
-from lowsuper.core.spec.replicas import DEPENDENCY_FIELDS, replica_set_of
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem, EnvChange
 
 TYPE_CHECKING = False
@@ -18,27 +18,16 @@ VARIABLE = "REPLICA"
 
 
 def resolve_sets(daemons: Sequence[DaemonSpec]) -> tuple[DaemonSpec, ...]:
-    """Add each replica NAME-N to group NAME, set $REPLICA, and expand dependencies on NAME."""
-    members: dict[str, list[str]] = {}
-    for daemon in daemons:
-        if daemon.replica:
-            members.setdefault(replica_set_of(daemon), []).append(daemon.name)
-    return tuple(_resolve(daemon, members) for daemon in daemons)
-
-
-def _resolve(daemon: DaemonSpec, members: dict[str, list[str]]) -> DaemonSpec:
-    if daemon.replica:
-        daemon = daemon.replace(
-            groups=(*daemon.groups, replica_set_of(daemon)),
-            env=(*daemon.env, EnvChange(VARIABLE, str(daemon.replica))),
+    """Add each replica NAME-N to group NAME, and set $REPLICA."""
+    return tuple(
+        each.replace(
+            groups=(*each.groups, replica_set_of(each)),
+            env=(*each.env, EnvChange(VARIABLE, str(each.replica))),
         )
-    fields = {field: getattr(daemon, field) for field in DEPENDENCY_FIELDS}
-    sets = {name for names in fields.values() for name in names if name in members}
-    expanded = {
-        field: tuple(each for name in names for each in members.get(name, (name,)))
-        for field, names in fields.items()
-    }
-    return daemon.replace(replica_sets=tuple(sorted(sets)), **expanded)
+        if each.replica
+        else each
+        for each in daemons
+    )
 
 
 def find_problems(

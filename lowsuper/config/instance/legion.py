@@ -13,6 +13,7 @@ from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import SECOND, format_duration, parse_bool, parse_duration, parse_int
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.legion import LEGION_EVENTS, EtcdSpec, LegionHook, LegionSpec
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem, Secret
 
 TYPE_CHECKING = False
@@ -401,6 +402,7 @@ class LegionBuilder:
     def _check_dependencies(self, daemons: tuple[DaemonSpec, ...]) -> None:
         """Reject dependencies on a legion daemon from outside its legion."""
         legion_of = {daemon.name: daemon.legion for daemon in daemons}
+        legion_of |= {replica_set_of(each): each.legion for each in daemons if each.legion}
         for daemon in daemons:
             for other in (*daemon.requires, *daemon.wants, *daemon.after):
                 legion = legion_of.get(other)

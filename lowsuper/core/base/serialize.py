@@ -17,12 +17,13 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
-    Value = Record | Secret | tuple["Value", ...] | str | int | bool | None
+    Value = Record | Secret | tuple["Value", ...] | frozenset["Value"] | str | int | bool | None
     Plain = dict[str, "Plain"] | list["Plain"] | str | int | bool | None
     Classes = Mapping[str, type[Record]]
 
 CLASS = "class"  # no field can have this name
 _SECRET = "Secret"  # noqa: S105  # a wire name
+_SET = "Set"
 _field_names: dict[type[Record], dict[str, str]] = {}
 
 
@@ -50,7 +51,7 @@ def field_names(record_type: type[Record]) -> Mapping[str, str]:
 
 
 def to_plain(value: Value) -> Plain:
-    """Convert a record, tuple or scalar to a JSON-compatible value."""
+    """Convert a record, tuple, set or scalar to a JSON-compatible value."""
     if isinstance(value, Record):
         defaults = type(value)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
         fields: dict[str, Plain] = {CLASS: value.wire_name}
@@ -63,6 +64,8 @@ def to_plain(value: Value) -> Plain:
         return {CLASS: _SECRET, "text": value.text}
     if isinstance(value, tuple):
         return [to_plain(part) for part in value]
+    if isinstance(value, frozenset):
+        return {CLASS: _SET, "items": [to_plain(part) for part in sorted(value, key=repr)]}
     if value is None or isinstance(value, str | int):
         return value
     raise TypeError(f"cannot serialize {type(value).__name__}")
@@ -81,6 +84,8 @@ def from_plain(plain: Plain, classes: Classes) -> Any:  # noqa: ANN401  # depend
     name = plain.get(CLASS)
     if name == _SECRET:
         return Secret(str(plain["text"]))
+    if name == _SET:
+        return frozenset(from_plain(plain["items"], classes))
     record_type = classes.get(name) if isinstance(name, str) else None
     if record_type is None:
         raise IncompatibleStateError(f"unknown record type {name}")

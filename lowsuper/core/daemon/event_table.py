@@ -49,6 +49,7 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.NotReady: (Up,),
     events.HealthCheckResult: (Up,),
     events.HealthConfigChanged: (Up,),
+    events.CheckHealth: (Up,),
     events.WatchdogMissed: (Up,),
     events.TimerExpired: (Starting, AwaitingPidfile, Up, Stopping, Backoff),
     # Process events.

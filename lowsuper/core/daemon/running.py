@@ -7,6 +7,7 @@ from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, Awaitin
 from lowsuper.core.daemon.transitions import (
     DEFAULT_HEALTH_FAILS,
     DEFAULT_HEALTH_INTERVAL,
+    health_grace,
     is_smart,
     mark_ready,
     start_health_checks,
@@ -14,6 +15,7 @@ from lowsuper.core.daemon.transitions import (
 )
 from lowsuper.core.events import (
     CancelTimer,
+    CheckHealth,
     DeliverSignal,
     FindRunning,
     HealthCheckResult,
@@ -70,11 +72,14 @@ def step(  # noqa: PLR0911  # one case per event
             return _on_start_timeout(spec, state, now)
         case HealthCheckResult() | HealthConfigChanged():
             return _on_health_event(spec, state, event, now)
+        case CheckHealth() if state.ready and spec.health is not None:
+            checked_from = max(1, event.ready_at + health_grace(spec))
+            return state.replace(checked_from=checked_from), (ScheduleHealthCheck(state.run, now),)
         case WatchdogMissed():
             log_event = WatchdogExpired(spec.name, state.pid, event.silence)
             then: AfterStop = CRASHED if spec.control else UNREADY  # even if it exits with 0
             return _stop_faulty(spec, state, SIGABRT, then, log_event, reason="watchdog", now=now)
-        case Ready() | NotReady():
+        case Ready() | NotReady() | CheckHealth():
             return state, ()
         case _:
             return handle_command(spec, state, event, now)
@@ -117,11 +122,14 @@ def _on_health_event(
     if spec.health is None or isinstance(event, HealthConfigChanged):
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
     detail = event.detail
-    next_check = ScheduleHealthCheck(
-        state.run, now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
-    )
+    at = now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
     if not detail:
-        return _reset_failed_checks(state), (next_check,)
+        return _reset_failed_checks(state), (
+            ScheduleHealthCheck(state.run, max(at, state.checked_from)),
+        )
+    next_check = ScheduleHealthCheck(state.run, at)
+    if now < state.checked_from:
+        return state.replace(detail=detail), (next_check,)
     failed_checks = state.failed_checks + 1
     if failed_checks < (spec.health_fails or DEFAULT_HEALTH_FAILS):
         return state.replace(failed_checks=failed_checks, detail=detail), (next_check,)
@@ -131,7 +139,9 @@ def _on_health_event(
 
 
 def _reset_failed_checks(state: Up) -> Up:
-    return state.replace(failed_checks=0, detail="") if state.failed_checks else state
+    if not (state.failed_checks or state.checked_from):
+        return state
+    return state.replace(failed_checks=0, detail="", checked_from=0)
 
 
 def _on_start_timeout(spec: DaemonSpec, state: Up, now: Ns) -> Result:

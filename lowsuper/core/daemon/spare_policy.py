@@ -9,6 +9,7 @@ from __future__ import annotations
 from lowsuper.core.daemon.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.daemon.states import DOWN, RELOADED, Down, Finished, Stopping
 from lowsuper.core.spec.model import STDIN_PIPE, is_scheduled
+from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,7 +22,8 @@ MAX_SPARES = 50
 
 def find_dependencies(spec: MasterSpec) -> frozenset[str]:
     """Return the daemons that appear in the `requires` or `wants` of any daemon."""
-    return frozenset(name for daemon in spec.daemons for name in (*daemon.requires, *daemon.wants))
+    nodes = frozenset(name for daemon in spec.daemons for name in (*daemon.requires, *daemon.wants))
+    return nodes.union(each.name for each in spec.daemons if replica_set_of(each) in nodes)
 
 
 def wants_spare(spec: DaemonSpec, run: RunId, *, has_dependents: bool, spare_count: int) -> bool:

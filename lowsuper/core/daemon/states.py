@@ -200,6 +200,7 @@ class Up(Record):
     restart_times: tuple[Ns, ...] = ()
     failed_checks: int = 0  # consecutive failed health checks
     confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
+    checked_from: Ns = 0  # until a requested health check passes: when its failures begin to count
 
 
 class Stopping(Record):

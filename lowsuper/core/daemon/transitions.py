@@ -252,12 +252,13 @@ def start_health_checks(spec: DaemonSpec, run: RunId, now: Ns) -> Actions:
     """Schedule the first health check of a daemon that has become ready."""
     if spec.health is None:
         return ()
+    return (ScheduleHealthCheck(run, now + health_grace(spec)),)
+
+
+def health_grace(spec: DaemonSpec) -> Ns:
+    """Return the time from readiness to the first regular health check."""
     interval = spec.health_every or DEFAULT_HEALTH_INTERVAL
-    return (
-        ScheduleHealthCheck(
-            run, Ns(now + (interval if spec.health_grace is None else spec.health_grace))
-        ),
-    )
+    return interval if spec.health_grace is None else spec.health_grace
 
 
 def enter_down(spec: DaemonSpec, run: RunId, *, abandoned: bool = False) -> Result:

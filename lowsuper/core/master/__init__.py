@@ -1,20 +1,16 @@
 """The state machine of the master: startup, dependency order, reload and shutdown.
 
 `step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
-defined in `phases`. `states` defines the state, `dependencies` orders starts and stops, and
-`requests` handles commands for individual daemons. `decode`, `hooks` and `throttle` also serve the
-supervisor of a jail.
+defined in `phases`. `states` defines the state, and `pending` tells what it holds for one daemon.
+`start_order` and `stop_order` follow the dependencies, `rollout` moves daemons to a new release,
+and `requests` handles commands for individual daemons. `decode`, `hooks` and `throttle` also serve
+the supervisor of a jail.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.master.dependencies import (
-    find_unmet_dependencies,
-    find_waiting,
-    has_finished,
-    is_inactive,
-    is_ready,
-)
+from lowsuper.core.master.conditions import has_finished, is_inactive, is_ready
+from lowsuper.core.master.pending import find_pending, find_waiting
 from lowsuper.core.master.phases import awaits_state_changes, has_dispatch, step
 from lowsuper.core.master.reconfigure import is_replacing, may_revert, only_awaits_readiness
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, MasterState
@@ -27,7 +23,7 @@ __all__ = [
     "STOPPING",
     "MasterState",
     "awaits_state_changes",
-    "find_unmet_dependencies",
+    "find_pending",
     "find_waiting",
     "has_dispatch",
     "has_finished",

@@ -6,7 +6,8 @@ are not configured at present.
 
 from __future__ import annotations
 
-from lowsuper.core.spec.replicas import as_configured, replica_set_of
+from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -54,14 +55,12 @@ def find_blocked(spec: MasterSpec, disabled: Names) -> dict[str, str]:
     """Map each daemon that cannot start to the disabled daemon that is the cause."""
     names = frozenset(disabled)
     blocked = {each.name: each.name for each in spec.daemons if is_disabled(each, names)}
-    count = 0
-    while count < len(blocked):
-        count = len(blocked)
-        for each in spec.daemons:
-            if each.name in blocked or blocked.keys().isdisjoint(each.requires):
-                continue
-            usable = {as_configured(each, name) for name in each.requires if name not in blocked}
-            for name in each.requires:
-                if as_configured(each, name) not in usable:  # one replica of a set is enough
-                    blocked.setdefault(each.name, blocked[name])
+    index, todo = index_of(spec), list(blocked)
+    for name in todo:
+        for node in index.nodes_of(name):
+            if index.members(node) <= blocked.keys():  # one replica of a set is enough
+                cohorts = (each for each in index.dependents(node) if node in each.requires)
+                others = sorted({n for each in cohorts for n in each.names if n not in blocked})
+                blocked |= dict.fromkeys(others, blocked[name])
+                todo += others
     return blocked

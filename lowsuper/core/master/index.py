@@ -1,12 +1,30 @@
-"""Lookup tables that keep the cost of an event independent of the number of daemons."""
+"""Lookup tables that keep the cost of an event independent of the number of daemons.
+
+A node of the dependency graph is a daemon or a replica set. Edges lead from cohorts to nodes, so
+their number does not grow with the number of replicas at either end.
+"""
 
 from __future__ import annotations
+
+from lowsuper.core.spec.replicas import find_members
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from lowsuper.core.master.states import Names, NameSet
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+class Cohort:
+    """Daemons that have the same dependencies, such as the replicas of a set."""
+
+    __slots__ = ("after", "names", "nodes", "requires", "wants")
+
+    def __init__(self, requires: Names, wants: Names, after: Names) -> None:
+        self.requires, self.wants, self.after = requires, wants, after
+        self.nodes = (*requires, *wants, *after)
+        self.names: set[str] = set()
 
 
 class DaemonIndex:
@@ -17,21 +35,61 @@ class DaemonIndex:
         self.by_name = {each.name: each for each in daemons}
         self._positions = {name: position for position, name in enumerate(self.by_name)}
         self.has_overlap = any(each.overlap for each in daemons)
-        self.has_replica_sets = any(each.replica_sets for each in daemons)
-        self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
-        self.dependents = [each for each in daemons if each.requires]
-        self.required: set[str] = set().union(*{each.requires for each in self.dependents})
-        self.required.intersection_update(self.by_name)  # omit mounts and links
         self.has_devices = any(each.devices for each in daemons)
+        self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
+        self._replicas = find_members(daemons)
+        self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
+        self.set_of = {name: node for node, names in self.sets.items() for name in names}
+        self.cohort_of: dict[str, Cohort] = {}  # of the daemons that depend on daemons or devices
+        self._dependents: dict[str, list[Cohort]] = {}  # by node
+        cohorts: dict[tuple[Names, ...], Cohort] = {}
+        for each in daemons:
+            if each.requires or each.wants or each.after:
+                key = each.requires, each.wants, each.after
+                cohort = cohorts.get(key) or cohorts.setdefault(key, self._add_cohort(key))
+                cohort.names.add(each.name)
+                self.cohort_of[each.name] = cohort
+        self.has_order = bool(self._dependents)
 
-    def in_file_order(self, names: Iterable[str]) -> tuple[str, ...]:
+    def _add_cohort(self, dependencies: tuple[Names, ...]) -> Cohort:
+        """Add the edges to these dependencies, except for mounts and links."""
+        cohort = Cohort(
+            *(
+                tuple(node for node in nodes if node in self.by_name or node in self.sets)
+                for nodes in dependencies
+            )
+        )
+        for node in dict.fromkeys(cohort.nodes):
+            self._dependents.setdefault(node, []).append(cohort)
+        return cohort
+
+    def in_file_order(self, names: Iterable[str]) -> Names:
         """Sort names, omitting duplicates and those that are not configured."""
-        known = {name for name in names if name in self._positions}
-        return tuple(sorted(known, key=self._positions.__getitem__))
+        return tuple(sorted(self._positions.keys() & names, key=self._positions.__getitem__))
 
     def select(self, names: Iterable[str]) -> list[DaemonSpec]:
         """Return the configured daemons among `names`, in file order."""
         return [self.by_name[name] for name in self.in_file_order(names)]
+
+    def members(self, node: str) -> NameSet:
+        """Return the daemons that a node stands for."""
+        return self.sets.get(node) or frozenset((node,))
+
+    def expand(self, nodes: Iterable[str]) -> Names:
+        """Replace each replica set in a list of dependencies by its replicas."""
+        return tuple(name for node in nodes for name in self._replicas.get(node, (node,)))
+
+    def siblings(self, name: str) -> NameSet:
+        """Return a daemon and the other replicas of its set."""
+        return self.members(self.set_of.get(name, name))
+
+    def nodes_of(self, name: str) -> Names:
+        """Return the nodes under which other daemons can depend on a daemon."""
+        return (name, self.set_of[name]) if name in self.set_of else (name,)
+
+    def dependents(self, node: str) -> Iterable[Cohort]:
+        """Return the cohorts that list a node in `requires`, `wants` or `after`."""
+        return self._dependents.get(node, ())
 
 
 _latest: DaemonIndex | None = None

@@ -9,8 +9,7 @@ node from becoming the lord, until `MasterState.resigned` no longer names the le
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down, Stopping, Up
-from lowsuper.core.daemon.states import DOWN, RELOADED
+from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
     Dispatch,
     Exited,
@@ -20,10 +19,11 @@ from lowsuper.core.events import (
     Terminate,
     WatchdogMissed,
 )
-from lowsuper.core.master import dependencies, disabled
+from lowsuper.core.master import dependencies, disabled, start_order, stop_order
+from lowsuper.core.master.conditions import is_going_down, is_inactive, is_stopping_for_reload
+from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
-from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,21 +40,6 @@ def is_disallowed(state: MasterState, daemon: DaemonSpec) -> bool:
     return daemon.legion is not None and daemon.legion not in state.lord_of
 
 
-def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
-    """Return the daemons that may run on this node and were not stopped manually."""
-    manually_stopped, allowed_legions = frozenset(state.manually_stopped), (None, *state.lord_of)
-    return [
-        each
-        for each in daemons
-        if each.name not in manually_stopped and each.legion in allowed_legions
-    ]
-
-
-def select_autostart(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
-    """Return the enabled daemons that start together with the master."""
-    return [each for each in select_enabled(state, daemons) if starts_with_master(each)]
-
-
 def find_reloading(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Names:
     """Return the daemons that the current reload is stopping and expects to start again."""
     if state.phase != RELOADING or START in state.tasks:
@@ -62,18 +47,9 @@ def find_reloading(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Na
     return tuple(
         each.name
         for each in select_autostart(state, spec.daemons)
-        if each.name not in state.restarting and is_stopping_for_reload(daemons.get(each.name))
+        if each.name not in state.order.restarting
+        and is_stopping_for_reload(daemons.get(each.name))
     )
-
-
-def is_stopping_for_reload(daemon: State | None) -> bool:
-    """Return whether a daemon is being stopped for a reload."""
-    return isinstance(daemon, Stopping) and daemon.then == RELOADED
-
-
-def is_going_down(daemon: State | None) -> bool:
-    """Return whether a daemon is stopping and its own state machine will not restart it."""
-    return isinstance(daemon, Stopping) and daemon.then in (RELOADED, DOWN)
 
 
 def restart_when_down(
@@ -84,14 +60,13 @@ def restart_when_down(
     This is a regular start, because their configuration may have changed.
 
     Args:
-        names: The candidates; none of them may be in `state.restarting` yet.
         reloading: The result of `find_reloading` from before the daemons were enabled.
     """
     # A reload that has completed, or that skipped these daemons, does not start them again.
     stopping = (
         name for name in names if is_going_down(daemons.get(name)) and name not in reloading
     )
-    return state.replace(restarting=(*state.restarting, *stopping))
+    return state.with_order(restarting=state.order.restarting.union(stopping))
 
 
 def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
@@ -99,7 +74,7 @@ def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Da
     actions: Actions = ()
     for daemon in specs:
         # A plain daemon cannot have outlived an earlier master.
-        if daemon.pidfile is None or not dependencies.is_inactive(daemons.get(daemon.name, Down())):
+        if daemon.pidfile is None or not is_inactive(daemons.get(daemon.name)):
             continue
         if is_disallowed(state, daemon):
             reason = f"this node is not the lord of legion {daemon.legion}"
@@ -129,7 +104,7 @@ def stop_before(
         return None
     if isinstance(daemon, Up) and not isinstance(event, Exited | KillDomainEmpty | WatchdogMissed):
         return None  # it keeps running until its turn
-    is_queued = any(name == spec.name for name, _ in state.stop_queue)
+    is_queued = spec.name in state.order.stop_queue
     return Terminate(f"this node is not the lord of legion {spec.legion}") if is_queued else None
 
 
@@ -137,7 +112,7 @@ def revoke(state: MasterState, event: LordChanged) -> MasterState:
     """Record a loss of leadership; ignore a gain."""
     if event.lord:
         return state
-    return state.replace(lord_of=dependencies.without(state.lord_of, event.legion))
+    return state.replace(lord_of=tuple(each for each in state.lord_of if each != event.legion))
 
 
 def find_resigned(state: MasterState) -> frozenset[str]:
@@ -183,26 +158,17 @@ def _on_leadership_gained(
     if START in state.tasks:
         return state, ()  # the pending START task starts them
     specs = [
-        daemon
-        for daemon in spec.daemons
-        if daemon.legion == legion
-        and starts_with_master(daemon)
-        and daemon.name not in (*state.manually_stopped, *state.waiting, *state.restarting)
-    ]
-    inactive = [
         each
-        for each in specs
-        if dependencies.is_inactive(daemons.get(each.name, Down()))
-        and each.name not in state.starting
+        for each in select_autostart(state, spec.daemons)
+        if each.legion == legion and find_pending(state, each.name).start in ("", "starting")
     ]
-    state = state.replace(pending_starts=state.pending_starts + len(inactive))
+    inactive = [each for each in specs if is_stopped(state, each.name, daemons)]
     names = tuple(each.name for each in specs)
     # A reload in progress does not restart these daemons: they were disallowed when it began.
     state = restart_when_down(state, names, (), daemons)
-    state, actions = dependencies.start(state, inactive)
-    state, stop_actions = dependencies.cancel_stop(spec, state, names)
-    state, more = dependencies.start_waiting(spec, state, daemons)
-    return state, (*actions, *stop_actions, *more)
+    state, actions = start_order.start(state, inactive)
+    state, stop_actions = stop_order.cancel_stop(spec, state, names)
+    return state, (*actions, *stop_actions)
 
 
 def _on_leadership_lost(
@@ -214,10 +180,10 @@ def _on_leadership_lost(
     cancelled = sum(name in names for name in find_reloading(spec, before, daemons))
     state = state.replace(
         pending_starts=max(0, state.pending_starts - cancelled),
-        restarting=tuple(name for name in state.restarting if name not in names),
+        order=state.order.replace(restarting=state.order.restarting.difference(names)),
     )
-    to_stop = dependencies.with_dependents(spec, names)
-    count = sum(not dependencies.is_inactive(daemons.get(name, Down())) for name in to_stop)
+    to_stop = dependencies.with_dependents(spec, state, names, daemons)
+    count = sum(not is_inactive(daemons.get(name)) for name in to_stop)
     log = Log(LeadershipLost(event.legion, event.reason, count))
-    state, actions = dependencies.stop_with_dependents(spec, state, names, event.reason, daemons)
+    state, actions = stop_order.stop_with_dependents(spec, state, names, event.reason, daemons)
     return state, (log, *actions)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.daemon import Down, Finished
-from lowsuper.core.daemon.states import FAILED
+from lowsuper.core.base.signals import exit_code
+from lowsuper.core.daemon import Finished
 from lowsuper.core.events import (
     AwaitDependencies,
     DaemonDown,
@@ -12,51 +12,91 @@ from lowsuper.core.events import (
     DaemonStateChanged,
     Log,
     RemoveDaemon,
+    RunFailed,
     StartOutcome,
 )
-from lowsuper.core.master import dependencies, legion, overlap
+from lowsuper.core.master import (
+    dependencies,
+    legion,
+    overlap,
+    rollout,
+    start_order,
+    stop_order,
+    survivors,
+)
+from lowsuper.core.master.conditions import has_failed, is_inactive
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.states import ENDED, RELOADING, START, STOPPING, TERMINATE, MasterState
+from lowsuper.core.master.pending import find_pending, find_serving_old_instances, select_enabled
+from lowsuper.core.master.states import (
+    ENDED,
+    RELOADING,
+    RUNNING,
+    START,
+    STOPPING,
+    TERMINATE,
+    MasterState,
+)
 from lowsuper.core.report.log_events import DependencyUnavailable
-from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.model import ON_DEMAND, is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-    Outcome = StartOutcome | DaemonDown | DaemonFinished | AwaitDependencies | DaemonStateChanged
+    Notification = (
+        StartOutcome | RunFailed | DaemonDown | DaemonFinished | AwaitDependencies
+    ) | DaemonStateChanged
 
+NOTIFICATIONS = (
+    StartOutcome, RunFailed, DaemonDown, DaemonFinished, AwaitDependencies, DaemonStateChanged,
+)  # fmt: skip
 EXIT_ABANDONED = 125
 
 
 def handle_notification(
-    spec: MasterSpec, state: MasterState, event: Outcome, daemons: Daemons
+    spec: MasterSpec, state: MasterState, event: Notification, daemons: Daemons
 ) -> Result:
     """Handle a daemon's notification, starting or stopping the daemons that it affects."""
+    state, restarts = survivors.restart_postponed(spec, state, daemons)
+    state, actions = _handle(spec, state, event, daemons)
+    return state, (*restarts, *actions)
+
+
+def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: Daemons) -> Result:
+    actions: Actions = ()
+    affects_others = False
     match event:
         case StartOutcome():
-            state = _on_start_outcome(spec, state, event)
-            actions: Actions = ()
-            if event.ok and state.old_instances:
-                state, actions = overlap.stop_old_instances(spec, state, event.name, daemons)
+            state = _on_start_outcome(state, event)
+        case RunFailed():
+            return rollout.on_run_failed(spec, state, event.name, daemons)
         case DaemonDown():
             if event.abandoned:
                 state = state.replace(code=state.code or EXIT_ABANDONED)
+            # The exit of a predecessor frees daemons that do not depend on it.
+            affects_others = bool(state.order.successions)
             state, actions = _on_down(spec, state, event.name)
         case DaemonFinished():
+            affects_others = event.failed or bool(
+                state.order.successions or state.deployment.pinned
+            )
             state, actions = _on_finished(spec, state, event, daemons)
         case AwaitDependencies():
-            state = state.replace(restart_waiting=(*state.restart_waiting, event.name))
-            return dependencies.resume_restarts(spec, state, daemons)
+            state = state.with_order(restart_waiting=state.order.restart_waiting | {event.name})
+            return start_order.resume_restarts(spec, state, daemons, (event.name,))
         case DaemonStateChanged():
-            return dependencies.resume_restarts(spec, state, daemons)
+            # The old instance of a daemon stands in for it.
+            names = event.names and {overlap.find_owner(state, n) or n for n in event.names}
+            return start_order.resume_restarts(spec, state, daemons, names)
         case _:
             assert_never(event)
-    if not state.waiting:
+    if not state.order.waiting:
         return state, actions
-    # A stop can also unblock a queued daemon whose dependencies were already ready.
-    state, more = dependencies.start_waiting(spec, state, daemons)
+    changed = None if affects_others else (event.name,)
+    state, more = start_order.start_waiting(spec, state, daemons, changed)
+    if isinstance(event, StartOutcome):  # `_on_finished` reports a failure that is permanent
+        more = tuple(each for each in more if not isinstance(each, Log))
     return state, (*actions, *more)
 
 
@@ -73,20 +113,18 @@ def find_fatal(
 def _find_given_up(
     spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> DaemonSpec | None:
-    """Return the daemon whose `on_give_up` action is now due, if any."""
+    """Return the daemon whose `on_give_up` action is now due, if any.
+
+    The action waits while an old instance or, during a deployment, another replica is serving.
+    """
     name, failed = _resolve_failure(state, event, daemons)
     daemon = index_of(spec).by_name.get(name)
-    is_due = (
-        daemon is not None
-        and failed
-        and state.phase != STOPPING
-        and name not in state.restarting
-        and (
-            is_scheduled(daemon)
-            or name not in dependencies.find_serving_old_instances(state, daemons)
-        )
+    if daemon is None or not failed or state.phase == STOPPING or name in state.order.restarting:
+        return None
+    is_covered = name in find_serving_old_instances(state, daemons) or rollout.is_covered(
+        spec, state, name, daemons
     )
-    return daemon if is_due else None
+    return daemon if is_scheduled(daemon) or not is_covered else None
 
 
 def _resolve_failure(
@@ -96,93 +134,130 @@ def _resolve_failure(
 
     The failure of a new process takes effect when the old one, which covered for it, exits.
     """
-    name = next((owner for owner, alias in state.old_instances if alias == event.name), None)
+    name = overlap.find_owner(state, event.name)
     if name is None:
         return event.name, event.failed
-    new = daemons.get(name)
-    return name, isinstance(new, Finished) and new.outcome == FAILED and name not in state.starting
+    is_retried = name in state.order.starting or overlap.needs_fallback(state, event.name, daemons)
+    return name, has_failed(daemons.get(name)) and not is_retried
 
 
-def _on_start_outcome(spec: MasterSpec, state: MasterState, event: StartOutcome) -> MasterState:
+def _on_start_outcome(state: MasterState, event: StartOutcome) -> MasterState:
     if not event.first:
         return state
-    state = dependencies.mark_start_outcome(state, event.name)
-    background_starts = dependencies.without(state.background_starts, event.name)
-    state = state.replace(
-        pending_starts=max(0, state.pending_starts - 1), background_starts=background_starts
-    )
-    return (
-        state
-        if event.ok or not state.waiting
-        else dependencies.block_dependents(spec, state, event.name)
-    )
+    order = state.order
+    if event.name in order.starting or event.name in order.background:
+        done = {event.name}
+        order = order.replace(starting=order.starting - done, background=order.background - done)
+    return state.replace(pending_starts=max(0, state.pending_starts - 1), order=order)
 
 
 def _on_down(
     spec: MasterSpec, state: MasterState, name: str, *, was_stopped: bool = True
 ) -> Result:
     """Handle a stopped daemon: discard it if unconfigured, or restart it if required."""
-    state, actions = dependencies.mark_down(
+    state, actions = stop_order.mark_down(
         spec, state.replace(active_count=state.active_count - 1), name
     )
     if state.phase == STOPPING:
         return state, actions
-    daemon = index_of(spec).by_name.get(name)
+    daemon, this = index_of(spec).by_name.get(name), {name}
     if daemon is None:
-        old_instances = tuple(pair for pair in state.old_instances if pair[1] != name)
-        return state.replace(old_instances=old_instances), (*actions, RemoveDaemon(name))
-    restart_pending, state = dependencies.pop_restart(state, name)
-    if name in state.repeated:
-        state = state.replace(repeated=tuple(each for each in state.repeated if each != name))
-    if name in state.interrupted:
-        rest = tuple(each for each in state.interrupted if each != name)
-        due = tuple(dict.fromkeys((*state.due, name))) if was_stopped else state.due
-        repeated = (*state.repeated, name) if was_stopped else state.repeated
-        state = state.replace(interrupted=rest, due=due, repeated=repeated)
+        deployment = state.deployment
+        others = tuple(pair for pair in deployment.old_instances if pair[1] != name)
+        state = state.with_deployment(old_instances=others, pinned=deployment.pinned - this)
+        return state, (*actions, RemoveDaemon(name))
+    is_restarting = name in state.order.restarting and state.phase != ENDED
+    if is_restarting:
+        state = state.with_order(restarting=state.order.restarting - this)
+    reload = state.reload
+    if name in reload.interrupted and was_stopped:
+        state = state.replace(due=tuple(dict.fromkeys((*state.due, name))))
+        state = state.with_reload(
+            interrupted=reload.interrupted - this, repeated=reload.repeated | this
+        )
+    elif name in reload.interrupted or name in reload.repeated:
+        state = state.with_reload(
+            interrupted=reload.interrupted - this, repeated=reload.repeated - this
+        )
     is_reloading = was_stopped and state.phase == RELOADING and START not in state.tasks
-    should_start = restart_pending or (is_reloading and starts_with_master(daemon))
-    if should_start and legion.select_enabled(state, (daemon,)):
-        # A start that is part of a reload has already been counted.
-        state = state.replace(pending_starts=state.pending_starts + restart_pending)
-        state, more = dependencies.start(state, (daemon,))
+    should_start = is_restarting or (is_reloading and starts_with_master(daemon))
+    if should_start and select_enabled(state, (daemon,)):
+        state, more = start_order.start(state, (daemon,), is_counted=not is_restarting)
         actions = (*actions, *more)
     return state, actions
-
-
-def _find_blocked_dependents(spec: MasterSpec, state: MasterState, name: str) -> list[DaemonSpec]:
-    """Return the blocked daemons that directly require the named daemon."""
-    return [each for each in index_of(spec).select(state.blocked) if name in each.requires]
 
 
 def _on_finished(
     spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> Result:
     """Handle a finished daemon; if it failed, stop the daemons that require it."""
-    restart_pending = event.name in state.restarting
+    is_restarting = event.name in state.order.restarting
     name, failed = _resolve_failure(state, event, daemons)
     is_fatal = find_fatal(spec, state, event, daemons) is not None
     given_up = _find_given_up(spec, state, event, daemons)
     if given_up is not None and given_up.on_give_up == "resign":
         state = legion.resign(state, given_up)
+    fallback: Actions = ()
+    if state.phase not in (STOPPING, ENDED) and overlap.needs_fallback(state, event.name, daemons):
+        state, fallback = overlap.fall_back(spec, state, event.name, daemons)
     # A daemon with a pending restart may have finished before it received the stop event.
     state, actions = _on_down(spec, state, event.name, was_stopped=False)
-    if restart_pending or not failed or state.phase in (STOPPING, ENDED) or is_fatal:
-        return state, actions
-    unavailable = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
-    dependents = tuple(
+    if is_restarting or not failed or state.phase in (STOPPING, ENDED) or is_fatal:
+        return state, (*fallback, *actions)
+    state, more = _stop_dependents(spec, state, name, daemons)
+    return state, (*actions, *more)
+
+
+def _stop_dependents(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
+    """Stop the daemons that require a failed daemon, and report those that cannot start."""
+    index = index_of(spec)
+    lost = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
+    running = [
         other
-        for other in dependencies.with_dependents(
-            spec, dependencies.exclude_covered(spec, unavailable, daemons)
-        )
-        if other not in (name, *state.waiting)
-        and not dependencies.is_inactive(daemons.get(other, Down()))
+        for other in dependencies.with_dependents(spec, state, lost, daemons)
+        if other != name and not is_inactive(daemons.get(other))
+    ]
+    blocked = index.in_file_order(
+        other
+        for node in index.nodes_of(name)
+        for cohort in index.dependents(node)
+        if node in cohort.requires
+        for other in cohort.names & state.order.blocked
     )
     logs = (
-        *(Log(DependencyUnavailable(other, name, started=True)) for other in dependents),
-        *(
-            Log(DependencyUnavailable(each.name, name, started=False))
-            for each in _find_blocked_dependents(spec, state, name)
-        ),
+        *(Log(DependencyUnavailable(other, name, started=True)) for other in running),
+        *(Log(DependencyUnavailable(other, name, started=False)) for other in blocked),
     )
-    state, more = dependencies.stop_with_dependents(spec, state, unavailable, TERMINATE, daemons)
-    return state, (*actions, *logs, *more)
+    state, actions = stop_order.stop_with_dependents(spec, state, lost, TERMINATE, daemons)
+    return state, (*logs, *actions)
+
+
+def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
+    """Return whether no daemon is running and none will start automatically."""
+    is_busy = state.active_count or state.tasks or state.reload.loading
+    if state.phase != RUNNING or is_busy or not spec.daemons:
+        return False
+    if any(is_scheduled(each) or each.start == ON_DEMAND for each in spec.daemons):
+        return False
+    blocked = index_of(spec).select(state.order.blocked)
+    if any(dependencies.find_unmet_devices(each, state) for each in blocked):
+        return False
+    # A daemon that is still Down was never started, because a required dependency failed.
+    return all(
+        type(daemons.get(each.name)) is Finished
+        or (
+            each.legion is None
+            and each.name not in state.manually_stopped
+            and find_pending(state, each.name).start in ("", "blocked")
+        )
+        for each in spec.daemons
+    )
+
+
+def final_exit_code(spec: MasterSpec, daemons: Daemons) -> int:
+    """Return the exit code of the first failed daemon, or 0 if none failed."""
+    for each in spec.daemons:
+        state = daemons.get(each.name)
+        if isinstance(state, Finished) and has_failed(state):
+            return 1 if state.status is None else exit_code(state.status) or 1
+    return 0

@@ -1,8 +1,8 @@
 """Overlapping restarts, which start a new instance before stopping the old one.
 
 The running instance is renamed to NAME~RUN and becomes a separate daemon outside the configuration,
-so that NAME can start normally. The old instance keeps serving until a new one has been ready for
-`min_uptime`, or the daemon is stopped. A broken release thus causes no outage.
+so that NAME can start normally. The old instance keeps serving until a new one has passed its trial
+(see `rollout`), or the daemon is stopped. A broken release thus causes no outage.
 
 An active run of a scheduled daemon is renamed in the same way when the next run is due, and is left
 to finish.
@@ -11,13 +11,23 @@ to finish.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Down, Up
-from lowsuper.core.events import RenameOldInstance
-from lowsuper.core.master import dependencies
-from lowsuper.core.master.states import START, MasterState
+from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
+from lowsuper.core.master import start_order, stop_order, trials
+from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import (
+    find_pending,
+    find_predecessors,
+    find_serving_old_instances,
+    is_stopped,
+)
+from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
@@ -25,54 +35,35 @@ STOP_REASON = "the next one is ready"
 MAX_CONCURRENT_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
 
 
-def find_replaceable(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Names:
+def find_replaceable(
+    spec: MasterSpec, state: MasterState, names: Collection[str], daemons: Daemons
+) -> Names:
     """Return the named `overlap` daemons that are ready and not starting or stopping."""
-    candidates = [each.name for each in spec.daemons if each.overlap and each.name in names]
-    if not candidates or START in state.tasks:
+    if not index_of(spec).has_overlap or START in state.tasks:
         return ()
-    busy = {
-        *(name for name, _ in state.stop_queue),
-        *state.stopping,
-        *state.starting,
-        *state.restarting,
-        *dependencies.find_predecessors(state),
-        *dependencies.find_serving_old_instances(
-            state, daemons
-        ),  # the current process has not reached min_uptime
-    }
+    # If an old instance is still serving, the current process has not passed its trial.
+    excluded = find_predecessors(state).union(find_serving_old_instances(state, daemons))
     return tuple(
-        name
-        for name in candidates
-        if name not in busy and dependencies.is_serving(daemons.get(name))
+        each.name
+        for each in index_of(spec).select(names)
+        if each.overlap
+        and each.name not in excluded
+        and is_serving(daemons.get(each.name))
+        and trials.is_settled(state, each.name)
     )
 
 
 def rename_old_instances(state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Rename the running instances to NAME~RUN. The caller must start the new instances."""
-    pairs = tuple((name, f"{name}~{daemons[name].run}") for name in names)
-    aliases = dict(pairs)
-    background_starts = tuple(aliases.get(name, name) for name in state.background_starts)
-    state = state.replace(
-        old_instances=(*state.old_instances, *pairs), background_starts=background_starts
+    aliases = {name: f"{name}~{daemons[name].run}" for name in names}
+    deployment = state.deployment
+    state = state.with_order(
+        background=frozenset(aliases.get(name, name) for name in state.order.background)
+    ).with_deployment(
+        old_instances=(*deployment.old_instances, *aliases.items()),
+        pinned=deployment.pinned.union(aliases[name] for name in deployment.pinned & {*names}),
     )
-    return state, tuple(RenameOldInstance(name, alias) for name, alias in pairs)
-
-
-def replace(
-    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
-) -> tuple[MasterState, Actions, Names, Daemons]:
-    """Start an overlapping restart for each named daemon that allows one.
-
-    Returns:
-        The new state, the actions (empty if no daemon qualifies), the remaining daemons, which need
-        a normal restart, and the updated daemon states.
-    """
-    replaceable = find_replaceable(spec, state, names, daemons)
-    if not replaceable:
-        return state, (), names, daemons
-    state, actions, updated = start_new_instances(spec, state, replaceable, daemons)
-    rest = tuple(name for name in names if name not in replaceable)
-    return state, actions, rest, updated
+    return state, tuple(RenameOldInstance(name, alias) for name, alias in aliases.items())
 
 
 def start_new_instances(
@@ -83,41 +74,91 @@ def start_new_instances(
     Returns:
         The new state, the actions and the updated daemon states.
     """
+    if not names:
+        return state, (), daemons
     state, actions = rename_old_instances(state, names, daemons)
-    specs = [each for each in spec.daemons if each.name in names]
-    state = state.replace(pending_starts=state.pending_starts + len(specs))
-    state, starts = dependencies.start(state, specs)
+    state, starts = start_order.start(state, index_of(spec).select(names))
     # Later code in the same step must see these daemons as starting.
-    starting = (name for name in names if name not in (*state.starting, *state.waiting))
-    state = state.replace(starting=(*state.starting, *starting))
+    state = state.with_order(starting=state.order.starting | ({*names} - state.order.waiting))
     updated = {**daemons, **{name: Down(daemons[name].run) for name in names}}
+    updated |= {f"{name}~{daemons[name].run}": daemons[name] for name in names}
     return state, (*actions, *starts), updated
+
+
+def replace(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> tuple[MasterState, Actions, Daemons]:
+    """Replace the processes of active daemons, with an overlap where possible.
+
+    Their dependents keep running. Returns the same as `start_new_instances`.
+    """
+    overlapping = find_replaceable(spec, state, names, daemons)
+    state, actions, daemons = start_new_instances(spec, state, overlapping, daemons)
+    rest = {*names}.difference(overlapping)
+    jobs = {each.name for each in index_of(spec).select(rest) if is_scheduled(each)}
+    state, stops = stop_order.stop_and_start(spec, state, rest - jobs, TERMINATE, daemons)
+    state, more = stop_order.stop(spec, state, jobs, TERMINATE, daemons)
+    return state, (*actions, *stops, *more), daemons
+
+
+def begin_trials(spec: MasterSpec, state: MasterState, names: Collection[str]) -> MasterState:
+    """Put on trial those of these daemons whose next run is going to replace an old instance."""
+    owners = {name for name, _ in state.deployment.old_instances}.intersection(names)
+    return trials.begin(
+        state, [each.name for each in index_of(spec).select(owners) if not is_scheduled(each)]
+    )
 
 
 def find_overlapping_jobs(state: MasterState, names: Names, daemons: Daemons) -> Names:
     """Return the running scheduled daemons that may start an additional concurrent run."""
-    busy = {*(name for name, _ in state.stop_queue), *state.stopping, *state.restarting}
-    owners = [name for name, _ in state.old_instances]
+    owners = [name for name, _ in state.deployment.old_instances]
     return tuple(
         name
         for name in names
-        if name not in busy
+        if not ((pending := find_pending(state, name)).stop or pending.start == "after-stop")
         and isinstance(daemons.get(name), Up)
         and owners.count(name) < MAX_CONCURRENT_RUNS - 1
     )
 
 
-def find_old_instances(state: MasterState, names: Names) -> Names:
+def find_old_instances(state: MasterState, names: Collection[str]) -> Names:
     """Return the aliases of the remaining old instances of these daemons."""
-    return tuple(alias for name, alias in state.old_instances if name in names)
+    return tuple(alias for name, alias in state.deployment.old_instances if name in names)
 
 
-def stop_old_instances(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
-    """Stop the old process if the new one has started successfully; scheduled runs continue."""
-    new = daemons.get(name, Down())
-    if not dependencies.is_ready(new) or (isinstance(new, Up) and new.confirm_at):
-        return state, ()
-    if any(each.name == name and is_scheduled(each) for each in spec.daemons):
-        return state, ()
-    aliases = find_old_instances(state, (name,))
-    return dependencies.stop(spec, state, aliases, STOP_REASON, daemons) if aliases else (state, ())
+def find_owner(state: MasterState, alias: str) -> str | None:
+    """Return the daemon of which `alias` is an old instance, if it is one."""
+    return next((name for name, each in state.deployment.old_instances if each == alias), None)
+
+
+def stop_old_instances(
+    spec: MasterSpec, state: MasterState, names: Collection[str], daemons: Daemons
+) -> Result:
+    """Stop the old instances of these daemons; the runs of scheduled daemons continue."""
+    owners = {each.name for each in index_of(spec).select(names) if not is_scheduled(each)}
+    aliases = {*find_old_instances(state, owners)} - state.order.stopping
+    return stop_order.stop(spec, state, aliases, STOP_REASON, daemons)
+
+
+def needs_fallback(state: MasterState, alias: str, daemons: Daemons) -> bool:
+    """Return whether an old instance has exited while the new configuration does not work."""
+    name = find_owner(state, alias)
+    if name is None or alias not in state.deployment.pinned or alias in state.order.stopping:
+        return False
+    current = daemons.get(name)
+    is_working = isinstance(current, Up) and current.ready and not current.confirm_at
+    is_refused = name in state.deployment.failed or name in state.order.blocked
+    return is_refused and not is_working and name not in state.manually_stopped
+
+
+def fall_back(spec: MasterSpec, state: MasterState, alias: str, daemons: Daemons) -> Result:
+    """Restart a daemon with the configuration of its old instance, which has exited."""
+    name = find_owner(state, alias)
+    assert name is not None, "only an old instance has a configuration to return to"
+    state = state.with_deployment(pinned=state.deployment.pinned | {name})
+    actions: Actions = ()
+    if not is_stopped(state, name, daemons):
+        state, actions = stop_order.stop_and_start(spec, state, (name,), TERMINATE, daemons)
+    elif name not in state.order.waiting:
+        state, actions = start_order.start(state, index_of(spec).select((name,)))
+    return trials.end(state, (name,)), (RestoreOldInstance(name, alias), *actions)

@@ -42,6 +42,7 @@ from lowsuper.core.events import (
     LordChanged,
     ReloadFileTouched,
     RestoreConfig,
+    RunFailed,
     RunHook,
     SignalReceived,
     StartOutcome,
@@ -51,7 +52,6 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import (
-    dependencies,
     devices,
     disabled,
     hooks,
@@ -60,18 +60,24 @@ from lowsuper.core.master import (
     reconfigure,
     requests,
     rollout,
+    start_order,
+    stop_order,
     throttle,
     watched_files,
 )
+from lowsuper.core.master.conditions import is_going_down, is_ready
 from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
 from lowsuper.core.master.hooks import EXIT_HOOK, find_hooks
 from lowsuper.core.master.index import index_of
+from lowsuper.core.master.outcomes import NOTIFICATIONS
+from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
     BOOTING,
     DRAIN,
     DROP_PRIVILEGES,
     ENDED,
     FINISH,
+    NONE,
     PIDFILES,
     PIDFILES2,
     RELOADING,
@@ -80,7 +86,9 @@ from lowsuper.core.master.states import (
     STARTED,
     STOP,
     STOPPING,
+    FileChanges,
     MasterState,
+    Reloading,
 )
 from lowsuper.core.report.log_events import (
     ReloadCompleted,
@@ -99,6 +107,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction, MasterEvent
     from lowsuper.core.master.decode import Request
     from lowsuper.core.master.hooks import HookStep
+    from lowsuper.core.master.outcomes import Notification
     from lowsuper.core.master.states import Actions, Daemons, Result, Task
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
@@ -118,11 +127,12 @@ def step(
     if awaits_state_changes(state) and not has_dispatch(actions):
         state, more = _run_deferred(spec, state, daemons, now)
         actions = (*actions, *more)
-    if state.rollouts and not has_dispatch(actions) and _may_roll(state, event, daemons):
-        state, more = rollout.advance(spec, state, daemons, now)
+    if state.deployment.is_active and not has_dispatch(actions) and _may_judge(state, event):
+        may_replace = state.phase == BOOTING or _may_start_due(state, daemons)
+        state, more = rollout.advance(spec, state, daemons, now, may_replace=may_replace)
         actions = (*actions, *more)
-    if spec.exit_when_done and dependencies.is_done(spec, state, daemons):
-        state = state.replace(code=dependencies.final_exit_code(spec, daemons))
+    if spec.exit_when_done and outcomes.is_done(spec, state, daemons):
+        state = state.replace(code=outcomes.final_exit_code(spec, daemons))
         reason = "all daemons have finished"
         state, more = _shut_down(spec, state, reason, daemons, now, requested=False)
         actions = (*actions, *more)
@@ -132,22 +142,27 @@ def step(
 def _run_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Run a deferred reload, apply or triggered start if that is now possible."""
     actions: Actions = ()
-    if (state.reload_pending or state.apply_pending) and _can_reload(state, daemons):
-        state, actions = _run_deferred_reload(spec, state, daemons, now)
+    reload = state.reload
+    if reload.pending and _can_reload(state, daemons):  # it includes what an apply would do
+        state = state.with_reload(pending=False, pending_forced=False, apply_pending=False)
+        state, actions = _reload(
+            spec, state, "asked for meanwhile", reload.pending_forced, daemons, now
+        )
+    elif reload.apply_pending and _can_apply(state, daemons):
+        state, actions = _apply(state.with_reload(apply_pending=False), daemons)
     if state.due and _may_start_due(state, daemons):
         state, more = requests.start_triggered(spec, state, daemons, now)
         actions = (*actions, *more)
     return state, actions
 
 
-def _may_roll(state: MasterState, event: MasterEvent, daemons: Daemons) -> bool:
-    """Return whether rolling restarts may advance.
+def _may_judge(state: MasterState, event: MasterEvent) -> bool:
+    """Return whether deployments may advance.
 
     During a daemon's notification, other events may be in flight. `DaemonStateChanged` follows.
     """
-    if isinstance(event, StartOutcome | DaemonDown | DaemonFinished | AwaitDependencies):
-        return False
-    return START not in state.tasks and (state.phase == BOOTING or _may_start_due(state, daemons))
+    is_early = isinstance(event, NOTIFICATIONS) and not isinstance(event, DaemonStateChanged)
+    return not is_early and START not in state.tasks
 
 
 def has_dispatch(actions: Actions) -> bool:
@@ -162,11 +177,13 @@ def has_dispatch(actions: Actions) -> bool:
 def awaits_state_changes(state: MasterState) -> bool:
     """Return whether the master has deferred work and needs `DaemonStateChanged` events."""
     return bool(
-        state.restart_waiting
-        or state.reload_pending
-        or state.apply_pending
+        state.order.restart_waiting
+        or state.reload.pending
+        or state.reload.apply_pending
+        or state.reload.postponed
         or state.due
-        or state.rollouts
+        or state.deployment.rollouts
+        or state.deployment.trials
     )
 
 
@@ -198,13 +215,16 @@ def _handle_event(  # noqa: C901, PLR0912
             state, actions = _advance(spec, state, daemons, now)
             return state, (*reconfigure.remove_unconfigured(spec, daemons), *actions)
         case ConfigRejected():
-            return state.replace(loading=False), ()  # a deferred reload still runs and may succeed
+            return state.with_reload(
+                loading=False
+            ), ()  # a deferred reload still runs and may succeed
         case HookFinished():
             return _on_hook_finished(spec, state, event, daemons, now)
         case HookFileTouched():
             return _on_hook_file_touched(spec, state, event.hook, daemons, now)
         case (
             StartOutcome()
+            | RunFailed()
             | DaemonDown()
             | DaemonFinished()
             | AwaitDependencies()
@@ -223,13 +243,11 @@ def _handle_event(  # noqa: C901, PLR0912
                 return legion.revoke(state, event), ()
             state, actions = legion.on_lord_changed(spec, state, event, daemons)
             state, logs = rollout.cancel_disallowed(spec, state)
-            actions = (*actions, *logs)
-            # A cancelled start may have been the last one that the current task was waiting for.
-            state, more = _advance(spec, state, daemons, now)
-            return state, (*actions, *more)
+            state, more = _advance_starts(spec, state, daemons, now)
+            return state, (*actions, *logs, *more)
         case DeviceChanged():
             state, actions = devices.on_changed(spec, state, event, daemons)
-            state, more = _advance(spec, state, daemons, now)
+            state, more = _advance_starts(spec, state, daemons, now)
             return state, (*actions, *more)
         case DisabledChanged(names=names):
             return disabled.keep_stopped(spec, state.replace(disabled=names)), ()
@@ -253,6 +271,13 @@ def _startup_tasks(spec: MasterSpec) -> tuple[Task | Hook, ...]:
     )
 
 
+def _advance_starts(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
+    """Examine all queued starts; one of them may be the last that the current task waits for."""
+    state, starts = start_order.start_waiting(spec, state, daemons)
+    state, actions = _advance(spec, state, daemons, now)
+    return state, (*starts, *actions)
+
+
 def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Perform pending tasks and touch hooks until one of them has to wait."""
     collected: list[MasterAction] = []
@@ -269,12 +294,12 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
             state, actions = _run_hooks(spec, state, hooks.advance(pending), daemons, now)
             collected += actions
             continue
-        if task == DRAIN and not reconfigure.is_drained(spec, state, daemons):
+        if task == DRAIN and not reconfigure.is_drained(state, daemons):
             break
-        if task == START and any(legion.is_going_down(daemons.get(n)) for n in state.survivors):
+        if task == START and any(is_going_down(daemons.get(n)) for n in state.reload.survivors):
             break  # stopped while the hooks were running
         if task == STARTED and (
-            state.pending_starts > len(state.background_starts) or state.restarting
+            state.pending_starts > len(state.order.background) or state.order.restarting
         ):
             break
         state, actions = _perform_task(spec, state.replace(tasks=rest), task, daemons, now)
@@ -321,23 +346,7 @@ def _perform_task(
                 return state, ()
             return state.replace(dropped=True), (DropPrivileges(),)
         case "start":
-            state = reconfigure.forget_removed_stops(spec, state)
-            kept = reconfigure.find_supervised_survivors(spec, state, daemons)
-            autostart = legion.select_autostart(state, spec.daemons)
-            wanted = [each for each in autostart if each.name not in kept]
-            if not state.booted:  # the boot master resumes the oneshots of a crashed master
-                wanted = [x for x in wanted if not dependencies.has_finished(daemons.get(x.name))]
-            tasks = (STARTED, *state.tasks)
-            jobs = tuple(n for n in state.survivors if reconfigure.is_start_pending(daemons.get(n)))
-            pending_starts = len(wanted) + len(jobs)
-            state = state.replace(
-                pending_starts=pending_starts, tasks=tasks, restarting=(), background_starts=jobs
-            )
-            state, stop_actions = legion.stop_disallowed(state, spec.daemons, daemons)
-            state, actions = dependencies.start(state, wanted)
-            state = reconfigure.await_survivors(spec, state, kept, daemons)
-            state, more = dependencies.start_waiting(spec, state, daemons)
-            return state, (*stop_actions, *actions, *more)
+            return reconfigure.start_all(spec, state, daemons)
         case "started":
             return _complete_startup(spec, state, daemons, now)
         case "finish":
@@ -360,8 +369,8 @@ def _drops_privileges(spec: MasterSpec) -> bool:
 def _complete_startup(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Complete a startup or reload after every daemon has had its first start attempt."""
     elapsed = now - state.since
-    wanted = legion.select_autostart(state, spec.daemons)
-    failed = sum(not dependencies.is_ready(daemons.get(each.name, Down())) for each in wanted)
+    wanted = select_autostart(state, spec.daemons)
+    failed = sum(not is_ready(daemons.get(each.name)) for each in wanted)
     # A reload may have interrupted the initial startup.
     first = state.phase == BOOTING
     log_event = (
@@ -372,10 +381,17 @@ def _complete_startup(spec: MasterSpec, state: MasterState, daemons: Daemons, no
     return state.replace(phase=RUNNING, booted=True), actions
 
 
-def _can_reload(state: MasterState, daemons: Daemons) -> bool:
+def _can_reload(state: MasterState, daemons: Daemons, *, or_pre_start: bool = False) -> bool:
     """Return whether a reload may begin without interrupting a startup or another reload."""
-    is_steady = state.phase == RUNNING or reconfigure.only_awaits_readiness(state, daemons)
-    return is_steady and not state.loading
+    return not state.reload.loading and (
+        state.phase == RUNNING
+        or reconfigure.only_awaits_readiness(state, daemons, or_pre_start=or_pre_start)
+    )
+
+
+def _can_apply(state: MasterState, daemons: Daemons) -> bool:
+    """Return whether work may begin that, unlike a reload, leaves the other daemons alone."""
+    return _can_reload(state, daemons, or_pre_start=True)
 
 
 def _may_start_due(state: MasterState, daemons: Daemons) -> bool:
@@ -384,16 +400,7 @@ def _may_start_due(state: MasterState, daemons: Daemons) -> bool:
         daemons = {
             name: each for name, each in daemons.items() if name not in state.manually_stopped
         }
-    return _can_reload(state, daemons)
-
-
-def _run_deferred_reload(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
-    """Start the deferred reload or apply."""
-    reload_pending, forced = state.reload_pending, state.pending_forced
-    state = state.replace(reload_pending=False, pending_forced=False, apply_pending=False)
-    if reload_pending:  # a reload includes everything that an apply would do
-        return _reload(spec, state, "asked for meanwhile", forced, daemons, now)
-    return _apply(state, daemons)
+    return _can_apply(state, daemons)
 
 
 def _on_request(
@@ -435,10 +442,6 @@ def _on_control_command(
         return _apply(state, daemons)
     configured = index_of(spec).by_name
     names = tuple(name for name in event.names if name in configured)
-    if event.command == "rolling-restart":
-        return rollout.request(state, names, daemons), ()
-    if state.failed_rollouts:
-        state = rollout.forget_failures(state, names)
     state, actions = requests.handle_command(spec, state, event.command, names, daemons)
     # A cancelled start may have been the last one that the current task was waiting for.
     state, more = _advance(spec, state, daemons, now)
@@ -453,25 +456,25 @@ def _reload(  # noqa: PLR0917
         return state, (Log(RequestIgnored(f"reload ({reason})", "the master is shutting down")),)
     if spec.exit_on_reload:
         return _shut_down(spec, state, f"{reason} with exit-on-reload", daemons, now)
-    pending = state.replace(reload_pending=True, pending_forced=state.pending_forced or forced)
+    pending = state.with_reload(pending=True, pending_forced=state.reload.pending_forced or forced)
     if not _can_reload(state, daemons):
         return pending, ()
     admitted, state, actions = throttle.admit_or_delay(state, "reload", now)
     if not admitted:
         return pending.replace(delayed=state.delayed), actions
-    if state.reload_pending:  # this reload also satisfies the delayed one
-        forced = pending.pending_forced
-        state = state.replace(reload_pending=False, pending_forced=False)
+    if state.reload.pending:  # this reload also satisfies the delayed one
+        forced = pending.reload.pending_forced
+        state = state.with_reload(pending=False, pending_forced=False)
     exit_hooks = find_hooks(spec, "as-user-atexit")
-    state = state.replace(loading=True, forced_reload=forced, old_exit_hooks=exit_hooks)
+    state = state.with_reload(loading=True, forced=forced, old_exit_hooks=exit_hooks)
     return state, (Log(ReloadStarted(reason, forced)), LoadConfig())
 
 
 def _apply(state: MasterState, daemons: Daemons) -> Result:
     """Start an apply by reading the configuration, or defer it if the master is busy."""
-    if not _can_reload(state, daemons):
-        return state.replace(apply_pending=True), ()
-    return state.replace(loading=True, forced_reload=False), (LoadConfig(incremental=True),)
+    if not _can_apply(state, daemons):
+        return state.with_reload(apply_pending=True), ()
+    return state.with_reload(loading=True, forced=False), (LoadConfig(incremental=True),)
 
 
 def _on_config_loaded(
@@ -482,7 +485,7 @@ def _on_config_loaded(
     now: Ns,
 ) -> Result:
     """Update the daemons to match the newly activated configuration."""
-    state = disabled.keep_stopped(spec, state.replace(loading=False))
+    state = disabled.keep_stopped(spec, state.with_reload(loading=False))
     if state.phase in (STOPPING, ENDED):
         return state, ()
     if isinstance(event, ConfigReloaded):
@@ -496,7 +499,7 @@ def _on_config_loaded(
 def _on_daemon_notification(
     spec: MasterSpec,
     state: MasterState,
-    event: StartOutcome | DaemonDown | DaemonFinished | AwaitDependencies | DaemonStateChanged,
+    event: Notification,
     daemons: Daemons,
     now: Ns,
 ) -> Result:
@@ -535,7 +538,7 @@ def _shut_down(
             state = state.replace(stop_requested=True, forced_stop=state.stop_requested)
         return state, ()
     hook: Actions = (KillHook(),) if state.hook is not None else ()
-    load: Actions = (CancelLoad(),) if state.loading else ()
+    load: Actions = (CancelLoad(),) if state.reload.loading else ()
     if state.phase == STOPPING and state.forced_stop:
         return state, hook  # each further request kills one hook, since any of them may hang
     if state.phase == STOPPING and not state.stop_requested:
@@ -546,8 +549,8 @@ def _shut_down(
         )
     if state.phase == STOPPING:
         # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
-        stop = (Broadcast(Stop()),) if dependencies.has_order(spec) else ()
-        state = state.replace(forced_stop=True, stop_queue=())
+        stop = (Broadcast(Stop()),) if index_of(spec).has_order else ()
+        state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
         return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
     surviving = sum(
         each.pidfile is not None
@@ -558,8 +561,8 @@ def _shut_down(
     )
     smart = min(state.active_count - already_down, surviving)
     log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
-    if dependencies.has_order(spec):
-        state, stop_actions = dependencies.stop(spec, state, tuple(daemons), STOP, daemons)
+    if index_of(spec).has_order:
+        state, stop_actions = stop_order.stop(spec, state, tuple(daemons), STOP, daemons)
     else:
         stop_actions = (Broadcast(Stop()),)
     shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
@@ -575,19 +578,13 @@ def _shut_down(
         since=now,
         tasks=tasks,
         touch_hooks=(),
-        loading=False,
-        waiting=(),
-        blocked=(),
-        restarting=(),
-        successions=(),
-        restart_waiting=(),
-        changed_files=(),
-        changed_sources=(),
-        reload_file="",
-        apply_pending=False,
         due=(),
-        survivors=(),
-        rollouts=(),
+        order=state.order.replace(
+            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, successions=()
+        ),
+        reload=Reloading(),
+        deployment=state.deployment.replace(rollouts=(), trials=()),
+        files=FileChanges(),
         stop_requested=requested,
     )
     if state.hook is not None or state.active_count:
@@ -601,18 +598,18 @@ def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -
     if state.phase in (STOPPING, ENDED):
         return state, ()
     state, timer = throttle.set_timer(state, now)
-    handle = _advance if now < state.debounce_deadline else _on_files_settled
+    handle = _advance if now < state.files.deadline else _on_files_settled
     state, actions = handle(spec, state, daemons, now)
     return state, (*timer, *actions)
 
 
 def _on_files_settled(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Restart daemons or reload now that the watched files have stopped changing."""
-    if state.changed_files or state.changed_sources:
+    if state.files.touched or state.files.sources:
         admitted, state, actions = throttle.admit_or_delay(state, "restart by touch", now)
         if not admitted:
             return state, actions
-    path = state.reload_file
+    path = state.files.reload_file
     state, actions = watched_files.restart(spec, state, daemons)
     state, more = _advance(spec, state, daemons, now)
     if path:

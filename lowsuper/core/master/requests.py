@@ -6,16 +6,29 @@ a crash, and resets the failure counters.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.daemon import Backoff, Finished
 from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
-from lowsuper.core.master import dependencies, disabled, legion, overlap, throttle
+from lowsuper.core.master import (
+    dependencies,
+    disabled,
+    legion,
+    overlap,
+    rollout,
+    start_order,
+    stop_order,
+    throttle,
+)
+from lowsuper.core.master.conditions import has_finished, is_inactive, is_stopping_for_reload
 from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import find_pending, find_predecessors, is_stopped, select_enabled
 from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunSkipped
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from lowsuper.core.base.units import Ns
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import MasterSpec
@@ -34,48 +47,35 @@ def handle_command(
 
     Args:
         state: The master's state, which must not be shutting down.
-        command: start, stop, restart, try-restart, reset-failed or allow. `allow` resumes the
-            schedule of manually stopped daemons.
+        command: start, stop, restart, try-restart, rolling-restart, reset-failed or allow. `allow`
+            resumes the schedule of manually stopped daemons.
         names: Daemons that exist in `spec`.
         reason: The reason for a restart, for the log.
     """
-    restarts = command in ("restart", "try-restart") and START not in state.tasks
-    if not restarts or not has_overlap(spec):
-        return _dispatch_command(spec, state, command, names, daemons, reason)
-    state, actions, names, daemons = overlap.replace(spec, state, names, daemons)
-    state, more = _dispatch_command(spec, state, command, names, daemons, reason)
-    if not actions:
-        return state, more
-    state, starts = dependencies.start_waiting(spec, state, daemons)
-    return state, (*actions, *more, *starts)
-
-
-def _dispatch_command(  # noqa: PLR0917
-    spec: MasterSpec, state: MasterState, command: str, names: Names, daemons: Daemons, reason: str
-) -> Result:
-    if command == "stop":
-        return _stop(spec, state, names, daemons)
-    if command == "allow":
-        return _allow(spec, state, names), ()
-    if command == "reset-failed":
-        # Dependents rely on the outcome of a completed oneshot.
-        names = tuple(name for name in names if not dependencies.has_finished(daemons.get(name)))
-        state = legion.forget_failures(state, names)
-        return state, tuple(Dispatch(name, ResetFailures()) for name in names)
-    if command == "try-restart":
-        names = tuple(
-            name
-            for name in names
-            if name not in state.manually_stopped and not is_stopped(state, name, daemons)
-        )
-        return _restart(spec, state, names, daemons, reason)
-    if command == "restart":
-        active = tuple(name for name in names if not is_stopped(state, name, daemons))
-        rest = tuple(name for name in names if is_stopped(state, name, daemons))
-        state, actions = _restart(spec, state, active, daemons, reason, rest)
-        state, more = _start(spec, state, rest, daemons)
-        return state, (*actions, *more)
-    return _start(spec, state, names, daemons)
+    match command:
+        case "stop":
+            return _stop(spec, state, names, daemons)
+        case "allow":
+            return _allow(spec, state, names), ()
+        case "reset-failed":
+            # Dependents rely on the outcome of a completed oneshot.
+            names = tuple(name for name in names if not has_finished(daemons.get(name)))
+            state = rollout.acknowledge(spec, legion.forget_failures(state, names), names)
+            return state, tuple(Dispatch(name, ResetFailures()) for name in names)
+        case "rolling-restart":
+            state = _allow(spec, state, names)
+            enabled = {each.name for each in select_enabled(state, index_of(spec).select(names))}
+            queue = tuple(name for name in names if name in enabled)
+            return (rollout.enqueue(state, queue) if queue else state), ()
+        case "restart" | "try-restart":
+            if command == "try-restart":
+                stopped = frozenset(state.manually_stopped)
+                names = tuple(
+                    n for n in names if not (n in stopped or is_stopped(state, n, daemons))
+                )
+            return _restart(spec, state, names, daemons, reason)
+        case _:
+            return _start(spec, state, names, daemons)
 
 
 def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
@@ -87,46 +87,47 @@ def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     return disabled.keep_stopped(spec, state.replace(manually_stopped=remaining))
 
 
-def has_overlap(spec: MasterSpec) -> bool:
-    """Return whether any daemon is configured with `overlap`."""
-    return index_of(spec).has_overlap
-
-
-def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
-    """Return whether a daemon is inactive and has not been sent a Start event."""
-    return dependencies.is_inactive(daemons.get(name, Down())) and name not in state.starting
+def _find_needed(spec: MasterSpec, state: MasterState, names: Names) -> Names:
+    """Return these daemons and their dependencies, but no replica that was taken out of its set."""
+    index, named, stopped = index_of(spec), frozenset(names), frozenset(state.manually_stopped)
+    return tuple(
+        name
+        for name in dependencies.with_dependencies(spec, names)
+        if name in named or name not in stopped or index.siblings(name) <= stopped
+    )
 
 
 def _start(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     named = frozenset(names)
-    names = dependencies.with_dependencies(spec, names)
+    names = _find_needed(spec, state, names)
     reloading = legion.find_reloading(spec, state, daemons)
     state = _allow(spec, state, names)
     if START in state.tasks:
         return state, ()  # the pending START task starts them
     requested = [
-        daemon
-        for daemon in index_of(spec).select(names)
-        if daemon.name not in state.waiting
-        and daemon.name not in state.restarting
-        and (daemon.name in named or not dependencies.has_finished(daemons.get(daemon.name)))
+        each
+        for each in index_of(spec).select(names)
+        if find_pending(state, each.name).start in ("", "starting")
+        and (each.name in named or not has_finished(daemons.get(each.name)))
     ]
     refusals = legion.log_refused_starts(state, requested)
-    selected = legion.select_enabled(state, requested)
+    selected = select_enabled(state, requested)
+    enabled = tuple(each.name for each in selected)
     inactive = [each for each in selected if is_stopped(state, each.name, daemons)]
-    state = state.replace(pending_starts=state.pending_starts + len(inactive))
-    state, actions = dependencies.start(state, inactive)
-    enabled_names = tuple(each.name for each in selected)
-    state = legion.restart_when_down(state, enabled_names, reloading, daemons)
-    state, stop_actions = dependencies.cancel_stop(spec, state, enabled_names)
-    state, more = dependencies.start_waiting(spec, state, daemons)
     # An explicit start skips the rest of the restart delay.
-    restarts = tuple(
-        Dispatch(name, Restart())
-        for name in enabled_names
-        if isinstance(daemons.get(name), Backoff)
-    )
-    return state, (*refusals, *actions, *stop_actions, *restarts, *more)
+    delayed = [name for name in enabled if isinstance(daemons.get(name), Backoff)]
+    state = _attend(spec, state, named.intersection((*delayed, *(x.name for x in inactive))))
+    state, actions = start_order.start(state, inactive)
+    state = legion.restart_when_down(state, enabled, reloading, daemons)
+    state, stops = stop_order.cancel_stop(spec, state, enabled)
+    restarts = tuple(Dispatch(name, Restart()) for name in delayed)
+    state, more = start_order.start_waiting(spec, state, daemons)
+    return state, (*refusals, *actions, *stops, *restarts, *more)
+
+
+def _attend(spec: MasterSpec, state: MasterState, names: Collection[str]) -> MasterState:
+    """Record that the next run of these daemons is a requested one, not an unattended retry."""
+    return overlap.begin_trials(spec, rollout.acknowledge(spec, state, names), names)
 
 
 def start_triggered(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
@@ -150,118 +151,96 @@ def _start_due(
     spec: MasterSpec, state: MasterState, due: frozenset[str], daemons: Daemons
 ) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
-    selected = legion.select_enabled(state, index_of(spec).select(due))
+    selected = select_enabled(state, index_of(spec).select(due))
     inactive = [
         each
         for each in selected
-        if is_stopped(state, each.name, daemons)
-        and each.name not in state.waiting
-        and each.name not in state.restarting  # its queued DaemonDown event starts it
+        if is_stopped(state, each.name, daemons) and not find_pending(state, each.name).start
     ]
-    background_starts = (*state.background_starts, *(each.name for each in inactive))
-    state = state.replace(
-        background_starts=background_starts, pending_starts=state.pending_starts + len(inactive)
-    )
-    state, actions = dependencies.start(state, inactive)
     started = {each.name for each in inactive}
+    state, actions = start_order.start(state, inactive)
     busy = [each for each in selected if each.name not in started and is_scheduled(each)]
-    overlapping: Names = ()
-    if any(each.overlap for each in busy):
-        names = tuple(each.name for each in busy if each.overlap)
-        overlapping = overlap.find_overlapping_jobs(state, names, daemons)
-        state, more, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
-        state = state.replace(background_starts=(*state.background_starts, *overlapping))
-        actions = (*actions, *more)
+    names = tuple(each.name for each in busy if each.overlap)
+    overlapping = overlap.find_overlapping_jobs(state, names, daemons)
+    state, renames, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
+    state = state.with_order(background=state.order.background.union(started, overlapping))
     logs = tuple(
         Log(ScheduledRunSkipped(each.name)) for each in busy if each.name not in overlapping
     )
-    state, more = dependencies.start_waiting(spec, state, daemons)
-    return state, (*logs, *actions, *more)
+    state, more = start_order.start_waiting(spec, state, daemons, started.union(overlapping))
+    return state, (*logs, *actions, *renames, *more)
 
 
 def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
-    newly_stopped = tuple(name for name in names if name not in state.manually_stopped)
-    if state.old_instances:
-        names = (*names, *overlap.find_old_instances(state, names))
+    stopped = frozenset(state.manually_stopped)
+    newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
+    state, logs = rollout.on_stop(spec, state, names)
+    names = (*names, *overlap.find_old_instances(state, names))
     # A reload in progress must no longer wait for these daemons to start again.
     cancelled = sum(name in newly_stopped for name in legion.find_reloading(spec, state, daemons))
     state = state.replace(
         pending_starts=max(0, state.pending_starts - cancelled),
         manually_stopped=(*state.manually_stopped, *newly_stopped),
-        restarting=tuple(name for name in state.restarting if name not in names),
+        order=state.order.replace(restarting=state.order.restarting.difference(names)),
     )
     resets = tuple(
         Dispatch(name, Terminate()) for name in names if isinstance(daemons.get(name), Finished)
     )
-    state, actions = dependencies.stop_with_dependents(spec, state, names, TERMINATE, daemons)
-    return state, (*resets, *actions)
+    state, actions = stop_order.stop_with_dependents(spec, state, names, TERMINATE, daemons)
+    state, more = start_order.start_waiting(spec, state, daemons)
+    return state, (*logs, *resets, *actions, *more)
 
 
-def replace(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
-    """Stop these active daemons and start them again with the current configuration."""
-    missing = {*names}.difference(state.restarting)
-    selected = (each for each in index_of(spec).select(missing) if not is_scheduled(each))
-    to_restart = legion.select_enabled(state, selected)
-    state = state.replace(restarting=(*state.restarting, *(each.name for each in to_restart)))
-    return dependencies.stop(spec, state, names, TERMINATE, daemons)
+def _restart(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str
+) -> Result:
+    """Restart the active daemons among `names`, and start the others."""
+    stopped = tuple(name for name in names if is_stopped(state, name, daemons))
+    active = {*names}.difference(stopped)
+    reloading = legion.find_reloading(spec, state, daemons)
+    state = _allow(spec, state, tuple(active))
+    actions: Actions = ()
+    if START not in state.tasks:
+        requested = index_of(spec).select(active)
+        refusals = legion.log_refused_starts(state, requested)
+        enabled = tuple(each.name for each in select_enabled(state, requested))
+        overlapping = overlap.find_replaceable(spec, state, enabled, daemons)
+        state, renames, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
+        state = _attend(spec, state, enabled)
+        rest = {*enabled}.difference(overlapping)
+        state = legion.restart_when_down(state, rest, reloading, daemons)
+        state, restarts = _restart_active(spec, state, rest, daemons, reason, others=stopped)
+        actions = (*refusals, *renames, *restarts)
+    state, starts = _start(spec, state, stopped, daemons)
+    return state, (*actions, *starts)
 
 
-def _restart(  # noqa: PLR0917
+def _restart_active(
     spec: MasterSpec,
     state: MasterState,
-    names: Names,
+    names: set[str],
     daemons: Daemons,
     reason: str,
-    others: Names = (),
+    *,
+    others: Names,
 ) -> Result:
-    """Restart the named daemons. `others` are started next and may have to wait for them."""
-    reloading = legion.find_reloading(spec, state, daemons)
-    state = _allow(spec, state, names)
-    if START in state.tasks:
-        return state, ()
-    requested = index_of(spec).select(names)
-    refusals = legion.log_refused_starts(state, requested)
-    names = tuple(daemon.name for daemon in legion.select_enabled(state, requested))
-    state = legion.restart_when_down(
-        state, (name for name in names if name not in state.restarting), reloading, daemons
+    """Stop and start daemons. `others` are started next and may have to wait for them."""
+    index, order = index_of(spec), state.order
+    needed = names - dependencies.find_non_propagating(spec, state, daemons)
+    affected = names.union(dependencies.with_dependents(spec, state, needed, daemons))
+    to_stop = {name for name in affected - order.restarting if not is_stopped(state, name, daemons)}
+    concerned = (index.cohort_of.get(name) for name in (*to_stop, *others, *order.waiting))
+    if any(cohort is not None and cohort.nodes for cohort in concerned):
+        return stop_order.stop_and_start(spec, state, to_stop, reason, daemons)
+    # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
+    # no reload is replacing, therefore complete their stop and are then started again.
+    predecessors = (
+        n for n in find_predecessors(state) if not is_stopping_for_reload(daemons.get(n))
     )
-    state, actions = _restart_enabled(spec, state, names, daemons, reason, others)
-    return state, (*refusals, *actions)
-
-
-def _restart_enabled(  # noqa: PLR0917
-    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str, others: Names
-) -> Result:
-    needed = set(dependencies.exclude_covered(spec, names, daemons))
-    needed = needed - dependencies.find_non_propagating(spec, state, daemons)
-    affected = {*names, *dependencies.with_dependents(spec, needed)}
-    to_stop = tuple(
-        name
-        for name in index_of(spec).in_file_order(affected)
-        if not is_stopped(state, name, daemons) and name not in state.restarting
+    deferred = to_stop & order.stop_queue.union(predecessors)
+    immediate = index.in_file_order(
+        n for n in to_stop - deferred if not is_inactive(daemons.get(n))
     )
-    concerned = {*to_stop, *others, *state.waiting}  # any of these may depend on a restarted daemon
-    if set(to_stop) <= set(names) and not any(
-        dependencies.is_ordered(daemon) for daemon in index_of(spec).select(concerned)
-    ):
-        # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
-        # no reload is replacing, therefore complete their stop and are then started again.
-        must_stop = {
-            n
-            for n in dependencies.find_predecessors(state)
-            if not legion.is_stopping_for_reload(daemons.get(n))
-        }
-        must_stop.update(name for name, _ in state.stop_queue)
-        deferred = tuple(name for name in to_stop if name in must_stop)
-        immediate = tuple(
-            name
-            for name in to_stop
-            if name not in must_stop
-            and not (name in state.starting and dependencies.is_inactive(daemons.get(name, Down())))
-        )
-        state, stop_actions = dependencies.cancel_stop(spec, state, immediate)
-        state = state.replace(restarting=(*state.restarting, *deferred))
-        return state, (*(Dispatch(name, Restart(reason)) for name in immediate), *stop_actions)
-    to_restart = legion.select_enabled(state, index_of(spec).select(to_stop))
-    state = state.replace(restarting=(*state.restarting, *(daemon.name for daemon in to_restart)))
-    return dependencies.stop(spec, state, to_stop, reason, daemons)
+    state, stops = stop_order.cancel_stop(spec, state, immediate)
+    state = state.with_order(restarting=order.restarting | deferred)
+    return state, (*(Dispatch(name, Restart(reason)) for name in immediate), *stops)

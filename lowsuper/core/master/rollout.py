@@ -1,93 +1,159 @@
-"""Rolling restarts, which replace daemons one at a time and stop at the first failure.
+"""Rollouts, which move daemons to a new release without an outage.
 
-A daemon keeps the specification it was started with until its turn, even if it crashes. The
-daemons that a failed rollout did not reach therefore keep running the previous configuration.
+There is one rule: no serving process is stopped while a sibling on the new release is on trial,
+down, unready or unhealthy. It holds for the next daemon of a rolling restart (`_continue`) and for
+the old instance of an overlapping restart (`_conclude_trials`). A failure of such a sibling ends
+the rollout. Daemons that an operator has stopped do not count.
+
+A daemon that `apply` has queued is pinned to the configuration that it was started with, until its
+turn comes. The daemons that a failed rollout did not reach therefore stay on the previous release.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import AwaitingPidfile, Backoff, CheckingPidfile, Down, Starting, Up
-from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import Log
-from lowsuper.core.master import dependencies, legion, overlap, requests, throttle
+from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
+from lowsuper.core.master.conditions import awaits_dependencies, is_healthy, is_serving
+from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import (
+    find_pending,
+    find_predecessors,
+    find_serving_old_instances,
+    is_stopped,
+    select_enabled,
+)
 from lowsuper.core.master.states import Rollout
 from lowsuper.core.report.log_events import RolloutFinished
-from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, starts_with_master
-from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns, RunId
+    from collections.abc import Collection, Iterable
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import ConfigApplied
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import MasterSpec
 
 
-def restore(state: MasterState) -> MasterState:
-    """Convert the rollouts in a state saved by version 0.3.0, which stored plain tuples."""
-    saved: tuple[Rollout | tuple[Names, RunId, Ns], ...] = state.rollouts
-    return state.replace(
-        rollouts=tuple(each if isinstance(each, Rollout) else Rollout(*each) for each in saved)
-    )
+# Requests.
 
 
-def request(state: MasterState, names: Names, daemons: Daemons) -> MasterState:
-    """Queue a rolling restart, merging it with those that include any of the same daemons."""
-    stopped = tuple(name for name in state.manually_stopped if name not in names)
-    return _enqueue(state.replace(manually_stopped=stopped), names, names, daemons)
+def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterState:
+    """Add a rollout that absorbs the active rollouts of any of the same daemons.
+
+    Those `siblings` that are not in the queue count as being on the new release.
+    """
+    deployment, scope = state.deployment, {*queue, *siblings}
+    merged = [x for x in deployment.rollouts if not scope.isdisjoint((*x.queue, *x.updated))]
+    others = tuple(each for each in deployment.rollouts if each not in merged)
+    names = dict.fromkeys((*queue, *(name for each in merged for name in each.queue)))
+    done = dict.fromkeys((*siblings, *(name for each in merged for name in each.updated)))
+    # Begin with the unproven daemons, or each further attempt would break one more.
+    unproven = trials.find_names(state) | deployment.unconfirmed
+    ordered = sorted(names, key=lambda n: (n not in deployment.failed, n not in unproven))
+    rollout = Rollout(tuple(ordered), tuple(name for name in done if name not in names))
+    state = trials.clear_results(trials.end(state, names), scope)
+    return state.with_deployment(rollouts=(*others, rollout))
 
 
 def plan_apply(
-    spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemons
+    spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons
 ) -> tuple[MasterState, Names]:
     """Queue a rollout for each changed replica set; return the remaining changed daemons."""
+    index, changed = index_of(spec), frozenset(event.changed)
+    aliases = {alias for name, alias in state.deployment.old_instances if name in changed}
+    # A pinned daemon that has not changed matches the file again, as after a rollback.
+    state = _withdraw(state, {*event.removed, *(state.deployment.pinned - changed - aliases)})
+    state = state.with_deployment(
+        pinned=state.deployment.pinned & aliases, new_dependencies=frozenset(event.new_dependencies)
+    )
     # A replica that holds a resource for another daemon must stop now, or the two could deadlock.
-    predecessors = dependencies.find_predecessors(state)
-    sets: dict[str, list[str]] = {}
-    for each in legion.select_enabled(state, spec.daemons):
-        should_run = starts_with_master(each) or not requests.is_stopped(state, each.name, daemons)
-        if each.replica and each.kind != ONESHOT and should_run and each.name not in predecessors:
-            sets.setdefault(replica_set_of(each), []).append(each.name)
-    queued: set[str] = set()
-    failed = {name for name, _ in state.failed_rollouts}
-    failed.update(name for name, each in daemons.items() if isinstance(each, Backoff))
-    for members in sets.values():
-        if not set(changed).isdisjoint(members):
-            # Retry the replica that failed, or each further apply would break one more.
-            names = tuple(name for name in members if name in changed or name in failed)
-            state = _enqueue(state, names, tuple(members), daemons)
-            queued.update(names)
-    return state, tuple(name for name in changed if name not in queued)
+    predecessors, handled = find_predecessors(state), set[str]()
+    for members in index.sets.values():
+        if members.isdisjoint(changed) or members <= index.oneshots:
+            continue
+        names = [
+            each.name
+            for each in select_enabled(state, index.select(members - predecessors))
+            if starts_with_master(each) or not is_stopped(state, each.name, daemons)
+        ]
+        state, queue = _plan_set(state, names, changed, frozenset(event.added), daemons)
+        handled.update(queue)
+    rest = tuple(name for name in event.changed if name not in handled)
+    return _dequeue(trials.clear_results(state, rest), rest), rest
 
 
-def _enqueue(state: MasterState, names: Names, scope: Names, daemons: Daemons) -> MasterState:
-    """Add a rollout of `names` that absorbs the active rollouts of any daemon in `scope`."""
-    if not names:
+def _plan_set(
+    state: MasterState,
+    names: list[str],
+    changed: frozenset[str],
+    added: frozenset[str],
+    daemons: Daemons,
+) -> tuple[MasterState, Names]:
+    """Queue the replicas that are outdated, broken or unproven; return the state and the queue."""
+    deployment, on_trial = state.deployment, trials.find_names(state)
+    queue, fresh = [], []
+    for name in names:
+        current = daemons.get(name, Down())
+        is_replaced = name in on_trial and find_pending(state, name).start not in ("", "starting")
+        is_broken = isinstance(current, Finished | Backoff) and not awaits_dependencies(current)
+        is_unproven = name in deployment.failed or name in deployment.unconfirmed
+        if name in added or is_replaced or current == Down():
+            fresh.append(name)  # its next run uses the new configuration in any case
+        elif name in changed or is_broken or is_unproven:
+            queue.append(name)
+    if not queue:
+        return state, ()
+    state = trials.begin(enqueue(state, tuple(queue), tuple(names)), fresh)
+    pinned = state.deployment.pinned | changed.intersection(queue)
+    return state.with_deployment(pinned=pinned), tuple(queue)
+
+
+def _dequeue(state: MasterState, names: Collection[str]) -> MasterState:
+    """Remove these daemons from the queue of every rollout."""
+    excluded = frozenset(names)
+
+    def others(group: Names) -> Names:
+        return tuple(name for name in group if name not in excluded)
+
+    rollouts = (each.replace(queue=others(each.queue)) for each in state.deployment.rollouts)
+    return state.with_deployment(rollouts=tuple(x for x in rollouts if x.queue or x.updated))
+
+
+def _withdraw(state: MasterState, names: Collection[str]) -> MasterState:
+    """Exclude these daemons from every deployment. Their next start uses the current file."""
+    state = trials.clear_results(trials.end(_dequeue(state, names), names), names)
+    return state.with_deployment(pinned=state.deployment.pinned.difference(names))
+
+
+def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
+    """Withdraw daemons that an operator stops. Stopping the one on trial cancels its rollout."""
+    if not state.deployment.is_unfinished:
+        return state, ()
+    cancelled = trials.find_names(state).intersection(names)
+    state, logs = _withdraw(state, names), list[Log]()
+    for rollout in state.deployment.rollouts:
+        for name in index_of(spec).in_file_order(cancelled.intersection(rollout.updated))[:1]:
+            state = _end(state, rollout, name)
+            logs.append(Log(RolloutFinished(name, False, rollout.queue)))
+    return state, tuple(logs)
+
+
+def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
+    """Clear the results of daemons that an operator has dealt with.
+
+    A result stays for as long as the deployment has a process or a replica on the old release.
+    """
+    deployment, index = state.deployment, index_of(spec)
+    affected = (deployment.failed | deployment.unconfirmed | deployment.skipped).intersection(names)
+    if not affected:
         return state
-    merged = [each for each in state.rollouts if not set(scope).isdisjoint(each.names)]
-    others = tuple(each for each in state.rollouts if each not in merged)
-    suspects = {name for name, _ in state.failed_rollouts}.union(each.names[0] for each in merged)
-    queue = dict.fromkeys((*names, *(name for each in merged for name in each.names)))
-    # Try the release where there is least to lose: on daemons that are down or unproven.
-    ordered = sorted(
-        queue, key=lambda name: (name not in suspects, dependencies.is_serving(daemons.get(name)))
-    )
-    rollout = Rollout(tuple(ordered))
-    if len(merged) == 1 and (current := merged[0].names[0]) not in names:
-        ordered.remove(current)  # let its restart continue
-        rollout = merged[0].replace(names=(current, *ordered))
-    return forget_failures(state, names).replace(rollouts=(*others, rollout))
-
-
-def forget_failures(state: MasterState, names: Names) -> MasterState:
-    """Clear the result of a failed rollout for daemons that are being started again."""
-    return state.replace(
-        failed_rollouts=tuple(
-            ("" if failed in names else failed, rest)
-            for failed, skipped in state.failed_rollouts
-            if (rest := tuple(name for name in skipped if name not in names))
-            or failed not in ("", *names)
-        )
-    )
+    owners = {name for name, _ in deployment.old_instances}
+    resolved = {n for n in affected - owners if index.siblings(n).isdisjoint(deployment.pinned)}
+    return trials.clear_results(state, resolved)
 
 
 def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
@@ -96,106 +162,152 @@ def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
     All of these daemons stop, and start with the current configuration after the next election.
     """
     legions = {each.name: each.legion for each in spec.daemons if legion.is_disallowed(state, each)}
-    logs, remaining = [], []
-    for each in state.rollouts:
-        if lost := tuple(name for name in each.names if name in legions):
+    logs, on_trial = [], trials.find_names(state)
+    for each in state.deployment.rollouts:
+        unfinished = (*(name for name in each.updated if name in on_trial), *each.queue)
+        if lost := tuple(name for name in unfinished if name in legions):
             reason = f"this node is no longer the lord of legion {legions[lost[0]]}"
             logs.append(Log(RolloutFinished(lost[0], False, lost[1:], reason)))
-        if rest := tuple(name for name in each.names if name not in legions):
-            remaining.append(
-                Rollout(rest) if each.names[0] in legions else each.replace(names=rest)
-            )
-    return forget_failures(state, tuple(legions)).replace(rollouts=tuple(remaining)), tuple(logs)
+    state = _withdraw(state, legions)
+    rollouts = (x for x in state.deployment.rollouts if {*x.queue, *x.updated} - legions.keys())
+    return state.with_deployment(rollouts=tuple(rollouts)), tuple(logs)
 
 
-def find_stages(state: MasterState) -> dict[str, str]:
-    """Return the `rollout` status field of the daemons that have one."""
-    stages: dict[str, str] = {}
-    for failed, skipped in state.failed_rollouts:
-        stages |= dict.fromkeys(skipped, "skipped") | {failed: "failed"}
-    for each in state.rollouts:
-        stages |= dict.fromkeys(each.names, "queued") | {each.names[0]: "active"}
-    return stages
+# Failures.
 
 
-def advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
-    """Advance every rollout. All events dispatched to daemons must have been handled."""
-    specs = {each.name: each for each in spec.daemons}
-    actions: Actions = ()
-    rollouts, state = state.rollouts, state.replace(rollouts=())
-    for rollout in rollouts:
-        queue = [specs[name] for name in rollout.names if name in specs]
-        if not queue:
-            continue
-        if rollout.previous_run < 0 or rollout.names[0] not in specs:
-            state, more = _restart_first(spec, state, queue, daemons)
-        else:
-            state, more = _check_first(spec, state, queue, daemons, now, rollout=rollout)
+def on_run_failed(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
+    """End the deployment of a daemon that has failed on the new release."""
+    if name in state.order.restarting or name in state.manually_stopped:
+        return state, ()  # the run was being replaced anyway
+    index, on_trial = index_of(spec), trials.find_names(state)
+    rollout = next((each for each in state.deployment.rollouts if name in each.updated), None)
+    if rollout is None and name not in on_trial:
+        return state, ()
+    tried = on_trial.intersection(index.siblings(name) if rollout is None else rollout.updated)
+    # Only an overlapping restart goes on by itself, since its old instance covers the retries.
+    covered = tried.intersection(find_serving_old_instances(state, daemons))
+    retried = {each for each in covered if trials.may_pass_unattended(index.by_name[each])}
+    state = trials.end(state, tried - retried)
+    state = state.with_deployment(
+        failed=state.deployment.failed | {name},
+        unconfirmed=(state.deployment.unconfirmed | tried) - state.deployment.failed - {name},
+    )
+    if rollout is None:
+        return state, ()
+    return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
+
+
+def _end(state: MasterState, rollout: Rollout, *failed: str) -> MasterState:
+    """Remove a rollout, and record the daemons that have failed or were not reached."""
+    deployment = state.deployment
+    return state.with_deployment(
+        rollouts=tuple(each for each in deployment.rollouts if each != rollout),
+        failed=deployment.failed.union(failed),
+        skipped=deployment.skipped.union(rollout.queue),
+    )
+
+
+def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether another replica covers for a daemon during an unfinished deployment."""
+    siblings, deployment = index_of(spec).siblings(name), state.deployment
+    if not deployment.is_unfinished or not any(find_pending(state, n).rollout for n in siblings):
+        return False
+    return any(
+        is_serving(daemons.get(each))
+        or not (each in deployment.failed or trials.is_at_rest(state, each, daemons))
+        for each in siblings - {name}
+    )
+
+
+# Progress.
+
+
+def advance(
+    spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns, *, may_replace: bool
+) -> Result:
+    """Advance every trial and rollout. All events dispatched to daemons must have been handled."""
+    state, actions, passed = trials.judge(spec, state, daemons, now)
+    state, stops = _conclude_trials(spec, state, passed, daemons)
+    actions = (*actions, *stops)
+    for rollout in state.deployment.rollouts if may_replace else ():
+        state, more = _continue(spec, state, rollout, daemons)
         actions = (*actions, *more)
     return state, actions
 
 
-def _restart_first(
-    spec: MasterSpec, state: MasterState, queue: list[DaemonSpec], daemons: Daemons
+def _are_fit(state: MasterState, names: Iterable[str], daemons: Daemons) -> bool:
+    """Return whether these daemons on the new release allow a serving process to be stopped."""
+    return all(
+        trials.is_fit(state, name, daemons) or trials.is_at_rest(state, name, daemons)
+        for name in frozenset(names).difference(state.manually_stopped)
+    )
+
+
+def _conclude_trials(
+    spec: MasterSpec, state: MasterState, passed: set[str], daemons: Daemons
 ) -> Result:
-    """Replace the first daemon of a rollout, leaving its dependents running."""
-    name = queue[0].name
-    if not legion.select_enabled(state, queue[:1]):
-        return _fail(state, queue)
-    previous_run = daemons.get(name, Down()).run
-    if requests.is_stopped(state, name, daemons):
-        state, actions = requests.handle_command(spec, state, "start", (name,), daemons)
-    else:
-        state, renames, rest, daemons = overlap.replace(spec, state, (name,), daemons)
-        state, stops = requests.replace(spec, state, rest, daemons)
-        state, starts = dependencies.start_waiting(spec, state, daemons)
-        actions = (*renames, *stops, *starts)
-    return _keep(state, queue, previous_run, 0), actions
+    """End the trials that need no more time, and stop the old instances that they replace."""
+    index, on_trial = index_of(spec), trials.find_names(state)
+    covered, open_trials = find_serving_old_instances(state, daemons), on_trial - passed
+
+    def may_retire(name: str) -> bool:
+        updated = (n for x in state.deployment.rollouts if name in x.updated for n in x.updated)
+        return index.siblings(name).isdisjoint(open_trials) and _are_fit(state, updated, daemons)
+
+    confirmed = {name for name in passed if name not in covered or may_retire(name)}
+    moot = {n for n in open_trials if n not in covered and trials.is_at_rest(state, n, daemons)}
+    if not (confirmed or moot):
+        return state, ()
+    state = trials.clear_results(trials.end(state, confirmed | moot), confirmed)
+    return overlap.stop_old_instances(spec, state, confirmed, daemons)
 
 
-def _check_first(
-    spec: MasterSpec,
-    state: MasterState,
-    queue: list[DaemonSpec],
-    daemons: Daemons,
-    now: Ns,
-    *,
-    rollout: Rollout,
+def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons) -> Result:
+    """Replace the next daemon of a rollout, or complete it, if the rule allows that."""
+    if not trials.find_names(state).isdisjoint(rollout.updated):
+        return state, ()
+    # Try the release where there is least to lose.
+    name = next((n for n in rollout.queue if not is_serving(daemons.get(n))), None)
+    if name is not None:
+        return _replace(spec, state, rollout, name, daemons)
+    if not _are_fit(state, rollout.updated, daemons):
+        return state, ()
+    if not rollout.queue:
+        return _end(state, rollout), (Log(RolloutFinished(rollout.updated[-1], True, ())),)
+    return _replace_serving(spec, state, rollout, daemons)
+
+
+def _replace_serving(
+    spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons
 ) -> Result:
-    """Wait for the first daemon's new run to succeed or fail."""
-    daemon, previous_run, confirm_at = queue[0], rollout.previous_run, rollout.confirm_at
-    name, current = daemon.name, daemons.get(daemon.name, Down())
-    if name in state.restarting or (name in state.waiting and name not in state.blocked):
-        return _keep(state, queue, current.run, 0), ()
-    is_done = dependencies.has_finished(current)
-    is_alive = isinstance(current, Starting | CheckingPidfile | AwaitingPidfile | Up)
-    if current.run != previous_run + 1 or not (is_alive or is_done):
-        return _fail(state, queue)
-    timer: Actions = ()
-    if isinstance(current, Up) and current.ready:
-        # The daemon's state machine times an explicit `min_uptime`; the default is timed here.
-        if daemon.min_uptime is None and not confirm_at:
-            # Finish before `idle_stop` could stop the daemon.
-            limit = OVERLAP_MIN_UPTIME if daemon.idle_stop is None else daemon.idle_stop // 2
-            confirm_at = now + min(OVERLAP_MIN_UPTIME, limit)
-            delayed = (*state.delayed, (f"rolling restart of {name}", confirm_at))
-            state, timer = throttle.set_timer(state.replace(delayed=delayed), now)
-        is_done = now >= confirm_at and not current.confirm_at
-    if not is_done:
-        return _keep(state, queue, previous_run, confirm_at), timer
-    if queue[1:]:
-        return _restart_first(spec, state, queue[1:], daemons)
-    return state, (Log(RolloutFinished(name, True, ())),)
+    """Replace a serving daemon, provided that it can stop and start again without waiting."""
+    name = min(rollout.queue, key=lambda each: is_healthy(daemons.get(each)))
+    if stop_order.must_wait(spec, state, name):  # by then, the rule might forbid the stop
+        return state, ()
+    nodes = Availability(spec, state, daemons)
+    cohort = index_of(spec).cohort_of.get(name)
+    for node in () if cohort is None else nodes.find_start_obstacles(cohort):
+        if not nodes.is_lost(node) or nodes.is_coming_up(node):
+            return state, ()  # such as a migration that is still running
+        log = RolloutFinished(name, False, rollout.queue, f"it requires {node}, which is not ready")
+        return _end(state, rollout), (Log(log),)
+    return _replace(spec, state, rollout, name, daemons)
 
 
-def _keep(
-    state: MasterState, queue: list[DaemonSpec], previous_run: RunId, confirm_at: Ns
-) -> MasterState:
-    rollout = Rollout(tuple(each.name for each in queue), previous_run, confirm_at)
-    return state.replace(rollouts=(*state.rollouts, rollout))
-
-
-def _fail(state: MasterState, queue: list[DaemonSpec]) -> Result:
-    failed, skipped = queue[0].name, tuple(each.name for each in queue[1:])
-    state = state.replace(failed_rollouts=(*state.failed_rollouts, (failed, skipped)))
-    return state, (Log(RolloutFinished(failed, False, skipped)),)
+def _replace(
+    spec: MasterSpec, state: MasterState, rollout: Rollout, name: str, daemons: Daemons
+) -> Result:
+    """Move one daemon to the current configuration. No other daemon is stopped or started."""
+    queue = tuple(each for each in rollout.queue if each != name)
+    advanced = Rollout(queue, (*rollout.updated, name))
+    rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
+    state = trials.begin(state.with_deployment(rollouts=rollouts), (name,))
+    actions: Actions = ()
+    if not is_stopped(state, name, daemons):
+        state, actions, daemons = overlap.replace(spec, state, (name,), daemons)
+    elif not find_pending(state, name).start:
+        state, actions = start_order.start(state, index_of(spec).select((name,)))
+    state = state.with_deployment(pinned=state.deployment.pinned - {name})
+    state, starts = start_order.start_waiting(spec, state, daemons)
+    return state, (*actions, *starts)

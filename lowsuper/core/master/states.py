@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Final, Literal
 
-    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
     from lowsuper.core.reload.succession import Successions
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]
     Names = tuple[str, ...]
+    NameSet = frozenset[str]  # unordered: sort the names before acting on them
     Phase = Literal["booting", "running", "reloading", "stopping", "ended"]
     Task = Literal["pidfiles", "drop", "pidfiles2", "start", "drain", "started", "finish"]
 
@@ -40,103 +41,147 @@ FINISH: Final = "finish"  # exit
 STOP, RELOAD, TERMINATE = "stop", "reload", "halt"
 """Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
 
+NONE: Final[NameSet] = frozenset()
+
+
+class Ordering(Record):
+    """The starts and stops that wait for other daemons; see `start_order` and `stop_order`."""
+
+    wire_name = "Ordering"
+
+    waiting: NameSet = NONE  # to be started once their dependencies allow it
+    blocked: NameSet = NONE  # waiting for a required dependency that is not being started
+    starting: NameSet = NONE  # sent Start; the first attempt has no outcome yet
+    background: NameSet = NONE  # pending starts that startup and reload do not wait for
+    restart_waiting: NameSet = NONE  # exited; they restart once their dependencies are ready
+    stop_queue: NameSet = NONE  # to be stopped once their dependents have stopped
+    stop_modes: tuple[tuple[str, NameSet], ...] = ()  # of the daemons in `stop_queue`
+    stopping: NameSet = NONE  # sent a stop event, and not down yet
+    restarting: NameSet = NONE  # to be started again as soon as they are down
+    successions: Successions = ()  # see `core.reload.succession`
+
+
+class Reloading(Record):
+    """The requested and the current change of configuration; see `reconfigure`."""
+
+    wire_name = "Reloading"
+
+    loading: bool = False  # the configuration is being read for a reload or apply
+    forced: bool = False  # the current reload kills daemons without a graceful stop
+    old_exit_hooks: tuple[Hook, ...] = ()  # atexit hooks of the configuration being replaced
+    pending: bool = False  # a reload was requested and had to be deferred
+    pending_forced: bool = False  # the deferred reload is a forced one
+    apply_pending: bool = False  # an apply was requested and had to be deferred
+    # See `survivors`.
+    survivors: NameSet = NONE  # processes that the last reload left running
+    postponed: NameSet = NONE  # survivors that are restarted when no oneshot needs them
+    interrupted: NameSet = NONE  # manual, on-demand and scheduled daemons that are being stopped
+    repeated: NameSet = NONE  # daemons whose current run repeats one that a reload stopped
+
 
 class Rollout(Record):
-    """A rolling restart in progress; see `rollout`."""
+    """Daemons that are replaced one at a time; see `rollout`."""
 
-    wire_name = "Rollout"
+    wire_name = "RolloutQueue"
 
-    names: Names  # the remaining daemons; the first is being replaced
-    previous_run: RunId = -1  # of the first daemon; -1: its restart has not begun
-    confirm_at: Ns = 0  # when its new run counts as successful; 0: not known yet
+    queue: Names  # not replaced yet
+    updated: Names = ()  # on the new release, in the order of their replacement
+
+
+class Trial(Record):
+    """A new run that has yet to prove itself; see `trials`."""
+
+    wire_name = "Trial"
+
+    name: str
+    ready_at: Ns = 0  # when it became ready; 0: it is not ready
+    is_checked: bool = False  # its health check has been requested
+
+
+class Deployment(Record):
+    """The daemons that are between two releases."""
+
+    wire_name = "Deployment"
+
+    rollouts: tuple[Rollout, ...] = ()
+    trials: tuple[Trial, ...] = ()
+    old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
+    pinned: NameSet = NONE  # daemons that keep an earlier configuration whenever they start
+    new_dependencies: frozenset[tuple[str, str]] = frozenset()  # unknown to a pinned daemon
+    # The results of unsuccessful rollouts and trials.
+    failed: NameSet = NONE
+    unconfirmed: NameSet = NONE  # on trial when a sibling failed
+    skipped: NameSet = NONE
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a deployment depends on the changes of daemon states."""
+        return bool(self.rollouts or self.trials)
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether a deployment is active, or has failed and has not been resolved."""
+        results = self.failed or self.unconfirmed or self.skipped
+        return self.is_active or bool(self.pinned or results)
+
+
+class FileChanges(Record):
+    """Changes to watched files, collected until the files stop changing; see `watched_files`."""
+
+    wire_name = "FileChanges"
+
+    touched: Names = ()  # files in the `touch` lists of daemons
+    sources: tuple[tuple[str, str], ...] = ()  # (daemon, first file that its `watch` matched)
+    reload_file: str = ""  # a changed touch-reload file, or ""
+    first_at: Ns = 0  # when the first file changed
+    deadline: Ns = 0  # when to act, unless another file changes first
 
 
 class MasterState(Record):
-    """The state of the master state machine."""
+    """The state of the master state machine. `pending.find_pending` gives the view of a daemon."""
 
-    wire_name = "Master"
-    wire_fields = (
-        ("tasks", "todo"),
-        ("touch_hooks", "touched"),
-        ("active_count", "alive"),
-        ("pending_starts", "unsettled"),
-        ("forced_reload", "brutal"),
-        ("old_exit_hooks", "parting"),
-        ("reload_pending", "again"),
-        ("pending_forced", "again_brutal"),
-        ("stop_requested", "asked"),
-        ("forced_stop", "impatient"),
-        ("manually_stopped", "held"),
-        ("restarting", "returning"),
-        ("background_starts", "begun"),
-        ("old_instances", "aside"),
-        ("interrupted", "cut_short"),
-        ("lord_of", "lordships"),
-        ("apply_pending", "applies"),
-        ("changed_files", "changed"),
-        ("reload_file", "reloads"),
-        ("first_change_at", "stirred"),
-        ("debounce_deadline", "calm"),
-        ("restart_waiting", "resting"),
-        ("starting", "coming"),
-        ("stop_queue", "ending"),
-        ("stopping", "leaving"),
-    )
+    wire_name = "MasterState"
 
     phase: Phase = BOOTING
+    since: Ns = 0  # when the phase began
     tasks: tuple[Task | Hook, ...] = ()
     hook: Hook | None = None  # the running hook
     touch_hooks: tuple[Hook, ...] = ()  # run when no task is pending
-    active_count: int = 0  # daemons that were sent Start and are not down yet
-    waiting: tuple[str, ...] = ()  # daemons whose start is waiting for other daemons
-    pending_starts: int = 0  # daemons whose first start attempt has no outcome yet
-    since: Ns = 0  # when the phase began
     booted: bool = False  # startup has completed and was announced
     dropped: bool = False  # the master has dropped its privileges permanently
-    loading: bool = False  # the configuration is being read for a reload or apply
-    forced_reload: bool = False  # the current reload kills daemons without a graceful stop
-    old_exit_hooks: tuple[Hook, ...] = ()  # atexit hooks of the configuration being replaced
-    reload_pending: bool = False  # a reload was requested and had to be deferred
-    pending_forced: bool = False  # the deferred reload is a forced one
     stop_requested: bool = False  # False if the master initiated the shutdown itself
     forced_stop: bool = False  # a second shutdown request has arrived
     code: int = 0  # the master's exit code
-    manually_stopped: tuple[str, ...] = ()  # stopped by an operator, until explicitly started
-    disabled: tuple[str, ...] = ()  # see `core.master.disabled`
-    restarting: tuple[str, ...] = ()  # daemons to start again as soon as they are down
-    successions: Successions = ()  # see `core.reload.succession`
-    # triggered daemons, to be started after the current startup or reload
-    due: tuple[str, ...] = ()
-    background_starts: tuple[
-        str, ...
-    ] = ()  # pending starts that startup and reload do not wait for
-    old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
-    # manual, on-demand and scheduled daemons that a reload is stopping
-    interrupted: tuple[str, ...] = ()
-    repeated: tuple[str, ...] = ()  # daemons whose current run repeats one that a reload stopped
-    survivors: tuple[str, ...] = ()  # processes that the last reload left running
-    lord_of: tuple[str, ...] = ()  # legions of which this node is the lord
+    active_count: int = 0  # daemons that were sent Start and are not down yet
+    pending_starts: int = 0  # daemons whose first start attempt has no outcome yet
+    # Which daemons should run.
+    manually_stopped: Names = ()  # stopped by an operator, until explicitly started
+    disabled: Names = ()  # see `disabled`
+    due: Names = ()  # triggered daemons, to be started after the current startup or reload
+    lord_of: Names = ()  # legions of which this node is the lord
     resigned: tuple[tuple[str, str], ...] = ()  # (legion, failed daemon); see `legion`
-    apply_pending: bool = False  # an apply was requested and had to be deferred
-    rollouts: tuple[Rollout, ...] = ()
-    failed_rollouts: tuple[tuple[str, Names], ...] = ()  # (failed daemon or "", skipped daemons)
+    available_devices: Names = ()  # mounts and links that satisfy `requires`
+    pending_devices: Names = ()  # mounts that `wants` and `after` still wait for
+    # Work in progress.
+    order: Ordering = Ordering()
+    reload: Reloading = Reloading()
+    deployment: Deployment = Deployment()
+    files: FileChanges = FileChanges()
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run
-    # Changes to watched files, collected until the files stop changing.
-    changed_files: tuple[str, ...] = ()  # files in the `touch` lists of daemons
-    changed_sources: tuple[tuple[str, str], ...] = ()  # (daemon, first file matched by `watch`)
-    reload_file: str = ""  # a changed touch-reload file, or ""
-    first_change_at: Ns = 0  # when the first file changed
-    debounce_deadline: Ns = 0  # when to act, unless another file changes first
-    # Dependency ordering.
-    restart_waiting: tuple[str, ...] = ()  # daemons that restart once their dependencies are ready
-    starting: tuple[str, ...] = ()  # sent Start; the first attempt has no outcome yet
-    stop_queue: tuple[tuple[str, str], ...] = ()  # (daemon, stop mode); dependents must stop first
-    stopping: tuple[str, ...] = ()  # sent a stop event, and not down yet
-    blocked: tuple[str, ...] = ()  # waiting daemons with an unavailable required dependency
-    available_devices: tuple[str, ...] = ()  # mounts and links that satisfy `requires`
-    pending_devices: tuple[str, ...] = ()  # mounts that `wants` and `after` still wait for
+
+    def with_order(self, **changes: object) -> MasterState:
+        """Return a copy with some fields of `order` changed."""
+        return self.replace(order=self.order.replace(**changes))
+
+    def with_reload(self, **changes: object) -> MasterState:
+        """Return a copy with some fields of `reload` changed."""
+        return self.replace(reload=self.reload.replace(**changes))
+
+    def with_deployment(self, **changes: object) -> MasterState:
+        """Return a copy with some fields of `deployment` changed."""
+        return self.replace(deployment=self.deployment.replace(**changes))
 
 
 if TYPE_CHECKING:

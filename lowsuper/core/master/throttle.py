@@ -64,6 +64,6 @@ def set_timer(state: MasterState, now: Ns, *deadlines: Ns) -> Result:
     """Set the master's only timer for the next delayed action, file change or given deadline."""
     delayed = tuple(pair for pair in state.delayed if pair[1] > now)
     times = [*deadlines, *(at for _, at in delayed)]
-    if state.debounce_deadline > now:
-        times.append(state.debounce_deadline)
+    if state.files.deadline > now:
+        times.append(state.files.deadline)
     return state.replace(delayed=delayed), ((SetTimer(0, min(times)),) if times else ())

@@ -10,6 +10,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Finished
 from lowsuper.core.events import ReloadFileTouched
 from lowsuper.core.master import requests, throttle
+from lowsuper.core.master.states import FileChanges
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -27,22 +28,20 @@ def record_change(
     spec: MasterSpec, state: MasterState, event: ReloadFileTouched | DaemonFileTouched, now: Ns
 ) -> tuple[MasterState, Actions]:
     """Record a file change and extend the debounce deadline."""
-    is_pending = state.reload_file or state.changed_files or state.changed_sources
-    first_change_at = state.first_change_at if is_pending else now
+    files = state.files
+    if not (files.reload_file or files.touched or files.sources):
+        files = files.replace(first_at=now)
     if isinstance(event, ReloadFileTouched):
-        state = state.replace(reload_file=state.reload_file or event.path)
+        files = files.replace(reload_file=files.reload_file or event.path)
     elif event.watchers:
-        sources = dict.fromkeys(event.watchers, event.path) | dict(state.changed_sources)
-        state = state.replace(changed_sources=tuple(sources.items()))
-    elif event.path not in state.changed_files:
-        state = state.replace(changed_files=(*state.changed_files, event.path))
+        sources = dict.fromkeys(event.watchers, event.path) | dict(files.sources)
+        files = files.replace(sources=tuple(sources.items()))
+    elif event.path not in files.touched:
+        files = files.replace(touched=(*files.touched, event.path))
     settle = spec.touch_settle
-    deadline = min(now + settle, first_change_at + max(settle, MAX_DEBOUNCE))
-    return throttle.set_timer(
-        state.replace(first_change_at=first_change_at, debounce_deadline=deadline),
-        now,
-        max(deadline, now),
-    )
+    deadline = min(now + settle, files.first_at + max(settle, MAX_DEBOUNCE))
+    state = state.replace(files=files.replace(deadline=deadline))
+    return throttle.set_timer(state, now, max(deadline, now))
 
 
 def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
@@ -51,8 +50,9 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     Plain daemons are skipped if a touch-reload is pending, because it restarts them anyway. `watch`
     also starts a daemon that has finished or failed, since the change may be the fix.
     """
-    candidates = [each for each in spec.daemons if not (state.reload_file and each.pidfile is None)]
-    sources = dict(state.changed_sources)
+    files = state.files
+    candidates = [each for each in spec.daemons if not (files.reload_file and each.pidfile is None)]
+    sources = dict(files.sources)
     by_reason: dict[str, list[str]] = {}
     finished = []
     for each in candidates:
@@ -60,7 +60,7 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
             by_reason.setdefault(f"watch {sources[each.name]}", []).append(each.name)
             if isinstance(daemons.get(each.name), Finished) and starts_with_master(each):
                 finished.append(each.name)
-        elif touched := [path for path in state.changed_files if path in each.touch]:
+        elif touched := [path for path in files.touched if path in each.touch]:
             by_reason.setdefault(f"touch {touched[0]}", []).append(each.name)
     actions: Actions = ()
     for reason, names in by_reason.items():
@@ -69,4 +69,4 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
         )
         actions = (*actions, *more)
     due = tuple(dict.fromkeys((*state.due, *finished)))
-    return state.replace(changed_files=(), changed_sources=(), reload_file="", due=due), actions
+    return state.replace(files=FileChanges(), due=due), actions

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
-from lowsuper.core.spec.replicas import follow_scaling
+from lowsuper.core.spec.model import differs_only_in_health, generation_of, is_scheduled
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -13,20 +12,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-_INHERITED_FIELDS = (
-    "env",
-    "chdir",
-    "umask",
-    "user",
-    "group",
-    "add_groups",
-    "master_as_root",
-    "daemons_honour_stdin",
-    "kill_domain",
-    "jail",
-)
-"""Master settings that daemons inherit; changing one of them affects every daemon."""
 
 _IGNORED_FIELDS = ("name", "files", "empty", "daemons", "notices", "origins")
 
@@ -90,9 +75,8 @@ class ConfigDiff(Record):
 
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
-    changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # (daemon, changed fields)
+    changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # (daemon, its own changed fields)
     master: tuple[str, ...] = ()  # changed fields of the master
-    affects_all: bool = False  # a master setting that all daemons inherit has changed
     values: tuple[FieldChange, ...] = ()  # one entry per changed field
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
@@ -104,7 +88,21 @@ class ConfigDiff(Record):
     @property
     def restarted(self) -> tuple[str, ...]:
         """The changed daemons that must be restarted."""
-        return tuple(name for name, _ in self.changed if name not in self.updated_in_place)
+        in_place = frozenset(self.updated_in_place)
+        return tuple(name for name, _ in self.changed if name not in in_place)
+
+    @property
+    def new_dependencies(self) -> tuple[tuple[str, str], ...]:
+        """Each changed daemon with each dependency that it has gained."""
+        return tuple(
+            (each.daemon, name)
+            for each in self.values
+            if each.field in ("requires", "wants", "after")
+            and isinstance(each.old, tuple)
+            and isinstance(each.new, tuple)
+            for name in each.new
+            if name not in each.old
+        )
 
 
 def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: MasterSpec) -> ConfigDiff:
@@ -124,7 +122,6 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         if field not in _IGNORED_FIELDS
         and _comparable_value(before, field) != _comparable_value(after, field)
     )
-    affects_all = any(field in _INHERITED_FIELDS for field in master)
     configured = {daemon.name: daemon for daemon in after.daemons}
     previous = {daemon.name for daemon in before.daemons}
     changed, updated_in_place = [], []
@@ -132,23 +129,30 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         FieldChange("", each, _comparable_value(before, each), _comparable_value(after, each))
         for each in master
     ]
+    old_instances = {
+        each.original.name: each.original.replace(generation=each.generation)
+        for each in started.values()
+        if each.original is not None and not is_scheduled(each)
+    }
+    current, wanted = generation_of(before), generation_of(after)
     for name, daemon in configured.items():
         if name not in previous:
             continue
-        old = started.get(name, daemon)
-        if daemon.replica_sets or old.replica_sets:
-            old = follow_scaling(old, daemon)
-        fields = _changed_fields(old, daemon)
-        if is_uncached:
-            fields = tuple(each for each in fields if each not in _IMAGE_FIELDS)
-        values += [
-            FieldChange(name, each, getattr(old, each), getattr(daemon, each)) for each in fields
-        ]
-        if fields or affects_all:
-            changed.append((name, fields))
-            stays_scheduled = is_scheduled(old) and is_scheduled(daemon)
-            if stays_scheduled or (not affects_all and differs_only_in_health(old, daemon)):
-                updated_in_place.append(name)
+        for old in filter(None, (old_instances.get(name), started.get(name, daemon))):
+            fields = _changed_fields(old, daemon)
+            if is_uncached:
+                fields = tuple(each for each in fields if each not in _IMAGE_FIELDS)
+            is_outdated = (old.generation or current) != wanted or "jail" in master
+            if fields or is_outdated:
+                break
+        else:
+            continue
+        values += [FieldChange(name, x, getattr(old, x), getattr(daemon, x)) for x in fields]
+        changed.append((name, fields))
+        stays_scheduled = is_scheduled(old) and is_scheduled(daemon)
+        is_adjusted = not is_outdated and name not in old_instances
+        if stays_scheduled or (is_adjusted and differs_only_in_health(old, daemon)):
+            updated_in_place.append(name)
     images = [each.image for each in after.daemons if not each.image_ids]
     if after.jail and after.jail.image:
         images = [after.jail.image] if is_uncached else []
@@ -157,7 +161,6 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         tuple(daemon.name for daemon in before.daemons if daemon.name not in configured),
         tuple(changed),
         master,
-        affects_all,
         tuple(values),
         tuple(updated_in_place),
         tuple(dict.fromkeys(filter(None, images))),
@@ -179,6 +182,6 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     return tuple(
         field
         for field in before.__match_args__
-        if field not in ("origin", "stem", "replica_sets", "devices", *unknown)
+        if field not in ("origin", "stem", "generation", "devices", *unknown)
         and getattr(before, field) != getattr(after, field)
     )

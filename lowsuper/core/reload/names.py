@@ -59,7 +59,7 @@ def _by_pidfile(daemon: DaemonSpec, directory: str) -> Hashable:
 
 
 def _by_spec(daemon: DaemonSpec, _: str) -> Hashable:
-    return daemon.replace(name="", stem="", origin=None)
+    return daemon.replace(name="", stem="", origin=None, generation=None)
 
 
 def _by_text(daemon: DaemonSpec, _: str) -> Hashable:

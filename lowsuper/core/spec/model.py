@@ -55,6 +55,22 @@ HOOK_PHASES = (
 LOG_FILE_HOOKS = ("logfile-chmod", "logfile-chown")
 
 
+class Generation(Record):
+    """The master's settings that every daemon inherits, as in `MasterSpec`."""
+
+    wire_name = "Generation"
+
+    env: tuple[EnvChange, ...] = ()
+    chdir: str | None = None
+    umask: int | None = None
+    user: str | None = None
+    group: str | None = None
+    add_groups: tuple[str, ...] = ()
+    master_as_root: bool = False
+    daemons_honour_stdin: bool = False
+    kill_domain: str = "auto"
+
+
 class DaemonSpec(Record):
     """The configuration of one daemon, identified by a unique name."""
 
@@ -142,7 +158,6 @@ class DaemonSpec(Record):
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
     replica: int = 0  # the number of this replica, from 1; 0: the daemon has no `replicas`
-    replica_sets: tuple[str, ...] = ()  # those among its dependencies; see `core.spec.replicas`
     idle_stop: Ns | None = None  # stop after this long without connections; None: never
     pre_start: tuple[str, ...] = ()  # this and the next four: see `core.spec.lifecycle`
     post_stop: tuple[str, ...] = ()
@@ -161,6 +176,9 @@ class DaemonSpec(Record):
     protect_home: str = ""  # "true", "read-only" or "tmpfs"
     standard_mounts: bool = False  # provide /dev, /proc and so on in a disposable `root`
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
+    # Set only in the specification that a daemon was started with; see `core.daemon_table`.
+    generation: Generation | None = None  # None: the master's current settings
+    original: DaemonSpec | None = None  # of an old instance, as it was before it was renamed
 
 
 class ControlRule(Record):
@@ -251,6 +269,18 @@ class MasterSpec(Record):
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images
+
+
+def generation_of(spec: MasterSpec) -> Generation:
+    """Return the settings of a configuration that every daemon inherits."""
+    return Generation(*(getattr(spec, field) for field in Generation.__match_args__))
+
+
+def master_of(daemon: DaemonSpec, current: MasterSpec) -> MasterSpec:
+    """Return the master's settings as a daemon has inherited them."""
+    if (old := daemon.generation) is None:
+        return current
+    return current.replace(**{field: getattr(old, field) for field in old.__match_args__})
 
 
 def apply_defaults(spec: MasterSpec) -> MasterSpec:

@@ -17,7 +17,7 @@ def test_the_number_is_special_only_in_replicas():
     assert [each.command.argv[1] for each in (first, second, other)] == ["1", "2", "x"]
     assert second.listen[0].endpoint.port == 8002
     assert [(each.name, each.value) for each in second.env] == [("REPLICA", "2")]
-    assert (other.requires, other.env) == (("web-1", "web-2"), ())
+    assert (other.requires, other.env) == (("web",), ())
 
 
 def test_inline_daemon_with_a_computed_count():

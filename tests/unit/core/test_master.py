@@ -8,7 +8,6 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events, master
-from lowsuper.core.base.serialize import from_plain
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping, Up
@@ -50,6 +49,7 @@ from lowsuper.core.events import (
     ReopenLogs,
     ResetFailures,
     Restart,
+    RunFailed,
     RunHook,
     SelectFifo,
     SetTimer,
@@ -71,7 +71,6 @@ from lowsuper.core.master import (
     MasterState,
     find_waiting,
 )
-from lowsuper.core.master.states import Rollout
 from lowsuper.core.report.log_events import (
     DependencyUnavailable,
     HookFailed,
@@ -89,7 +88,6 @@ from lowsuper.core.report.log_events import (
 from lowsuper.core.spec.hook import Exec, Exit, Hook, MakeDirectory, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
-from lowsuper.core.supervisor import Supervisor
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
@@ -196,12 +194,16 @@ def test_boot_runs_everything_in_order():
 def test_apply_that_removes_a_daemon_does_not_await_its_pending_restart():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     play.step(ControlCommand("restart", ("a",), "uid 0"))
-    assert set(play.state.restarting) == {"a", "b"}
+    assert set(play.state.order.restarting) == {"a", "b"}
     play.spec = config(daemon("a"))
     play.step(ConfigApplied((), ("b",), ()))
     play.down("b", "a")
     play.settle("a")
-    assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 1)
+    assert (play.state.order.restarting, play.state.pending_starts, play.state.active_count) == (
+        set(),
+        0,
+        1,
+    )
 
 
 @pytest.mark.parametrize("applies", [False, True])
@@ -220,7 +222,7 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     assert find_waiting(play.spec, play.state) >= {"new"}
     assert Dispatch("new", Start()) in play.down("old")
     play.settle("new")
-    assert (play.state.successions, play.state.waiting) == ((), ())
+    assert (play.state.order.successions, play.state.order.waiting) == ((), set())
 
 
 def test_daemons_that_swap_resources_start_after_both_have_exited():
@@ -243,7 +245,11 @@ def test_apply_that_restores_a_stopping_daemon_starts_it_after_its_exit():
     assert Dispatch("b", Start()) not in play.step(ConfigApplied(("b",), (), ()))
     assert Dispatch("b", Start()) in play.down("b")
     play.settle("b")
-    assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 2)
+    assert (play.state.order.restarting, play.state.pending_starts, play.state.active_count) == (
+        set(),
+        0,
+        2,
+    )
 
 
 def test_apply_starts_a_new_required_daemon_once():
@@ -253,10 +259,10 @@ def test_apply_starts_a_new_required_daemon_once():
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
     done = play.step(ConfigApplied(("a",), (), ("b",)))
     assert acts(done) == [Dispatch("a", Start()), Dispatch("b", ResetFailures())]
-    assert (play.state.active_count, play.state.pending_starts, play.state.waiting) == (
+    assert (play.state.active_count, play.state.pending_starts, play.state.order.waiting) == (
         1,
         2,
-        ("b",),
+        {"b"},
     )
 
 
@@ -621,7 +627,7 @@ def test_reload_during_startup_is_deferred():
         Log(ReloadStarted("asked for meanwhile", brutal=False)),
         LoadConfig(),
     ]
-    assert not play.state.reload_pending
+    assert not play.state.reload.pending
 
 
 def test_reload_does_not_wait_for_a_daemon_that_is_never_ready():
@@ -667,7 +673,7 @@ def test_files_that_change_together_cause_one_restart():
     play.now = SECOND - 1
     assert play.step(DaemonFileTouched("/x")) == [SetTimer(0, 2 * SECOND - 1)]
     play.now = SECOND
-    assert play.step(TimerExpired(0)) == [SetTimer(0, play.state.debounce_deadline)], (
+    assert play.step(TimerExpired(0)) == [SetTimer(0, play.state.files.deadline)], (
         "an earlier timer expired"
     )
     play.now = 2 * SECOND - 1
@@ -770,7 +776,7 @@ def test_shutdown_does_not_wait_for_loading(event):
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(HUP))
     assert CancelLoad() in play.step(event)
-    assert not play.state.loading
+    assert not play.state.reload.loading
 
 
 @pytest.mark.parametrize(
@@ -823,7 +829,7 @@ def test_ready_does_not_wait_for_dependents_of_a_daemon_that_failed():
     assert notes(play.settle("a", ok=False)) == [StartupCompleted(2, 2, 0)]
     play.daemons["a"] = UP
     assert play.step(StartOutcome("a", ok=True, first=False)) == [Dispatch("b", Start())]
-    assert (play.state.pending_starts, play.state.blocked) == (1, ())
+    assert (play.state.pending_starts, play.state.order.blocked) == (1, set())
 
 
 @pytest.mark.parametrize("key", ["after", "wants"])
@@ -899,7 +905,7 @@ def test_failure_before_readiness_blocks_dependents():
     play.daemons["a"] = Finished(1, "failed", None)
     done = play.step(DaemonFinished("a", failed=True, status=None))
     assert notes(done) == [DependencyUnavailable("b", "a", False)]
-    assert (play.state.waiting, play.state.active_count) == (("b",), 0)
+    assert (play.state.order.waiting, play.state.active_count) == ({"b"}, 0)
     assert ask(play, "start", "a") == [Dispatch("a", Start())]
     assert play.settle("a") == [Dispatch("b", Start())]
 
@@ -1220,7 +1226,7 @@ def test_further_stops_kill_each_hook_that_hangs():
 def test_sigterm_without_die_on_term_forces_a_reload_except_during_shutdown():
     play = Play(config(daemon("a"), die_on_term=False)).boot()
     assert LoadConfig() in play.step(SignalReceived(TERM))
-    assert play.state.forced_reload
+    assert play.state.reload.forced
     play.step(ConfigRejected())
     play.step(SignalReceived(INT))
     assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
@@ -1406,7 +1412,7 @@ def test_scheduled_daemon_with_overlap_runs_concurrently():
     assert play.step(StartOutcome("backup", True, True)) == []
     assert play.step(DaemonFinished(aside, False, 0)) == [RemoveDaemon(aside)]
     assert play.state.active_count == 1
-    play.state = play.state.replace(
+    play.state = play.state.with_deployment(
         old_instances=tuple(("backup", f"backup~{n}") for n in range(99))
     )
     assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
@@ -1429,7 +1435,7 @@ def test_scheduled_legion_daemon_runs_only_on_the_lord():
 
 def test_reload_restarts_interrupted_daemons_once_all_others_are_up():
     play = Play(config(daemon("web"), BACKUP), web=UP, backup=UP.replace(ready=False)).boot()
-    assert Dispatch("backup", Start()) not in play.step(ConfigReloaded())
+    assert Dispatch("backup", Start()) not in play.step(ConfigReloaded(changed=("backup",)))
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
     assert play.step(DaemonDown("web")) == [Dispatch("web", Start())]
@@ -1501,6 +1507,7 @@ EVENTS = (
     ControlCommand("shutdown"),
     ControlCommand("kill"),
     ControlCommand("apply"),
+    RunFailed("a"),
     ConfigApplied(("a",), (), ()),
     ConfigApplied((), ("a", "gone"), ()),
     ConfigApplied((), (), ("a",)),
@@ -1623,13 +1630,13 @@ def test_old_instance_stops_once_the_new_instance_is_ready(event):
         isinstance(each, Dispatch) for each in play.step(StartOutcome("web", False, True))
     )
     play.daemons["web"] = UP.replace(confirm_at=5)  # a later attempt
-    assert play.step(StartOutcome("web", True, False)) == []
+    assert play.step(DaemonStateChanged()) == []
     play.daemons["web"] = UP
-    actions = play.step(StartOutcome("web", True, False))
+    actions = play.step(DaemonStateChanged())
     assert Dispatch("web~2", Terminate("the next one is ready")) in actions
     play.daemons["web~2"] = Down(2)
     assert play.step(DaemonDown("web~2")) == [RemoveDaemon("web~2")]
-    assert (play.state.old_instances, play.state.active_count) == ((), 1)
+    assert (play.state.deployment.old_instances, play.state.active_count) == ((), 1)
 
 
 def test_stop_also_stops_the_old_instance():
@@ -1664,10 +1671,3 @@ def test_apply_that_removes_a_daemon_also_stops_its_old_instance():
     play.spec = config()
     actions = play.step(ConfigApplied((), ("web",), ()))
     assert {each.name for each in actions if isinstance(each, Dispatch)} == {"web", "web~2"}
-
-
-def test_rollout_saved_as_a_plain_tuple_is_restored():
-    saved = {"class": "Master", "rollouts": [[["web-1", "web-2"], 3, 7]]}
-    supervisor = Supervisor(config(daemon("web-1"), daemon("web-2")), None)
-    supervisor.resume(from_plain(saved, {"Master": MasterState}), ())
-    assert supervisor.master.rollouts == (Rollout(("web-1", "web-2"), 3, 7),)

@@ -51,7 +51,7 @@ def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
     assert found == ("" if goes_over else "web is starting or stopping")
 
 
-@pytest.mark.parametrize("state", [CALM.replace(phase=RELOADING), CALM.replace(loading=True)])
+@pytest.mark.parametrize("state", [CALM.replace(phase=RELOADING), CALM.with_reload(loading=True)])
 def test_busy_master_finishes_its_operation_first(state):
     assert "reloading" in busy_reason(state, {}, {})
 

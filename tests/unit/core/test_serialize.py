@@ -21,14 +21,14 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.events import SpawnFailed
 from lowsuper.core.master import MasterState
-from lowsuper.core.master.states import DRAIN, FINISH
+from lowsuper.core.master.states import DRAIN, FINISH, Ordering
 from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.values import Command, ConfigOrigin
 
-PARTS = {"SpawnFailed", "Hook", "Exec", "Command", "Origin"}
+PARTS = {"SpawnFailed", "Hook", "Exec", "Command", "Origin", "Ordering"}
 CLASSES = {
     each.wire_name: each
-    for each in (*daemon.STATES, MasterState, Hook, Exec, Command, ConfigOrigin)
+    for each in (*daemon.STATES, MasterState, Ordering, Hook, Exec, Command, ConfigOrigin)
 }
 HOOK = Hook(
     "touch", Exec(Command("x", ("x",))), ConfigOrigin("f", 1, "touch-exec", "/f x"), path="/f"
@@ -46,7 +46,9 @@ VALUES = [
     Stopping(1, 2, 3, 4, 5, 6, "again", main_exited=True, status=None),
     Backoff(1, 2, 1 << 62),
     Finished(3, "failed", 256),
-    MasterState(phase=master.STOPPING, tasks=(DRAIN, HOOK, FINISH), waiting=("a", "class")),
+    MasterState(phase=master.STOPPING, tasks=(DRAIN, HOOK, FINISH)).with_order(
+        waiting=frozenset(("class",))
+    ),
     (MasterState(), (("a", Down(1)), ("class", Up(1, 2, 3, 4)))),
     (),
     None,

@@ -1,4 +1,4 @@
-"""A new master refuses saved state if it cannot talk to the running auxiliary processes."""
+"""A new master converts an older state, unless it cannot talk to the auxiliary processes."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import os
 import pytest
 
 from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.serialize import find_classes, from_plain
+from lowsuper.core.master.states import Deployment, Rollout, Trial
 from lowsuper.linux.native import lib
-from lowsuper.master import state_file
+from lowsuper.master import resume, state_file, state_upgrade
 
 
 def round_trip(protocol):
@@ -24,3 +26,63 @@ def test_only_the_same_protocol_version_is_accepted(difference):
     assert round_trip(lib.LOWSUPER_PROTOCOL_VERSION)["tongue"] == lib.LOWSUPER_PROTOCOL_VERSION
     with pytest.raises(LowsuperError):
         round_trip(lib.LOWSUPER_PROTOCOL_VERSION + difference)
+
+
+def upgrade(master, configured=(), started=()):
+    fields = {
+        "version": 3,
+        "master": {"class": "Master", **master},
+        "spec": {"daemons": list(configured)},
+        "daemons": [(each, {}) for each in started],
+    }
+    state_upgrade.upgrade(fields)
+    return from_plain(fields["master"], find_classes(resume.MODULES))
+
+
+# Every field of the master in version 3, other than those of deployments.
+FLAGS = "booted dropped loading brutal again again_brutal asked impatient applies"
+NUMBERS = "alive unsettled since code stirred calm"
+NAMES = (
+    "todo touched waiting parting held returning due begun cut_short lordships changed resting "
+    "coming leaving blocked repeated survivors available_devices pending_devices"
+)
+VERSION_3 = {
+    **dict.fromkeys(FLAGS.split(), True),
+    **dict.fromkeys(NUMBERS.split(), 7),
+    **{name: ["a"] for name in NAMES.split()},
+    **{name: [["a", "b"]] for name in ("ending", "buckets", "delayed", "resigned", "aside")},
+    **dict.fromkeys(("phase", "hook", "reloads"), "running"),
+    "successions": [[["a"], ["b"]]],
+}
+
+
+def test_each_field_of_version_3_has_its_own_place():
+    states = {upgrade({name: value}) for name, value in VERSION_3.items()}
+    assert len(states | {upgrade({})}) == len(VERSION_3) + 1
+
+
+def replicas(*releases):
+    return [
+        {"name": f"web-{number}", "replica": number, "command": release}
+        for number, release in enumerate(releases, 1)
+    ]
+
+
+def test_rollout_of_version_3_continues_where_it_was():
+    saved = {"rollouts": [[["web-2", "web-3"], 1, 0]]}
+    state = upgrade(saved, replicas("new", "new", "new"), replicas("new", "new", "old"))
+    assert state.deployment == Deployment(
+        (Rollout(("web-3",), ("web-1", "web-2")),), (Trial("web-2"),), pinned=frozenset({"web-3"})
+    )
+
+
+def test_replicas_that_a_rollout_of_version_3_skipped_stay_on_their_release():
+    saved = {"failed_rollouts": [["web-1", ["web-2"]]]}
+    deployment = upgrade(saved, replicas("new", "new"), replicas("new", "old")).deployment
+    assert (deployment.failed, deployment.pinned) == ({"web-1"}, {"web-2"})
+
+
+def test_dependencies_of_version_3_on_all_replicas_become_one():
+    proxy = {"name": "proxy", "requires": ["db-1", "web-1", "web-2"], "replica_sets": ["web"]}
+    upgrade({}, [proxy])
+    assert proxy == {"name": "proxy", "requires": ["db-1", "web"]}

@@ -1,0 +1,118 @@
+"""The state of every daemon, and the generation of the configuration that it runs with.
+
+A daemon keeps its specification until the master starts it without a pin (see
+`core.master.rollout`). If the master's settings change in the meantime, those that the daemon has
+inherited are added to its specification as a `Generation`.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import Down
+from lowsuper.core.master import is_inactive
+from lowsuper.core.spec.model import differs_only_in_health, generation_of
+from lowsuper.core.spec.replicas import replica_set_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.daemon import State
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+_SHARED_RESOURCES = ("listen", "root")
+_NAMED_RESOURCES = (
+    *_SHARED_RESOURCES,
+    *("user", "group", "generation", "pidfile"),
+    *("log", "log_stderr", "log_timestamps", "log_maxsize", "log_max_age", "log_backups"),
+)
+
+
+class DaemonTable:
+    """The daemons by name, in file order; removed daemons and old instances follow."""
+
+    def __init__(self, spec: MasterSpec) -> None:
+        self.master_spec = spec
+        self.configured = {each.name: each for each in spec.daemons}
+        self.specs = dict(self.configured)  # what each daemon was last started with
+        self.states: dict[str, State] = dict.fromkeys(self.configured, Down())
+        self.has_moved = False  # resources are needed or have been released; cleared by the reader
+
+    def install(self, spec: MasterSpec) -> None:
+        """Install a configuration without moving any daemon to it."""
+        self.specs = self._relative_to(spec)
+        self.master_spec, self.configured = spec, {each.name: each for each in spec.daemons}
+        self.specs = self.configured | self.specs
+        self.states = dict.fromkeys(self.configured, Down()) | self.states
+
+    def _relative_to(self, spec: MasterSpec) -> dict[str, DaemonSpec]:
+        """Return `specs`, with a generation for each daemon that does not inherit from `spec`."""
+        before, after = generation_of(self.master_spec), generation_of(spec)
+        if before == after:
+            return self.specs
+        inherited = ((each, each.generation or before) for each in self.specs.values())
+        return {x.name: x.replace(generation=None if old == after else old) for x, old in inherited}
+
+    def in_effect(self, spec: MasterSpec) -> MasterSpec:
+        """Return a configuration in which the replicas, which may lag behind it, are as they run.
+
+        This is the configuration for components that know a daemon only by its name.
+        """
+        if not any(each.replica for each in spec.daemons):
+            return spec
+        started = self._relative_to(spec)
+        daemons = (started.get(x.name, x) if x.replica else x for x in spec.daemons)
+        return spec.replace(daemons=tuple(daemons))
+
+    def resume(self, daemons: Iterable[tuple[DaemonSpec, State]]) -> None:
+        """Restore the daemons that were saved before a re-exec."""
+        for spec, state in daemons:
+            self.specs[spec.name], self.states[spec.name] = spec, state
+
+    def move(self, name: str) -> None:
+        """Switch a daemon to the current configuration, if that has it."""
+        if name in self.configured:
+            self._replace_spec(name, self.configured[name])
+
+    def refresh(self, name: str) -> bool:
+        """Move a daemon if that needs no restart; return whether its health check has changed."""
+        spec, configured = self.specs[name], self.configured.get(name)
+        if configured is None or configured is spec:
+            return False
+        is_active = not is_inactive(self.states[name])
+        if is_active and not differs_only_in_health(spec, configured):
+            return False
+        self.move(name)
+        return is_active
+
+    def split(self, name: str, alias: str) -> None:
+        """Move a daemon's running instance to `alias`, and mark the daemon as down."""
+        spec, state = self.specs[name], self.states[name]
+        # The old instance is never restarted or health-checked.
+        self.specs[alias] = spec.replace(
+            name=alias, restart="never", on_give_up="stop", health=None, groups=(), original=spec
+        )
+        self.states[alias], self.states[name] = state, Down(state.run)
+
+    def restore(self, name: str, alias: str) -> None:
+        """Return a daemon to the configuration of its old instance."""
+        old = self.specs[alias]
+        if old.original is not None:
+            self._replace_spec(name, old.original.replace(generation=old.generation))
+
+    def remove(self, name: str) -> None:
+        """Discard a daemon."""
+        spec = self.specs.pop(name)
+        del self.states[name]
+        self.has_moved |= bool(spec.listen or spec.image)
+
+    def is_surplus(self, name: str) -> bool:
+        """Return whether a daemon is a replica that was removed by scaling its set down."""
+        group = replica_set_of(self.specs[name])
+        is_kept = group in self.configured or f"{group}-1" in self.configured
+        return bool(group) and is_kept and name not in self.configured
+
+    def _replace_spec(self, name: str, spec: DaemonSpec) -> None:
+        old, self.specs[name] = self.specs[name], spec
+        if old is not spec:
+            fields = _NAMED_RESOURCES if spec.replica else _SHARED_RESOURCES
+            self.has_moved |= any(getattr(old, each) != getattr(spec, each) for each in fields)

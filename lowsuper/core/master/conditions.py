@@ -1,0 +1,103 @@
+"""What the state of a daemon means to the master."""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import (
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Down,
+    Finished,
+    Starting,
+    Stopping,
+    Up,
+)
+from lowsuper.core.daemon.states import DONE, DOWN, FAILED, RELOADED
+from lowsuper.core.events import Kill, Reload, Restart, Stop, Terminate
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.daemon import State
+    from lowsuper.core.events import DaemonEvent
+
+
+def is_ready(state: State | None) -> bool:
+    """Return whether a daemon is running and ready, or is a completed oneshot."""
+    if isinstance(state, Up):
+        return state.ready
+    return has_finished(state)
+
+
+def is_serving(state: State | None) -> bool:
+    """Return whether the main process of a daemon is running and ready."""
+    return isinstance(state, Up) and state.ready and not state.background
+
+
+def is_healthy(state: State | None) -> bool:
+    """Return whether a daemon is ready, and its latest health check, if any, has succeeded."""
+    return is_ready(state) and not (isinstance(state, Up) and state.failed_checks)
+
+
+def has_finished(state: State | None) -> bool:
+    """Return whether a daemon is a oneshot that has exited successfully."""
+    return isinstance(state, Finished) and state.outcome == DONE
+
+
+def has_failed(state: State | None) -> bool:
+    """Return whether a daemon has failed and is not restarted."""
+    return isinstance(state, Finished) and state.outcome == FAILED
+
+
+def is_inactive(state: State | None) -> bool:
+    """Return whether a daemon has no processes and no pending restart."""
+    return state is None or isinstance(state, Down | Finished)
+
+
+def is_start_pending(state: State | None) -> bool:
+    """Return whether a daemon has yet to report the outcome of its first start attempt."""
+    return (
+        isinstance(state, Starting | CheckingPidfile | AwaitingPidfile | Up | Stopping)
+        and state.first_attempt
+    )
+
+
+def is_coming_up(state: State | None) -> bool:
+    """Return whether a daemon is starting, or is about to restart after a stable run."""
+    match state:
+        case Up(ready=ready):
+            return not ready
+        case Stopping(then=then):
+            return then != DOWN
+        case Backoff(spawns=spawns, awaits_dependencies=waits):
+            return not (spawns or waits)
+        case CheckingPidfile(locked=held):
+            return not held
+        case _:
+            return not is_inactive(state)
+
+
+def awaits_dependencies(state: State | None) -> bool:
+    """Return whether a daemon has exited and needs the master's permission to restart."""
+    return isinstance(state, Backoff) and state.awaits_dependencies
+
+
+def is_stopping_for_reload(state: State | None) -> bool:
+    """Return whether a daemon is being stopped for a reload."""
+    return isinstance(state, Stopping) and state.then == RELOADED
+
+
+def is_going_down(state: State | None) -> bool:
+    """Return whether a daemon is stopping and its own state machine will not restart it."""
+    return isinstance(state, Stopping) and state.then in (RELOADED, DOWN)
+
+
+def has_run_failed(before: State, event: DaemonEvent, after: State) -> bool:
+    """Return whether a transition ends a run or a start attempt that nobody wanted to end."""
+    alive = Starting | CheckingPidfile | AwaitingPidfile | Up
+    if not isinstance(before, alive) or isinstance(
+        event, Stop | Terminate | Reload | Kill | Restart
+    ):
+        return False
+    if has_finished(after) or is_start_pending(after):  # a oneshot has succeeded
+        return False
+    return after.run != before.run or not isinstance(after, alive)

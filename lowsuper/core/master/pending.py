@@ -1,0 +1,114 @@
+"""The answer to the question of what the master is going to do with a daemon."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.master.conditions import is_inactive, is_serving
+from lowsuper.core.master.states import BOOTING, RELOADING
+from lowsuper.core.spec.model import starts_with_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Literal
+
+    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+    StopStage = Literal["", "queued", "stopping"]
+    StartStage = Literal["", "after-stop", "blocked", "waiting", "starting"]
+    RolloutStage = Literal["active", "queued", "failed", "unconfirmed", "skipped"]
+
+
+class Pending(Record):
+    """The unfinished work on one daemon. A stop comes before a start."""
+
+    stop: StopStage
+    start: StartStage
+    rollout: RolloutStage | None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the daemon is down and starts once its dependencies allow it."""
+        return self.start in ("blocked", "waiting")
+
+
+def find_pending(state: MasterState, name: str) -> Pending:
+    """Return the unfinished work on a daemon."""
+    order = state.order
+    stop: StopStage = ""
+    if name in order.stopping:
+        stop = "stopping"
+    elif name in order.stop_queue:
+        stop = "queued"
+    start: StartStage = ""
+    if name in order.restarting:
+        start = "after-stop"
+    elif name in order.waiting:
+        start = "blocked" if name in order.blocked else "waiting"
+    elif name in order.starting:
+        start = "starting"
+    return Pending(stop, start, _find_rollout_stage(state, name))
+
+
+def _find_rollout_stage(state: MasterState, name: str) -> RolloutStage | None:
+    deployment = state.deployment
+    if name in deployment.failed:  # also while an unattended retry is on trial
+        return "failed"
+    if any(each.name == name for each in deployment.trials):
+        return "active"
+    if any(name in each.queue for each in deployment.rollouts):
+        return "queued"
+    if name in deployment.unconfirmed:
+        return "unconfirmed"
+    return "skipped" if name in deployment.skipped or name in deployment.pinned else None
+
+
+def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
+    """Return the daemons that may run on this node and were not stopped manually."""
+    manually_stopped, allowed_legions = frozenset(state.manually_stopped), (None, *state.lord_of)
+    return [
+        each
+        for each in daemons
+        if each.name not in manually_stopped and each.legion in allowed_legions
+    ]
+
+
+def select_autostart(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
+    """Return the enabled daemons that start together with the master."""
+    return [each for each in select_enabled(state, daemons) if starts_with_master(each)]
+
+
+def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon is inactive and has not been sent a Start event."""
+    return is_inactive(daemons.get(name)) and name not in state.order.starting
+
+
+def find_waiting(spec: MasterSpec, state: MasterState) -> frozenset[str]:
+    """Return the daemons that the master is going to start automatically.
+
+    During startup and reload, this includes daemons that have not been queued yet.
+    """
+    waiting = state.order.waiting | state.order.restart_waiting
+    if state.phase not in (BOOTING, RELOADING):
+        return waiting
+    return waiting.union(each.name for each in select_autostart(state, spec.daemons))
+
+
+def find_serving_old_instances(state: MasterState, daemons: Daemons) -> dict[str, str]:
+    """Map each daemon whose old instance is still serving to that instance's alias."""
+    return {
+        name: alias
+        for name, alias in state.deployment.old_instances
+        if is_serving(daemons.get(alias)) and alias not in state.order.stopping
+    }
+
+
+def find_successors(state: MasterState) -> frozenset[str]:
+    """Return the daemons that are waiting for a predecessor to release a resource."""
+    return frozenset(name for _, successors in state.order.successions for name in successors)
+
+
+def find_predecessors(state: MasterState) -> frozenset[str]:
+    """Return the daemons that must exit before their successors can start."""
+    return frozenset(name for predecessors, _ in state.order.successions for name in predecessors)

@@ -1,0 +1,188 @@
+"""The order of starts.
+
+A daemon starts when its `requires` dependencies are ready, and its `wants` and `after` dependencies
+are ready or have failed. Without these keys, all daemons start concurrently. A change to one daemon
+is examined only for the cohorts that depend on it, so the total work is linear.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import Finished
+from lowsuper.core.events import DependenciesReady, Dispatch, Log, ResetFailures, Start
+from lowsuper.core.master.conditions import awaits_dependencies
+from lowsuper.core.master.dependencies import (
+    Availability,
+    applies,
+    find_unmet_devices,
+    select_unhindered,
+)
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import find_successors
+from lowsuper.core.report.log_events import DependencyUnavailable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+
+    from lowsuper.core.master.index import Cohort, DaemonIndex
+    from lowsuper.core.master.states import Actions, Daemons, MasterState, NameSet, Result
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def start(state: MasterState, daemons: Sequence[DaemonSpec], *, is_counted: bool = False) -> Result:
+    """Start inactive daemons in file order; queue those that may have to wait.
+
+    The caller then calls `start_waiting`.
+
+    Args:
+        is_counted: `pending_starts` already includes these daemons.
+    """
+    successors = find_successors(state)
+    queued = {x.name for x in daemons if x.requires or x.wants or x.after or x.name in successors}
+    immediate = [each.name for each in daemons if each.name not in queued]
+    state = state.replace(
+        active_count=state.active_count + len(immediate),
+        pending_starts=state.pending_starts + (0 if is_counted else len(daemons)),
+    )
+    order = state.order
+    if queued or order.waiting or state.deployment.trials:  # they must see the starts as pending
+        state = state.with_order(
+            waiting=order.waiting | queued, starting=order.starting.union(immediate)
+        )
+    return state, tuple(Dispatch(name, Start()) for name in immediate)
+
+
+def start_waiting(
+    spec: MasterSpec, state: MasterState, daemons: Daemons, changed: Collection[str] | None = None
+) -> Result:
+    """Start the queued daemons that may start now, and mark those that have become blocked.
+
+    Args:
+        changed: The daemons whose state has changed since the last call; None if it is unknown.
+    """
+    order = state.order
+    if not order.waiting:
+        return state, ()
+    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    own = order.waiting if changed is None else order.waiting.intersection(changed)
+    # A daemon that is still on its way up neither helps nor blocks its dependents.
+    causes = [n for n in changed or () if n not in order.restarting and n not in own]
+    logs = _find_blocked(index, state, nodes, own, causes)
+    unhindered = {name for name in own if name not in index.cohort_of}
+    candidates = _group(index, order.waiting, own, (*causes, *nodes.newly_blocked))
+    for cohort, names in candidates.items():
+        unhindered |= select_unhindered(index, state, names, nodes.find_start_obstacles(cohort))
+    eligible = _select_startable(index, state, unhindered - find_successors(state))
+    # The outcome of the previous run must not be mistaken for that of the pending start.
+    stale = index.in_file_order(n for n in own - {*eligible} if type(daemons.get(n)) is Finished)
+    actions = (*logs, *(Dispatch(name, ResetFailures()) for name in stale))
+    if not (eligible or nodes.newly_blocked):
+        return state, actions
+    blocked = (order.blocked | nodes.newly_blocked).difference(eligible)
+    state = state.replace(
+        active_count=state.active_count + len(eligible),
+        pending_starts=max(0, state.pending_starts + len(order.blocked) - len(blocked)),
+        order=order.replace(
+            waiting=order.waiting.difference(eligible),
+            starting=order.starting.union(eligible),
+            blocked=blocked,
+        ),
+    )
+    return state, (*actions, *(Dispatch(name, Start()) for name in eligible))
+
+
+def _group(
+    index: DaemonIndex, queue: NameSet, own: NameSet, causes: Iterable[str]
+) -> dict[Cohort, set[str]]:
+    """Return, by cohort, the daemons of a queue that are in `own` or depend on one of `causes`."""
+    groups: dict[Cohort, set[str]] = {}
+    for name in own:
+        if name in index.cohort_of:
+            groups.setdefault(index.cohort_of[name], set()).add(name)
+    for node in {node for name in causes for node in index.nodes_of(name)}:
+        for cohort in index.dependents(node):
+            if names := cohort.names & queue:
+                groups[cohort] = names
+    return groups
+
+
+def _select_startable(index: DaemonIndex, state: MasterState, names: Iterable[str]) -> list[str]:
+    """Return the daemons that have their mounts and links, in file order."""
+    return [each.name for each in index.select(names) if not find_unmet_devices(each, state)]
+
+
+def _find_blocked(
+    index: DaemonIndex, state: MasterState, nodes: Availability, own: NameSet, causes: list[str]
+) -> Actions:
+    """Collect in `nodes.newly_blocked` the daemons that startup and reload must not wait for.
+
+    They need a device, which may never appear, or a dependency that is not being started. They
+    still start if it becomes available later.
+    """
+    order, reasons = state.order, dict[str, str]()
+    if index.has_devices:
+        for daemon in index.select(own - order.blocked):
+            if devices := find_unmet_devices(daemon, state):
+                reasons[daemon.name] = devices[0]
+    nodes.newly_blocked.update(reasons)
+    cohorts = dict.fromkeys(index.cohort_of[name] for name in own if name in index.cohort_of)
+    todo = sorted({node for cohort in cohorts for node in cohort.requires})
+    todo += (node for name in (*causes, *reasons) for node in index.nodes_of(name))
+    for node in todo:  # grows, since a blocked daemon blocks its own dependents
+        if not nodes.is_lost(node):
+            continue
+        names = {
+            name
+            for cohort in index.dependents(node)
+            if node in cohort.requires
+            for name in (cohort.names & order.waiting) - order.blocked - nodes.newly_blocked
+            if applies(index, state, name, node)
+        }
+        nodes.newly_blocked |= names
+        todo += sorted({each for name in names for each in index.nodes_of(name)})
+        if names and nodes.is_inactive(node):  # otherwise its restart policy may still succeed
+            reasons |= dict.fromkeys(names, node)
+    return tuple(
+        Log(DependencyUnavailable(name, reasons[name], started=False))
+        for name in index.in_file_order(reasons)
+    )
+
+
+def drop_waiting(state: MasterState, names: Iterable[str]) -> MasterState:
+    """Cancel the queued starts of these daemons."""
+    order = state.order
+    dropped = order.waiting.intersection(names)
+    if not dropped:
+        return state
+    return state.replace(
+        pending_starts=max(0, state.pending_starts - len(dropped - order.blocked)),
+        order=order.replace(
+            waiting=order.waiting - dropped,
+            blocked=order.blocked - dropped,
+            background=order.background - dropped,
+        ),
+    )
+
+
+def resume_restarts(
+    spec: MasterSpec, state: MasterState, daemons: Daemons, changed: Collection[str] | None = None
+) -> Result:
+    """Allow exited daemons to restart if their dependencies are now ready.
+
+    Args:
+        changed: As for `start_waiting`.
+    """
+    order = state.order
+    if not order.restart_waiting:
+        return state, ()
+    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    own = order.restart_waiting if changed is None else order.restart_waiting.intersection(changed)
+    outdated = {name for name in own if not awaits_dependencies(daemons.get(name))}
+    queue = order.restart_waiting - outdated
+    unhindered = {name for name in own - outdated if name not in index.cohort_of}
+    for cohort, names in _group(index, queue, own - outdated, changed or ()).items():
+        unhindered |= select_unhindered(index, state, names, nodes.find_restart_obstacles(cohort))
+    # A daemon that is about to stop is not worth restarting.
+    eligible = _select_startable(index, state, unhindered - order.stop_queue)
+    state = state.with_order(restart_waiting=queue.difference(eligible))
+    return state, tuple(Dispatch(name, DependenciesReady()) for name in eligible)

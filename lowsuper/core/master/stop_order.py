@@ -1,0 +1,148 @@
+"""The order of stops: a daemon stops after its dependents.
+
+A daemon that is stopped along with a required dependency starts again when that dependency does.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.events import Dispatch, Reload, Stop, Terminate
+from lowsuper.core.master.dependencies import with_dependents
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import is_stopped, select_enabled
+from lowsuper.core.master.start_order import drop_waiting
+from lowsuper.core.master.states import START
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.master.index import DaemonIndex
+    from lowsuper.core.master.states import Daemons, MasterState, Names, Ordering, Result
+    from lowsuper.core.spec.model import MasterSpec
+
+
+def stop(
+    spec: MasterSpec, state: MasterState, names: Collection[str], mode: str, daemons: Daemons
+) -> Result:
+    """Stop these daemons in reverse dependency order.
+
+    `mode` is STOP, RELOAD or TERMINATE. Any other text is the logged reason for a TERMINATE.
+    """
+    if not names:
+        return state, ()
+    state = drop_waiting(state, names)
+    order = state.order
+    active = frozenset(name for name in names if not is_stopped(state, name, daemons))
+    others = order.stop_queue.difference(names)
+    modes = ((each, rest) for each, group in order.stop_modes if (rest := group & others))
+    state = state.with_order(stop_queue=others | active, stop_modes=(*modes, (mode, active)))
+    return _advance(spec, state, state.order.stop_queue)
+
+
+def stop_with_dependents(
+    spec: MasterSpec, state: MasterState, names: Names, mode: str, daemons: Daemons
+) -> Result:
+    """Stop these daemons and all daemons that require them. `mode` is as in `stop`."""
+    excluded = state.order.waiting.union(names)
+    dependents = {
+        name
+        for name in with_dependents(spec, state, names, daemons)
+        if name not in excluded and not is_stopped(state, name, daemons)
+    }
+    if dependents and START not in state.tasks:  # otherwise the pending START task starts them
+        restarting = state.order.restarting | dependents.difference(state.manually_stopped)
+        state = state.with_order(restarting=restarting)
+    return stop(spec, state, dependents.union(names), mode, daemons)
+
+
+def stop_and_start(
+    spec: MasterSpec, state: MasterState, names: Collection[str], mode: str, daemons: Daemons
+) -> Result:
+    """Stop these active daemons, and start each of them again as soon as it is down."""
+    to_restart = select_enabled(state, index_of(spec).select(names))
+    state = state.with_order(restarting=state.order.restarting.union(x.name for x in to_restart))
+    return stop(spec, state, names, mode, daemons)
+
+
+def cancel_stop(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> Result:
+    """Remove these daemons from the stop order, and stop those that were waiting for them."""
+    order, cancelled = state.order, frozenset(names)
+    state = _remove_predecessors(state, order.stop_queue & cancelled)
+    queue = order.stop_queue - cancelled
+    state = state.with_order(stop_queue=queue, stopping=order.stopping - cancelled)
+    return _advance(spec, state, queue)
+
+
+def mark_down(spec: MasterSpec, state: MasterState, name: str) -> Result:
+    """Record that a daemon is down, and stop the daemons that were waiting for it."""
+    state = _remove_predecessors(state, {name})
+    order = state.order
+    if not (name in order.stop_queue or name in order.stopping or name in order.starting):
+        return state, ()
+    queue = order.stop_queue - {name} if name in order.stop_queue else order.stop_queue
+    state = state.with_order(
+        stop_queue=queue, stopping=order.stopping - {name}, starting=order.starting - {name}
+    )
+    index = index_of(spec)
+    cohort = index.cohort_of.get(name)
+    if cohort is None or not (
+        cohort.names.isdisjoint(state.order.stopping) and cohort.names.isdisjoint(queue)
+    ):
+        return _advance(spec, state, ())
+    return _advance(spec, state, {n for node in cohort.nodes for n in index.members(node) & queue})
+
+
+def must_wait(spec: MasterSpec, state: MasterState, name: str) -> bool:
+    """Return whether the stop of a daemon would have to wait for those of its dependents."""
+    index = index_of(spec)
+    return any(_has_stopping_dependent(index, state.order, node) for node in index.nodes_of(name))
+
+
+def _has_stopping_dependent(index: DaemonIndex, order: Ordering, node: str) -> bool:
+    return not all(
+        each.names.isdisjoint(order.stop_queue) and each.names.isdisjoint(order.stopping)
+        for each in index.dependents(node)
+    )
+
+
+def _advance(spec: MasterSpec, state: MasterState, candidates: Collection[str]) -> Result:
+    """Stop those of the queued `candidates` whose dependents have stopped, last in file first."""
+    index, order = index_of(spec), state.order
+    nodes = {node for name in candidates for node in index.nodes_of(name)}
+    needed = {node for node in nodes if _has_stopping_dependent(index, order, node)}
+    eligible = {name for name in candidates if needed.isdisjoint(index.nodes_of(name))}
+    queue = order.stop_queue - eligible if eligible else order.stop_queue
+    if not eligible and (queue or not order.stop_modes):
+        return state, ()
+    state = state.with_order(
+        stop_queue=queue,
+        stop_modes=order.stop_modes if queue else (),
+        stopping=order.stopping | eligible,
+    )
+    events = {n: _stop_event(mode) for mode, group in order.stop_modes for n in group & eligible}
+    names = (*index.in_file_order(eligible), *sorted(eligible - index.by_name.keys()))
+    return state, tuple(Dispatch(name, events[name]) for name in reversed(names))
+
+
+def _stop_event(mode: str) -> DaemonEvent:
+    match mode:
+        case "stop":
+            return Stop()
+        case "reload":
+            return Reload()
+        case "halt":
+            return Terminate()
+        case _:
+            return Terminate(mode)
+
+
+def _remove_predecessors(state: MasterState, names: Collection[str]) -> MasterState:
+    """Stop waiting for these predecessors, which have exited or are no longer stopping."""
+    if not state.order.successions:
+        return state
+    remaining = (
+        (tuple(name for name in predecessors if name not in names), successors)
+        for predecessors, successors in state.order.successions
+    )
+    return state.with_order(successions=tuple(pair for pair in remaining if pair[0]))

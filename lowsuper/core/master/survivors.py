@@ -1,0 +1,128 @@
+"""The processes that a graceful reload leaves running.
+
+An old instance keeps serving in place of a broken release. A oneshot, such as a migration, may
+finish together with the daemons that it depends on; their restart is postponed until then.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
+from lowsuper.core.daemon.transitions import ONE_TIME_READINESS
+from lowsuper.core.master import dependencies, stop_order
+from lowsuper.core.master.conditions import is_going_down, is_inactive, is_start_pending
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import (
+    find_predecessors,
+    find_serving_old_instances,
+    is_stopped,
+    select_enabled,
+)
+from lowsuper.core.master.states import NONE, RELOAD, START
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.daemon import State
+    from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemons) -> MasterState:
+    """Set `survivors` and `postponed` for a reload that affects the `changed` daemons."""
+    if state.reload.forced:
+        return state.with_reload(survivors=NONE, postponed=NONE)
+    index, serving = index_of(spec), find_serving_old_instances(state, daemons)
+    excluded = state.order.stopping | state.order.stop_queue | find_predecessors(state)
+    enabled = {each.name: each for each in select_enabled(state, spec.daemons)}
+    survivors, postponed, is_changed = set[str](), set[str](), frozenset(changed).__contains__
+    for name, each in enabled.items():
+        current = daemons.get(name)
+        if name in serving and each.overlap and not is_scheduled(each):
+            survivors.add(serving[name])
+        elif name in index.oneshots and _is_in_progress(current) and name not in excluded:
+            needed = dependencies.with_dependencies(spec, (name,))
+            if not any(map(is_changed, needed)):
+                postponed.update(needed)
+            elif name in state.reload.repeated and not starts_with_master(each):
+                survivors.add(name)  # the job itself may be requesting the reloads
+        elif _awaits_one_time_signal(each, current):
+            # Adoption assumes that it has reported. Exit hooks may stop it, however.
+            survivors.update(() if is_changed(name) or state.reload.old_exit_hooks else (name,))
+    postponed = {
+        name
+        for name in postponed - excluded
+        if name in enabled and _is_stopped_by_reload(enabled[name], daemons.get(name))
+    }
+    survivors = (survivors | postponed) - excluded
+    # A job is not repeated for a reload.
+    postponed -= {n for n in index.oneshots & postponed if not starts_with_master(enabled[n])}
+    return state.with_reload(survivors=frozenset(survivors), postponed=frozenset(postponed))
+
+
+def _is_stopped_by_reload(daemon: DaemonSpec, current: State | None) -> bool:
+    is_readopted = daemon.pidfile is not None and daemon.legion is None and daemon.survives
+    return not (is_readopted or is_inactive(current) or is_going_down(current))
+
+
+def _is_in_progress(oneshot: State | None) -> bool:
+    return isinstance(oneshot, Starting | Up) or is_start_pending(oneshot)
+
+
+def is_unready(daemon: State) -> bool:
+    """Return whether a daemon is running and may take any time to become ready."""
+    if isinstance(daemon, AwaitingPidfile):
+        return not (daemon.main_lost or daemon.empty)
+    return isinstance(daemon, Up) and not daemon.ready
+
+
+def _awaits_one_time_signal(spec: DaemonSpec, daemon: State | None) -> bool:
+    """Return whether a smart daemon that a reload would only re-adopt has yet to report ready."""
+    if spec.pidfile is None or spec.legion is not None or not spec.survives:
+        return False
+    if daemon is None or (spec.notify_pid and isinstance(daemon, Up)):
+        return False
+    return spec.ready is not None and spec.ready.kind in ONE_TIME_READINESS and is_unready(daemon)
+
+
+def find_active(state: MasterState, daemons: Daemons) -> NameSet:
+    """Return the survivors that are still active and are not being stopped."""
+    return frozenset(
+        name
+        for name in state.reload.survivors
+        if not (is_inactive(daemons.get(name)) or is_going_down(daemons.get(name)))
+    )
+
+
+def _find_running_oneshots(spec: MasterSpec, names: Iterable[str], daemons: Daemons) -> NameSet:
+    oneshots = index_of(spec).oneshots.intersection(names)
+    return frozenset(name for name in oneshots if _is_in_progress(daemons.get(name)))
+
+
+def repeat_oneshots(spec: MasterSpec, state: MasterState, daemons: Daemons) -> MasterState:
+    """Let the postponed oneshots run again when they end, since the reload may bring new work."""
+    names = _find_running_oneshots(spec, state.reload.postponed, daemons)
+    restarting = state.order.restarting | names.difference(state.manually_stopped)
+    return state.with_order(restarting=restarting)
+
+
+def restart_postponed(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
+    """Restart the postponed daemons that no surviving oneshot needs any longer."""
+    postponed = state.reload.postponed
+    if not postponed or START in state.tasks:
+        return state, ()
+    running = _find_running_oneshots(spec, state.reload.survivors, daemons)
+    released = postponed.difference(dependencies.with_dependencies(spec, running))
+    if not released:
+        return state, ()
+    oneshots = index_of(spec).oneshots
+    state = state.with_reload(
+        postponed=postponed - released, survivors=state.reload.survivors - released
+    )
+    affected = released.union(
+        dependencies.with_dependents(spec, state, released - oneshots, daemons)
+    )
+    active = {name for name in affected if not is_stopped(state, name, daemons)}
+    active -= {name for name in oneshots & active if is_inactive(daemons.get(name))}
+    return stop_order.stop_and_start(spec, state, active, RELOAD, daemons)

@@ -1,0 +1,120 @@
+"""Trials, in which the new run of a daemon proves itself before a serving process is stopped.
+
+A run passes once it has been ready for `min_uptime` and has then passed a health check. Rolling
+restarts and overlapping restarts both wait for this result.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import Up
+from lowsuper.core.events import CheckHealth, Dispatch
+from lowsuper.core.master import throttle
+from lowsuper.core.master.conditions import has_finished, is_healthy, is_inactive
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.states import Trial
+from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import MasterAction
+    from lowsuper.core.master.states import Actions, Daemons, MasterState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+_PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
+
+
+def find_names(state: MasterState) -> set[str]:
+    """Return the daemons that are on trial."""
+    return {each.name for each in state.deployment.trials}
+
+
+def begin(state: MasterState, names: Collection[str]) -> MasterState:
+    """Put the next run of these daemons on trial, and clear their earlier results."""
+    if not names:
+        return state
+    state = clear_results(end(state, names), names)
+    return state.with_deployment(trials=(*state.deployment.trials, *map(Trial, sorted(names))))
+
+
+def end(state: MasterState, names: Collection[str]) -> MasterState:
+    """Remove these daemons from trial."""
+    trials = tuple(each for each in state.deployment.trials if each.name not in names)
+    return state.with_deployment(trials=trials)
+
+
+def clear_results(state: MasterState, names: Collection[str]) -> MasterState:
+    """Forget that an unsuccessful deployment has affected these daemons."""
+    deployment = state.deployment
+    return state.with_deployment(
+        failed=deployment.failed.difference(names),
+        unconfirmed=deployment.unconfirmed.difference(names),
+        skipped=deployment.skipped.difference(names),
+    )
+
+
+def may_pass_unattended(daemon: DaemonSpec) -> bool:
+    """Return whether the old process cannot cause the readiness of a new one.
+
+    Otherwise a broken release would pass as soon as one of its retries is slow enough to crash.
+    """
+    return daemon.ready is not None and daemon.ready.kind in _PER_PROCESS_READINESS
+
+
+def is_fit(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon is ready and healthy, and is not about to be stopped or started."""
+    return is_healthy(daemons.get(name)) and is_settled(state, name)
+
+
+def is_at_rest(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon is inactive and no start is pending, as after `idle_stop`."""
+    return is_inactive(daemons.get(name)) and is_settled(state, name)
+
+
+def is_settled(state: MasterState, name: str) -> bool:
+    """Return whether neither a stop nor a start of a daemon is pending."""
+    order = state.order
+    queues = order.waiting, order.starting, order.restarting, order.stop_queue, order.stopping
+    return not any(name in each for each in queues)
+
+
+def judge(
+    spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns
+) -> tuple[MasterState, Actions, set[str]]:
+    """Advance every trial; also return the daemons that have passed. The caller ends those."""
+    specs = index_of(spec).by_name
+    trials, passed = list[Trial](), set[str]()
+    actions: list[MasterAction] = []
+    for before in state.deployment.trials:
+        name, current = before.name, daemons.get(before.name)
+        if not (isinstance(current, Up) and current.ready) or not is_settled(state, name):
+            trials.append(Trial(name))
+            if has_finished(current) and is_fit(state, name, daemons):
+                passed.add(name)
+            continue
+        daemon, trial = specs[name], before if before.ready_at else Trial(name, max(1, now))
+        confirm_at = trial.ready_at + _default_uptime(daemon)
+        if now < confirm_at:
+            if trial is not before:
+                delayed = (*state.delayed, (f"rolling restart of {name}", confirm_at))
+                state, timer = throttle.set_timer(state.replace(delayed=delayed), now)
+                actions += timer
+        elif current.confirm_at:
+            pass  # the daemon's own timer measures `min_uptime`
+        elif daemon.health is not None and not trial.is_checked:
+            trial = trial.replace(is_checked=True)
+            actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
+        elif not (current.checked_from or current.failed_checks):
+            passed.add(name)
+        trials.append(trial)
+    return state.with_deployment(trials=tuple(trials)), tuple(actions), passed
+
+
+def _default_uptime(daemon: DaemonSpec) -> Ns:
+    """Return the length of the trial of a daemon that has no `min_uptime` of its own."""
+    if daemon.min_uptime is not None or daemon.overlap:
+        return 0
+    # Finish before `idle_stop` could stop the daemon.
+    return min(OVERLAP_MIN_UPTIME, (daemon.idle_stop or 2 * OVERLAP_MIN_UPTIME) // 2)

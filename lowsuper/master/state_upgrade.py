@@ -1,0 +1,191 @@
+"""Converts the state that an earlier release has saved to the current format."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.serialize import CLASS, to_plain
+from lowsuper.linux import listener
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Any
+
+    Fields = dict[str, Any]
+
+# The fields of the flat master state of version 3, and their names in the parts of version 4.
+_MASTER = {
+    **{name: name for name in ("phase", "since", "hook", "booted", "dropped", "code", "due")},
+    **{name: name for name in ("available_devices", "pending_devices", "buckets", "delayed")},
+    "resigned": "resigned",
+    "todo": "tasks",
+    "touched": "touch_hooks",
+    "asked": "stop_requested",
+    "impatient": "forced_stop",
+    "alive": "active_count",
+    "unsettled": "pending_starts",
+    "held": "manually_stopped",
+    "lordships": "lord_of",
+}
+_ORDERING_SETS = {
+    "waiting": "waiting",
+    "blocked": "blocked",
+    "coming": "starting",
+    "begun": "background",
+    "resting": "restart_waiting",
+    "leaving": "stopping",
+    "returning": "restarting",
+}
+_RELOADING = {
+    "loading": "loading",
+    "brutal": "forced",
+    "parting": "old_exit_hooks",
+    "again": "pending",
+    "again_brutal": "pending_forced",
+    "applies": "apply_pending",
+}
+_RELOADING_SETS = {"survivors": "survivors", "cut_short": "interrupted", "repeated": "repeated"}
+_FILE_CHANGES = {
+    "changed": "touched",
+    "reloads": "reload_file",
+    "stirred": "first_at",
+    "calm": "deadline",
+}
+
+
+def upgrade(fields: Fields) -> None:
+    """Convert a decoded state of any supported version in place."""
+    for version, step in enumerate((_upgrade_to_2, _upgrade_to_3, _upgrade_to_4), 2):
+        if fields["version"] < version:
+            step(fields)
+
+
+def _upgrade_to_2(fields: Fields) -> None:
+    fields.setdefault("files", [])
+    if fields["tee"] is not None:
+        fields["tee"].setdefault("queue", [])
+    for daemon_run in fields["runs"]["lives"].values():
+        daemon_run.setdefault("main_status", None)
+    listeners = fields["listeners"]
+    for key, (fd, *file) in listeners.items():
+        kind, _, rest = key.partition(" ")
+        path = rest.rpartition(" ")[0]
+        directory_fd = -1
+        if kind == "unix":
+            with suppress(OSError):  # the socket file is then never removed
+                directory_fd = listener.open_directory_of(path)[0]
+        listeners[key] = [fd, directory_fd, *file]
+
+
+def _upgrade_to_3(fields: Fields) -> None:
+    fields.update(announce=-1, stats={}, idle={})
+    fields.setdefault("users", [])
+    fields.setdefault("legions", None)
+    fields.setdefault("partner", None)
+    fields["domains"].setdefault("fences", None)
+    # Version 2 lists sockets that its previous re-exec has closed.
+    fields["listeners"] = {
+        key: saved for key, saved in fields["listeners"].items() if saved[0] in fields["fds"]
+    }
+    for client in fields["access"]["clients"]:
+        client.append({})
+    surroundings = fields["surroundings"]
+    configured = fields["spec"].get("chdir") or fields["start"]
+    surroundings["return_directory"] = surroundings.pop("directory") and configured
+    runs = fields["runs"]
+    runs.update(smart=None, checks={})
+    if runs["told"] is not None:
+        runs["told"].setdefault("marks", {})
+        runs["told"].update(deadlines={}, pipes={})
+    for spec, _ in fields["daemons"]:
+        # A daemon became ready no later than the last entry of its history.
+        notes = fields["chronicles"].get(spec["name"], {}).get("notes")
+        if notes:
+            delay = spec.get("health_grace") or spec.get("health_every") or 0
+            runs["checks"][spec["name"]] = notes[-1][0] + delay
+
+
+def _upgrade_to_4(fields: Fields) -> None:
+    configured = {each["name"]: each for each in fields["spec"].get("daemons", ())}
+    started = {spec["name"]: spec for spec, _ in fields["daemons"]}
+    for spec in (*configured.values(), *started.values()):
+        _collapse_replica_sets(spec)
+    old = fields["master"]
+    modes: dict[str, list[str]] = {}
+    for name, mode in old.get("ending", ()):
+        modes.setdefault(mode, []).append(name)
+    fields["master"] = {
+        CLASS: "MasterState",
+        **_rename(old, _MASTER),
+        "order": {
+            CLASS: "Ordering",
+            **_rename_sets(old, _ORDERING_SETS),
+            "stop_queue": _as_set(name for names in modes.values() for name in names),
+            "stop_modes": [[mode, _as_set(names)] for mode, names in modes.items()],
+            "successions": old.get("successions", []),
+        },
+        "reload": {
+            CLASS: "Reloading",
+            **_rename(old, _RELOADING),
+            **_rename_sets(old, _RELOADING_SETS),
+        },
+        "deployment": _convert_deployment(old, configured, started),
+        "files": {CLASS: "FileChanges", **_rename(old, _FILE_CHANGES)},
+    }
+
+
+def _rename(old: Fields, names: dict[str, str]) -> Fields:
+    return {new: old[name] for name, new in names.items() if name in old}
+
+
+def _rename_sets(old: Fields, names: dict[str, str]) -> Fields:
+    return {name: _as_set(value) for name, value in _rename(old, names).items()}
+
+
+def _as_set(names: Iterable[str]) -> object:
+    return to_plain(frozenset(names))
+
+
+def _collapse_replica_sets(spec: Fields) -> None:
+    """Replace the dependencies on each replica of a set by one on the set."""
+    sets = spec.pop("replica_sets", ())
+    for key in spec.keys() & {"requires", "wants", "after"} if sets else ():
+        parts = (name.rpartition("-") for name in spec[key])
+        nodes = (x[0] if x[0] in sets and x[2].isdecimal() else "".join(x) for x in parts)
+        spec[key] = list(dict.fromkeys(nodes))
+
+
+def _convert_deployment(old: Fields, configured: Fields, started: Fields) -> Fields:
+    """Convert rollouts, each a queue whose first daemon is on trial if its restart has begun."""
+
+    def set_of(name: str) -> str:
+        return name.rpartition("-")[0] if configured.get(name, {}).get("replica") else name
+
+    def differs(name: str) -> bool:
+        ignored = {"origin": None}
+        return name in configured and configured[name] | ignored != started[name] | ignored
+
+    failed = {name for name, _ in old.get("failed_rollouts", ()) if name in configured}
+    skipped = {name for _, names in old.get("failed_rollouts", ()) for name in names}
+    on_trial = {name for name, _ in old.get("aside", ()) if name in configured}
+    on_trial -= {n for n in on_trial if configured[n].keys() & {"at", "every"}}
+    rollouts, queued = [], set[str]()
+    for names, previous_run, _ in old.get("rollouts", ()):
+        queue = [name for name in names[previous_run >= 0 :] if name in configured]
+        current = [name for name in names[: previous_run >= 0] if name in configured]
+        sets = {set_of(name) for name in names}
+        done = [name for name in configured if set_of(name) in sets and name not in names]
+        done = [name for name in done if not differs(name)]
+        if queue or current:
+            rollouts.append({CLASS: "RolloutQueue", "queue": queue, "updated": done + current})
+        on_trial.update(current)
+        queued.update(queue)
+    return {
+        CLASS: "Deployment",
+        "rollouts": rollouts,
+        "trials": [{CLASS: "Trial", "name": name} for name in sorted(on_trial)],
+        "old_instances": old.get("aside", []),
+        "pinned": _as_set(filter(differs, queued | skipped)),
+        "failed": _as_set(failed),
+        "skipped": _as_set(skipped & configured.keys()),
+    }
