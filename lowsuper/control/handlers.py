@@ -101,9 +101,9 @@ class RequestHandler:
         """Clear the status cache, because a failed reload has been undone."""
         self._queries.invalidate_all()
 
-    def on_loading(self) -> None:
-        """Record that the master has started to reread the configuration."""
-        self._reloads.on_loading()
+    def on_loading(self) -> bool:
+        """Record that a reload has started; return whether any client awaits its result."""
+        return self._reloads.on_loading()
 
     def on_loaded(
         self, spec: MasterSpec | None, differences: changes.ConfigDiff | None, lines: list[str]

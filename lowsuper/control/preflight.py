@@ -13,6 +13,7 @@ from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
+from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
@@ -58,6 +59,7 @@ class Preflight:
             directory = spec.chdir or self._start_directory
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
+        by_port = _group_by_port(spec)
         problems = []
         for daemon in spec.daemons:
             if daemon.pidfile is not None or daemon.legion is not None:
@@ -67,7 +69,9 @@ class Preflight:
             reasons = []
             for endpoint in {each.endpoint for each in daemon.listen} - known:
                 known.add(endpoint)
-                errno = self._try_address(endpoint, directory)
+                others = by_port.get(endpoint.port, ()) if endpoint.port else ()
+                is_contested = any(addresses_conflict(endpoint, each) for each in others)
+                errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
                 if errno and not (may_appear and errno in _HOST_ERRNOS):
                     reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
             if not may_appear and self._is_stopped_first(daemon):
@@ -122,6 +126,13 @@ class Preflight:
                 continue
             return True
         return False
+
+
+def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
+    groups: dict[int, set[Endpoint]] = {}
+    for endpoint in (x.endpoint for each in spec.daemons for x in each.listen):
+        groups.setdefault(endpoint.port, set()).add(endpoint)
+    return groups
 
 
 def _try_bind(endpoint: Endpoint) -> int:

@@ -14,11 +14,12 @@ from lowsuper.control.server import LATER
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.reload import changes, names
-from lowsuper.core.report.log_events import HookFailed
+from lowsuper.core.reload import changes, names, succession
+from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import starts_with_master
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.control.commands import CommandHandler
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.base.units import RunId
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -47,6 +49,7 @@ class ReloadHandler:
         self._workers, self._commands = workers, commands
         self._waiters = ReloadWaiters()
         self._hook_run: HookRun | None = None  # of the latest reload, until it is over
+        self._unbound: dict[str, RunId] = {}  # the old runs of daemons that displace a socket
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reload the named daemons, or else the master's configuration."""
@@ -69,6 +72,8 @@ class ReloadHandler:
         result = yield from self._load("apply", connection)
         if result is None or result.changes is None:
             return
+        if result.hooks is not None and self._unbound:
+            yield from result.hooks.wait(connection)
         if not self._supervisor.is_drained:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
@@ -95,9 +100,9 @@ class ReloadHandler:
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
-    def on_loading(self) -> None:
-        """Record that the master has started to reread the configuration."""
-        self._waiters.on_read_started()
+    def on_loading(self) -> bool:
+        """Record that a reload has started; return whether any client awaits its result."""
+        return self._waiters.on_read_started()
 
     def on_loaded(
         self, spec: MasterSpec | None, differences: changes.ConfigDiff | None, lines: list[str]
@@ -124,25 +129,40 @@ class ReloadHandler:
         )
         if self._hook_run is not None:
             self._hook_run.finish()
-        self._hook_run = HookRun() if spec.hooks else None
+        displacing = succession.find_displacing(self._supervisor.spec, spec)
+        self._unbound = {name: run for name, run in runs if name in displacing}
+        self._hook_run = HookRun() if spec.hooks or self._unbound else None
         self._waiters.notify(ReloadResult(differences, lines, runs, self._hook_run))
 
     def on_log_event(self, event: LogEvent) -> None:
-        """Record the failure of a hook that undoes the current reload."""
+        """Record the failure that undoes the current reload."""
         run = self._hook_run
         if run is not None and isinstance(event, HookFailed) and event.fatal:
             run.failure = f"{format_log_event(event)}; the previous configuration is active again"
+        elif run is not None and isinstance(event, ReloadFailed) and not run.failure:
+            run.failure = format_log_event(event)
 
     def on_settled(self) -> None:
-        """Respond to the clients of a reload once it has no hooks left. No event is queued."""
+        """Respond to the clients of a reload once it can no longer fail. No event is queued."""
         run, state = self._hook_run, self._supervisor.master
-        if run is None or may_revert(state):
+        if run is None or may_revert(state) or (not run.failure and self._awaits_address()):
             return
         is_stopping = state.phase in (STOPPING, ENDED)
         if is_stopping and find_hooks(self._supervisor.spec, "as-root", "as-user"):
             run.failure = "the master is stopping; see its log"
         self._hook_run = None
         run.finish()
+
+    def _awaits_address(self) -> bool:
+        """Return whether daemons are stopping so that an old socket can be replaced."""
+        if not self._unbound:
+            return False
+        states = self._supervisor.states
+        runs = (
+            (describe.run_of(states.get(name, Down())), old) for name, old in self._unbound.items()
+        )
+        is_tried = any(run > old for run, old in runs)  # the first start binds the new address
+        return not is_tried and any(isinstance(each, Stopping) for each in states.values())
 
     def _load(
         self, command: str, connection: ClientConnection

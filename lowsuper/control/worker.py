@@ -233,9 +233,10 @@ class ReloadWaiters:
         """Return whether any client is waiting."""
         return bool(self._results)
 
-    def on_read_started(self) -> None:
-        """Record that a read has started. Later clients wait for the next read."""
-        self._recipients = tuple(self._results)
+    def on_read_started(self) -> bool:
+        """Record that a read has started, and return whether it has clients. Later ones wait."""
+        self._recipients = tuple(each for each, results in self._results.items() if not results)
+        return bool(self._recipients)
 
     def notify(self, result: ReloadResult) -> None:
         """Deliver the result to the clients that were waiting when the read started."""

@@ -219,9 +219,9 @@ class OuterRequestHandler:
         finally:
             os.close(data_fd)
 
-    def on_loading(self) -> None:
-        """Record that a configuration reload has started."""
-        self._reload_waiters.on_read_started()
+    def on_loading(self) -> bool:
+        """Record that a reload has started; return whether any client awaits its result."""
+        return self._reload_waiters.on_read_started()
 
     def on_loaded(
         self, spec: MasterSpec | None, _differ: changes.ConfigDiff | None, lines: list[str]

@@ -8,6 +8,7 @@ from errno import ENOENT
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.reload.succession import find_displacing
 from lowsuper.core.spec.model import (
     apply_defaults,
     master_log_use,
@@ -227,6 +228,8 @@ class ConfigReloader:
 
     _reader: ConfigReader | None = None  # created on first use
     _current: MasterSpec  # when the latest read began
+    _replaced: MasterSpec | None = None  # by the latest change, if that displaces a socket
+    _undo: MasterSpec | None = None  # what the next `apply` loads in place of the files
 
     def __init__(
         self,
@@ -283,8 +286,12 @@ class ConfigReloader:
             applies: Apply only the differences instead of reloading everything.
         """
         self.applies, self._current = applies, current
-        self._interfaces.notify_reloading()
-        if isinstance(self._source, ConfigLoader):
+        undo, self._undo = self._undo, None
+        has_clients = self._interfaces.notify_reloading()  # they have asked for the files
+        if undo is not None and applies and not has_clients:
+            self.restore(undo)
+            self._on_loaded(undo, True)
+        elif isinstance(self._source, ConfigLoader):
             if self._reader is None:
                 from lowsuper.control.config_reader import ConfigReader
 
@@ -299,6 +306,17 @@ class ConfigReloader:
         else:
             self._source.send("reload")  # the outer process replaces the whole jail
             self._on_loaded(None, False)
+
+    def prepare_undo(self) -> MasterSpec | None:
+        """Make the next `apply` undo the latest change; return the configuration before it.
+
+        A jailed master cannot undo a change, because the outer process has recorded it.
+        """
+        previous, self._replaced = self._replaced, None
+        if previous is None or not isinstance(self._source, ConfigLoader):
+            return None
+        self._undo = previous
+        return previous
 
     def cancel(self) -> None:
         """Cancel a pending reload because the master is stopping."""
@@ -343,11 +361,12 @@ class ConfigReloader:
         except (LowsuperError, OSError):
             self.restore(self._current)
             raise
+        self._replaced = self._current if find_displacing(self._current, spec) else None
         return spec
 
     def restore(self, spec: MasterSpec) -> None:
         """Return to the resources and the log of a configuration that was accepted earlier."""
-        source = self._source
+        source, self._replaced = self._source, None
         self._attempt(lambda: self._prepare(spec))
         if isinstance(source, ConfigLoader):
             self._attempt(lambda: source.configure_log(spec))

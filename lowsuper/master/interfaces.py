@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     class ReloadAwareHandler(server.RequestDispatcher, Protocol):
         """A handler of control requests that is also notified of reloads."""
 
-        def on_loading(self) -> None:
-            """Record that a configuration reload has started."""
+        def on_loading(self) -> bool:
+            """Record that a reload has started; return whether any client awaits its result."""
 
         def on_loaded(
             self, spec: MasterSpec | None, differences: ConfigDiff | None, lines: list[str]
@@ -257,12 +257,11 @@ class MasterInterfaces:
 
     # Status notifications and shutdown.
 
-    def notify_reloading(self) -> None:
-        """Notify the service manager and waiting clients that a reload has started."""
+    def notify_reloading(self) -> bool:
+        """Announce that a reload has started; return whether any client awaits its result."""
         if self._service_manager is not None:
             self._service_manager.report_phase("reloading", lambda: "reading the configuration")
-        if self.request_handler is not None:
-            self.request_handler.on_loading()
+        return self.request_handler is not None and self.request_handler.on_loading()
 
     def notify_status(self, phase: str, suffix: str = "") -> None:
         """Send the master's phase and daemon count to the service manager."""

@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.report.log_events import ReloadFailed
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.master import disabled
@@ -103,6 +105,7 @@ class MasterProcess:
             prepare=self.config.prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
+        self.runs.starter.on_address_lost = self._undo_change
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
 
@@ -245,6 +248,14 @@ class MasterProcess:
         return [] if self.context.init_channel is None else self.context.init_channel.notices
 
     # The configuration.
+
+    def _undo_change(self, reason: str) -> None:
+        """Apply the previous configuration again, because the current one cannot serve."""
+        previous = self.reloader.prepare_undo()
+        if previous is not None:
+            self.log_event(ReloadFailed(reason))
+            self.runs.alert_failed_reload(previous)
+            self.supervisor.post(ControlCommand("apply"))
 
     @property
     def has_pending_daemons(self) -> bool:

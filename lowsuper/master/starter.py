@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedRuns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.listener import Listener
     from lowsuper.master.context import MasterContext
     from lowsuper.master.early import EarlyBootDaemons
@@ -57,6 +58,8 @@ class DaemonStarter:
     ) -> None:
         self._context, self._loop, self._table = context, context.loop, table
         self._preparer, self._signaller, self._get_smart = preparer, signaller, get_smart
+        # Called if a new address cannot be bound after the users of the old one were stopped.
+        self.on_address_lost: Callable[[str], None] = lambda _reason: None
         self.envfiles: dict[str, dict[str, int]] = {}  # their checksums at each daemon's start
         self._launcher = DaemonLauncher(context.spawner, context.domains)
         self.inputs = InputPipes(context.loop)
@@ -260,6 +263,26 @@ class DaemonStarter:
                 self._context.activation.release(fd)
 
         self._preparer.repair_sockets(spec, before_close)
+        if conflicting := self._preparer.listen_sockets.find_conflicting(spec):
+            self._displace_sockets(spec, conflicting)
+
+    def _displace_sockets(self, spec: DaemonSpec, conflicting: list[Endpoint]) -> None:
+        """Take over an address from an earlier configuration, whose daemons have been stopped."""
+        context, specs = self._context, self._context.supervisor.specs
+        users = (specs.get(name) for name, each in self._table.current.items() if not each.over)
+        if any(x.endpoint in conflicting for each in users if each for x in each.listen):
+            return  # the start fails, because the address is in use
+
+        def before_close(fd: int) -> None:
+            self._preparer.invalidate()  # plans refer to the descriptor
+            if context.activation is not None:
+                context.activation.release(fd)
+
+        try:
+            self._preparer.listen_sockets.displace(spec, conflicting, before_close)
+        except KernelError as error:
+            self.on_address_lost(f"{spec.name}: {error}")
+            raise
 
 
 def _spawn_failure(run: RunId, error: OSError) -> SpawnFailed:

@@ -9,11 +9,13 @@ import os
 from select import POLLRDHUP, poll
 
 from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.reload.succession import addresses_conflict
+from lowsuper.core.spec.values import ListenSocket
 from lowsuper.linux.listener import Listener, close_each, is_displaced, prebind
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
@@ -47,6 +49,7 @@ class ListenSockets:
     def __init__(self) -> None:
         self._listeners: dict[Endpoint, Listener] = {}
         self._persistent: set[Endpoint] = set()  # used by daemons that outlive the master
+        self._displaced: set[Endpoint] = set()  # obsolete; their successors are not bound yet
         self._mode: int | None = None
         self._identities: Mapping[str, UserIdentity] = {}
 
@@ -61,13 +64,16 @@ class ListenSockets:
         """
         self._mode, self._identities = spec.socket_mode, identities
         wanted = {each.endpoint for daemon in users for each in daemon.listen}
-        close_each(self._close, self._listeners.keys() - wanted)
+        obsolete = self._listeners.keys() - wanted
+        close_each(self._close, obsolete)
         for daemon in spec.daemons:
             if daemon.listen and daemon.pidfile is None and daemon.legion is None:
                 try:
                     self.open(daemon)
                 except KernelError:
                     continue
+        unbound = wanted - self._listeners.keys()
+        self._displaced = _select_conflicting((self._displaced | obsolete) - wanted, unbound)
 
     def open(self, daemon: DaemonSpec) -> tuple[int, ...]:
         """Return the descriptors of a daemon's sockets. The caller must not close them.
@@ -119,12 +125,42 @@ class ListenSockets:
                 before_close(listener.fd)
                 self._listeners.pop(each.endpoint).close()
 
+    def find_conflicting(self, daemon: DaemonSpec) -> list[Endpoint]:
+        """Return the sockets, open or just closed, that a daemon's unbound addresses displace."""
+        missing = [each.endpoint for each in daemon.listen if each.endpoint not in self._listeners]
+        return (
+            [*_select_conflicting((*self._listeners, *self._displaced), missing)] if missing else []
+        )
+
+    def displace(
+        self, daemon: DaemonSpec, unused: list[Endpoint], before_close: Callable[[int], None]
+    ) -> None:
+        """Replace conflicting sockets, which no process has open, with those of a daemon.
+
+        Raises:
+            KernelError: The daemon's sockets cannot be opened. The old ones were opened again.
+        """
+        self._displaced.difference_update(unused)
+        for endpoint in self._listeners.keys() & unused:
+            before_close(self._listeners[endpoint].fd)
+            self._close(endpoint)
+        try:
+            self.find(daemon)
+        except KernelError:
+            with suppress(KernelError):
+                self.find(daemon.replace(listen=tuple(map(ListenSocket, unused))))
+            raise
+
     def close(self) -> None:
         """Close all sockets, keeping the socket files of smart daemons."""
         close_each(self._close, list(self._listeners))
 
     def _close(self, endpoint: Endpoint) -> None:
         self._listeners.pop(endpoint).close(remove=endpoint not in self._persistent)
+
+
+def _select_conflicting(old: Iterable[Endpoint], new: Collection[Endpoint]) -> set[Endpoint]:
+    return {each for each in old if any(addresses_conflict(each, other) for other in new)}
 
 
 def _is_shut_down(listener: Listener) -> bool:

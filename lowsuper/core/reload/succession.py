@@ -8,9 +8,10 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Mapping
+    from collections.abc import Hashable, Iterable, Iterator, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Endpoint
 
     Successions = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
 
@@ -42,6 +43,7 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
         for resource, names in successors.items()
         if resource in predecessors
     ]
+    successions += _find_displaced_sockets(started, configured)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
     if removed and members:
@@ -53,6 +55,45 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
         if before.pidfile is not None and name in configured and configured[name].overlap
     ]
     return tuple(dict.fromkeys(successions))
+
+
+def addresses_conflict(one: Endpoint, other: Endpoint) -> bool:
+    """Return whether two distinct sockets cannot listen together, like :80 and 127.0.0.1:80."""
+    if one == other or one.port != other.port:
+        return False
+    if one.kind != other.kind:
+        return bool(one.port) and "::" in (one.host, other.host)  # it accepts IPv4 too
+    hosts = {one.host, other.host}
+    return len(hosts) == 1 or (bool(one.port) and not hosts.isdisjoint(("0.0.0.0", "::")))
+
+
+def find_displacing(before: MasterSpec, after: MasterSpec) -> set[str]:
+    """Return the daemons whose new address cannot be bound until an old socket is closed."""
+    old, new = ({x.name: x for x in each.daemons if x.listen} for each in (before, after))
+    return {name for _, names in _find_displaced_sockets(old, new) for name in names}
+
+
+def _find_displaced_sockets(
+    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec]
+) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Yield all users of an obsolete socket, with those of a new one that needs its address."""
+    old, new = _find_socket_users(started), _find_socket_users(configured)
+    obsolete: dict[Hashable, list[Endpoint]] = {}
+    for held in old:
+        if held not in new:
+            obsolete.setdefault(held.port or held.host, []).append(held)
+    for wanted, names in new.items():
+        for held in obsolete.get(wanted.port or wanted.host, ()):
+            if addresses_conflict(held, wanted):
+                yield tuple(old[held]), tuple(names)
+
+
+def _find_socket_users(daemons: Mapping[str, DaemonSpec]) -> dict[Endpoint, list[str]]:
+    users: dict[Endpoint, list[str]] = {}
+    for name, daemon in daemons.items():
+        for each in daemon.listen:
+            users.setdefault(each.endpoint, []).append(name)
+    return users
 
 
 def _invert(resources: Mapping[str, Iterable[Hashable]]) -> dict[Hashable, tuple[str, ...]]:

@@ -1,11 +1,14 @@
 """A configuration that cannot take effect fails the command and leaves the service up."""
 
 import socket
+import sys
+from contextlib import suppress
 
 import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
+from tests.support.masters import free_port, quote
 from tests.support.polling import wait_until
 
 APP = "[daemon:app]\ncommand = echo ran $RELEASE in $(pwd); exec sleep 1000\n"
@@ -81,4 +84,57 @@ def test_missing_program_may_be_created_by_pre_start(masters):
     masters.write("[daemon:app]\npre_start = cp /bin/sleep sleep\ncommand = ./sleep 1000\n")
     with connect(socket_of(masters)) as control:
         control.apply(wait=True)
+    assert master.stop() == 0
+
+
+def write_server(masters, address, keys):
+    code = "import socket; s = socket.socket(fileno=3)\nwhile True: s.accept()[0].send(b'ok')\n"
+    (masters.directory / "server.py").write_text(code)
+    command = quote(sys.executable, "-S", "server.py")
+    masters.write(
+        f"[daemon:web]\ncommand = {command}\nlisten = {address}\nmin_uptime = 0\n{keys}\n"
+    )
+
+
+def is_served(host, port):
+    with suppress(OSError), socket.create_connection((host, port), timeout=1) as connection:
+        return connection.recv(2) == b"ok"
+    return False
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+@pytest.mark.parametrize("keys", ["replicas = 2", "overlap = true", "start = on-demand"])
+def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command, keys):
+    port = free_port()
+    write_server(masters, f"127.0.0.1:{port}", keys)
+    master = masters.launch("test.ini").wait_ready()
+    wait_until(lambda: is_served("127.0.0.1", port), "no response")
+    write_server(masters, f":{port}", keys)
+    with connect(socket_of(masters)) as control:
+        control.apply(wait=True) if command == "apply" else control.reload()
+        wait_until(lambda: is_served("127.0.0.2", port), "the new address is not served")
+    master.expect_no_event("StartFailed")
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+@pytest.mark.parametrize("is_listening", [True, False])
+def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command, is_listening):
+    """A socket that is only bound is not noticed until the daemons have stopped."""
+    port = free_port()
+    write_server(masters, f"127.0.0.1:{port}", "replicas = 2")
+    master = masters.launch("test.ini").wait_ready()
+    with socket.socket() as other, connect(socket_of(masters)) as control:
+        other.bind(("127.0.0.2", port))
+        if is_listening:
+            other.listen()
+        write_server(masters, f":{port}", "replicas = 2")
+        with pytest.raises(ClientError):
+            control.apply(wait=True) if command == "apply" else control.reload()
+        wait_until(
+            lambda: is_served("127.0.0.1", port), "the old address is not served", master=master
+        )
+        wait_until(lambda: all(x.ready for x in control.status().values()), "a replica is down")
+        assert len(control.diff()["changed"]) == 2
+    assert master.has_event("DaemonStopping") != is_listening
     assert master.stop() == 0
