@@ -623,8 +623,6 @@ class CancelLoad(Record):
 class RestoreConfig(Record):
     """Return to the configuration that the current reload replaced. ConfigRestored follows."""
 
-    reason: str
-
 
 class WritePidfiles(Record):
     """Write the master's pidfiles that are due before or after dropping privileges."""

@@ -601,9 +601,8 @@ def _recover(
     if state.last_setup[0] < state.creations:
         state = state.replace(last_setup=(state.creations, event.failure or "jail setup failed"))
     if state.may_revert:
-        reason = "the jail could not be set up"
-        queued.append(LogLine(format_log_event(ReloadFailed(reason))))
-        return state.replace(may_revert=False), (*queued, RestoreConfig(reason))
+        queued.append(LogLine(format_log_event(ReloadFailed("the jail could not be set up"))))
+        return state.replace(may_revert=False), (*queued, RestoreConfig())
     return _recreate(spec, state, event, queued, now)
 
 

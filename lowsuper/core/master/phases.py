@@ -639,7 +639,7 @@ def _on_hook_finished(
     reason = f"the {hook.phase} hook failed"
     if failure.fatal and state.phase == RELOADING:
         # The daemons have stopped. Skip the remaining hooks, and start the previous daemons.
-        actions: Actions = (Log(ReloadFailed(reason)), RestoreConfig(reason))
+        actions: Actions = (Log(ReloadFailed(reason)), RestoreConfig())
         state = state.replace(tasks=(START,))
     elif failure.fatal:
         state, actions = _shut_down(

@@ -459,7 +459,7 @@ class RolloutFinished(Record):
 
 
 class ReloadFailed(Record):
-    """A reload failed after it had stopped the daemons. They restart as previously configured."""
+    """A change failed after it had stopped daemons. They restart as previously configured."""
 
     wire_name = "ReloadFailed"
 
