@@ -134,9 +134,10 @@ class CommandHandler:
         if results[0]:
             raise RequestError(FAILED, f"{name}: reload_command: {results[0]}")
 
-    def attach(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
+    def attach(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Write to a daemon's input pipe, as far as that is possible without blocking."""
         spec = yield from self._context.resolve_one(request)
+        self._master.runs.get_commands().require_access(spec, connection.peer.uid)
         if spec.stdin != STDIN_PIPE:
             raise RequestError(NOT_POSSIBLE, f"{spec.name} accepts no input; set stdin = pipe")
         state = self._supervisor.states[spec.name]

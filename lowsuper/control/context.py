@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     class DaemonCommands(Protocol):
         """Runs commands for clients; see `master.commands`. Callbacks receive an error, or ""."""
 
+        def require_access(self, spec: DaemonSpec, uid: int) -> None:
+            """Raise RequestError unless the user `uid` may act as a daemon."""
+
         def execute(
             self,
             spec: DaemonSpec,

@@ -162,6 +162,12 @@ class LifecycleCommands:
                 except OSError as error:  # the shim keeps its previous deadline
                     self._context.log_line(f"{name}: cannot renew the legion deadline: {error}")
 
+    def require_access(self, spec: DaemonSpec, uid: int) -> None:
+        """Raise RequestError unless the user `uid` may act as a daemon, with `exec` or `attach`."""
+        # `control-owner` must not gain the privileges of another user.
+        if uid not in (0, os.geteuid(), self._context.users.uid_of(spec)):
+            raise RequestError(NOT_PERMITTED, f"{spec.name} does not run as uid {uid}; run as root")
+
     def execute(
         self, spec: DaemonSpec, request: ControlRequest, uid: int, on_outcome: Callable[[], None]
     ) -> ExecSession:
@@ -171,9 +177,7 @@ class LifecycleCommands:
             RequestError: The user is not permitted, or the daemon has no main process.
             OSError: No process was started.
         """
-        # `control-owner` must not gain the privileges of another user.
-        if uid not in (0, os.geteuid(), self._context.users.uid_of(spec)):
-            raise RequestError(NOT_PERMITTED, f"{spec.name} does not run as uid {uid}; run as root")
+        self.require_access(spec, uid)
         daemon_run = self._table.current.get(spec.name)
         if daemon_run is None or _has_lost_main(daemon_run):
             raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")

@@ -10,7 +10,6 @@ from time import monotonic
 import pytest
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError
-from lowsuper.config.instance.control import parse_rule
 from tests.support import control
 from tests.support.masters import DEADLINE, is_alive
 from tests.support.polling import wait_until
@@ -76,9 +75,3 @@ def test_daemon_without_a_pipe_is_refused(masters):
     masters.start("[daemon:app]\ncommand = sleep 1000\n")
     with connect(masters) as client, pytest.raises(ClientError, match="stdin = pipe"):
         client.send_input("app", "line\n")
-
-
-def test_permission_cannot_be_granted():
-    assert "attach" not in parse_rule("user all").verbs
-    with pytest.raises(ValueError, match="attach"):
-        parse_rule("user attach")

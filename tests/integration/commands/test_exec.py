@@ -232,8 +232,9 @@ def test_mounts_of_a_daemons_own_user_namespace_are_not_joined(masters, tmp_path
         ("control-owner = 4321", 4321, True),
     ],
 )
-def test_other_users_gain_nothing(masters, rule, uid, is_allowed):
-    masters.start(f"{DAEMON}uid = {uid}\ngid = {uid}\n[uwsgi]\n{rule}")
+@pytest.mark.parametrize("verb", ["exec", "attach"])
+def test_other_users_gain_nothing(masters, rule, uid, is_allowed, verb):
+    masters.start(f"{DAEMON}stdin = pipe\nuid = {uid}\ngid = {uid}\n[uwsgi]\n{rule}")
     script = """import os, socket
 os.chdir(os.environ["LOWSUPER_RUNTIME_DIR"])
 path = f"/proc/self/fd/{os.open('test.sock', os.O_PATH)}"
@@ -241,7 +242,7 @@ os.seteuid(4321)
 client = socket.socket(socket.AF_UNIX)
 client.connect(path)
 client.send(b'{"do": "exec", "name": "web", "argv": ["true"]}\\n')
-print(client.recv(999).decode())"""
+print(client.recv(999).decode())""".replace('"exec"', f'"{verb}"')
     response = subprocess.check_output(
         [sys.executable, "-c", script], env=environment(masters), text=True, timeout=DEADLINE
     )
