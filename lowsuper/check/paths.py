@@ -9,8 +9,8 @@ from lowsuper.config.paths import list_hook_paths
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.hooks.file_actions import reload_phases
 from lowsuper.linux import pathpolicy
+from lowsuper.process.user import reload_phases
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

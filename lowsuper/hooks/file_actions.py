@@ -33,7 +33,7 @@ from lowsuper.linux import mount, passwd, pathpolicy, proc
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import ResolvedPath
-from lowsuper.process.user import resolve_gid, resolve_uid
+from lowsuper.process.user import reload_phases, resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -149,11 +149,6 @@ def make_new_directories(active: MasterSpec, spec: MasterSpec) -> None:
     for hook in find_hooks(spec, *reload_phases(spec)):
         if isinstance(hook.action, MakeDirectories) and hook.action not in known:
             perform_action(hook.action)
-
-
-def reload_phases(spec: MasterSpec) -> tuple[str, ...]:
-    """Return the phases whose hooks this process runs before it starts daemons in a reload."""
-    return ("as-user",) if os.geteuid() and spec.user else ("as-root", "as-user")
 
 
 def _find_owner(user: str, group: str) -> tuple[int, int]:

@@ -108,6 +108,11 @@ def resolve_master(spec: MasterSpec) -> UserIdentity | None:
         raise SpawnPlanError(*problems) from None
 
 
+def reload_phases(spec: MasterSpec) -> tuple[str, ...]:
+    """Return the phases whose hooks this process runs before it starts daemons in a reload."""
+    return ("as-user",) if os.geteuid() and spec.user else ("as-root", "as-user")
+
+
 def _configured_user(spec: MasterSpec) -> str | None:
     """Return the configured user, as a number if `no-initgroups` is set."""
     user = passwd.find_user(spec.user) if spec.no_initgroups and spec.user else None
