@@ -56,6 +56,7 @@ class Daemon(_JsonObject):
     run: int = 0  # incremented at each start
     since: float | None = None  # start time of the current state or run
     restarts: int = 0
+    short_runs: int | None = None  # consecutive runs of under 30 s before the current one
     exit: Exit | None = None
     next_try: float | None = None  # time of the next restart attempt
     next_run: float | None = None  # Unix time of the next scheduled run

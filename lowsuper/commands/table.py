@@ -34,6 +34,7 @@ EMPTY_CELL = "-"
 UNREADY = "not ready"
 FLAPPING_RESTARTS, FLAPPING_UPTIME = 3, 60
 """A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
+STABLE_UPTIME = 30  # seconds, as in `core.daemon.backoff`
 _STATE = HEADERS.index("STATE")
 
 
@@ -90,11 +91,15 @@ def format_exit(last: Exit | None, now: float) -> str:
 
 def is_flapping(daemon: Daemon, now: float) -> bool:
     """Return whether a running daemon appears to be in a restart loop."""
-    return (
-        daemon.restarts >= FLAPPING_RESTARTS
-        and daemon.is_active
-        and now - (daemon.since or now) < FLAPPING_UPTIME
-    )
+    is_young = daemon.is_active and now - (daemon.since or now) < FLAPPING_UPTIME
+    if not is_young or daemon.restarts < FLAPPING_RESTARTS:
+        return False
+    if daemon.short_runs is None:  # an older master
+        return True
+    # A run of STABLE_UPTIME resets `short_runs`, but may still be part of a slow loop.
+    last_uptime = (daemon.exit and daemon.exit.after) or 0
+    is_slow_loop = STABLE_UPTIME <= last_uptime < FLAPPING_UPTIME
+    return is_slow_loop or daemon.short_runs >= FLAPPING_RESTARTS
 
 
 def describe_note(daemon: Daemon, now: float) -> str:

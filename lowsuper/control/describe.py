@@ -17,6 +17,7 @@ from lowsuper.core.daemon import (
     Stopping,
     Up,
 )
+from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import starts_with_master
 
@@ -203,6 +204,7 @@ def describe_daemon(
         "run": run_of(state),
         "since": None if since is None else seconds(since),
         "restarts": 0 if history is None else history.restarts,
+        "short_runs": max(0, state.spawns - 1) if isinstance(state, Up) else 0,
         "exit": describe_exit(last_exit),
         "next_try": seconds(state.until) if isinstance(state, Backoff) and not waits else None,
         "next_run": None if info.next_run is None else seconds(info.next_run),
@@ -309,15 +311,12 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         case Down():
             return "no start has been requested"
         case Starting(command=key) | Stopping(command=key) if key:
-            return f"waiting for {key} to finish"
+            return f"waiting for {key} to finish{_explain_after_stop(spec, state, now)}"
         case Stopping(deadline=deadline, killed=killed):
             signal = "stopsignal" if state.escalates else "SIGKILL"
             remaining = format_duration(max(0, deadline - now))
-            return (
-                "stopping; SIGKILL was sent"
-                if killed
-                else f"stopping; {signal} follows in {remaining}"
-            )
+            progress = "SIGKILL was sent" if killed else f"{signal} follows in {remaining}"
+            return f"stopping; {progress}{_explain_after_stop(spec, state, now)}"
         case _:
             on_exit = "the master shuts down" if spec.control else f"restart = {spec.restart}"
             return f"running or starting; on exit: {on_exit}"
@@ -347,6 +346,14 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
         "skipped": f"still on the previous release after a failed deployment{advice}",
     }
     return None if stage is None else texts[stage]
+
+
+def _explain_after_stop(spec: DaemonSpec, state: State, now: Ns) -> str:
+    """Return a suffix that says whether a daemon that is stopping after a failure will restart."""
+    if not isinstance(state, Stopping) or not follows_restart_policy(spec, state):
+        return ""
+    is_final = decide_restart(spec, state, now).delay is None
+    return "; lowsuper will not retry" if is_final else "; lowsuper will then retry"
 
 
 def explain_standby(legion: str, view: LegionStatus | None, failed: Sequence[str] = ()) -> str:

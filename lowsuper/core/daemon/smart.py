@@ -410,7 +410,9 @@ def _on_valid_pidfile(
             event.pid,
             restart_times=restart_times,
         )
-        up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
+        up, actions = enter_up(
+            spec, up, first_attempt=first_attempt, adopted=state.was_ready, now=now
+        )
         pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
         return up, (CancelTimer(), Log(pid_changed), *actions)
     if state.logged and not state.pid:  # started by an earlier master
@@ -568,6 +570,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
         state.spawns,
         state.pid,
         main_lost=True,
+        was_ready=state.ready,
         exited=True,
         status=event.status,
         oom=event.oom,

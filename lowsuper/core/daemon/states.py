@@ -174,6 +174,7 @@ class AwaitingPidfile(Record):
     detail: str = ""  # why the last pidfile check failed
     restart_times: tuple[Ns, ...] = ()
     overdue: bool = False  # `freq` has passed, and the warning was logged
+    was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
 
 
 class Up(Record):

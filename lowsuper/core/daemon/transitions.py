@@ -453,7 +453,7 @@ def handle_exit(
 def on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Log that the daemon's last process has exited, and run `post_stop` or complete the stop."""
     delay = 0 if state.then == RESTART else None
-    if _follows_restart_policy(spec, state):
+    if follows_restart_policy(spec, state):
         delay = decide_restart(spec, state, now).delay
     log = Log(DaemonStopped(spec.name, state.pid, state.status, now - state.since, delay))
     proceed = enter_post_stop if spec.post_stop and not state.forced else complete_stop
@@ -465,7 +465,7 @@ def complete_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Take the step in `state.then`."""
     if state.then == RESTART:
         return start_afresh(spec, state, now)
-    if _follows_restart_policy(spec, state):
+    if follows_restart_policy(spec, state):
         return apply_decision(spec, state, decide_restart(spec, state, now), now)
     down, actions = enter_down(spec, state.run)
     if state.then == CRASHED:
@@ -473,7 +473,8 @@ def complete_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     return down, actions
 
 
-def _follows_restart_policy(spec: DaemonSpec, state: Stopping) -> bool:
+def follows_restart_policy(spec: DaemonSpec, state: Stopping) -> bool:
+    """Return whether the restart policy decides what follows a stop."""
     return state.then == UNREADY or (state.then == CRASHED and not spec.control)
 
 

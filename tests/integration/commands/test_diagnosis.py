@@ -73,3 +73,23 @@ def test_why_wraps_at_words():
     wrapped = show.format_why(reasons, 0, width=40)
     assert max(map(len, wrapped.splitlines())) <= 40
     assert wrapped.split() == show.format_why(reasons, 0).split()
+
+
+def test_requested_restart_ends_a_restart_loop(masters):
+    masters.start(
+        "[daemon:web]\ncommand = echo >>{T}/tries; test `wc -l <{T}/tries` -gt 3 &&"
+        " exec sleep 1000\nbackoff = 10ms\n"
+    )
+    with Client(socket_of(masters)) as client:
+        wait_until(lambda: client.status()["web"].short_runs == 3, "no restart loop")
+        web = client.status()["web"]
+        assert table.is_flapping(web, web.since)
+        client.restart("web")
+        web = client.status()["web"]
+        assert not table.is_flapping(web, web.since)
+
+
+def test_why_has_no_empty_fields_before_the_pidfile_appears():
+    text = show.format_why(Reasons({"name": "d", "pid": 7, "leaf": "/cgroup/d"}), 0)
+    assert "None" not in text
+    assert "," not in text

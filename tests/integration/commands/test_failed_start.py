@@ -39,3 +39,12 @@ def test_failed_overlapping_restart_names_the_old_process(masters, shell):
     done = shell.pipe("restart", "web")
     assert done.returncode == 1
     assert f"(pid {pid}) is still serving" in done.stderr
+
+
+@pytest.mark.parametrize(("keys", "words"), [("", "then retry"), ("restart = never", "not retry")])
+def test_retry_is_announced_while_the_failed_run_is_stopping(masters, shell, keys, words):
+    masters.start(
+        "[daemon:web]\ncommand = sleep 1000\nstart = manual\nready = file:{T}/never\n"
+        f"start_timeout = 50ms\nstopsignal = none\nstop_timeout = 1h\n{keys}\n"
+    )
+    assert words in shell.pipe("start", "web").stderr

@@ -183,3 +183,14 @@ def test_workers_below_a_wrapper_get_the_stop_signal(masters, domain_type):
     wait_until(lambda: os.readlink(f"/proc/{worker}/exe").endswith("sleep"), "no worker")
     stop(masters, master, pid, worker)
     wait_text(masters.directory / "result", "clean")
+
+
+def test_successor_need_not_repeat_the_readiness_message(masters):
+    (masters.directory / "late").touch()
+    keys = f"command = echo listening; exec {PROGRAM} pidfile", "ready = log:listening\nlog = ring"
+    reload = f"reload_command = {PROGRAM} pidfile $MAINPID"
+    master, _ = begin(masters, configure(masters, "shim", "pidfile", *keys, reload))
+    ask(masters, "reload", "d")
+    pid = master.wait_moved("d")
+    expect_main(masters, pid)
+    stop(masters, master, pid)

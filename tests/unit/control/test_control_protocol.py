@@ -72,6 +72,7 @@ def test_schema_lists_the_goals_errors_and_fields():
         "rollout",
         "standby",
         "disabled",
+        "short_runs",
     }
     codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_COMMAND, protocol.UNKNOWN_NAME,
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
