@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.check.problems import join_path
 from lowsuper.core.base.units import format_duration
 from lowsuper.core.spec.lifecycle import RELOAD_COMMAND, STOP_COMMAND
+from lowsuper.core.spec.patterns import split_pattern
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
@@ -24,6 +25,7 @@ def effect_warnings(spec: MasterSpec, facts: SystemFacts) -> Iterator[ConfigProb
             *_check_oneshot(daemon),
             *_check_restart_policy(daemon),
             *_check_touch(daemon, spec.chdir or "", facts),
+            *_check_watch(daemon, spec.chdir or "", facts),
         )
         for key, value, reason, advice in findings:
             origin = daemon.origin.of_key(key, value)
@@ -63,3 +65,13 @@ def _check_touch(daemon: DaemonSpec, directory: str, facts: SystemFacts) -> Iter
             yield "touch", value, reason, f"use watch = {value.rstrip('/')}/**"
         elif not set(value).isdisjoint("*?[") and not facts.exists(path):
             yield "touch", value, "patterns are not expanded", f"use watch = {value}"
+
+
+def _check_watch(daemon: DaemonSpec, directory: str, facts: SystemFacts) -> Iterator[Finding]:
+    if daemon.watch_ignore and not daemon.watch:
+        yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"
+    for value in daemon.watch:
+        root = join_path(directory, split_pattern(value)[0])
+        if not facts.exists(root):
+            advice = "a relative pattern starts at the master's working directory"
+            yield "watch", value, f"{root} does not exist yet", advice

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from time import time_ns
 
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
@@ -16,11 +17,14 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.sources import SourceWatcher
     from lowsuper.master.subsystems import OptionalSubsystems
 
 
 class ConfigApplier:
     """Passes a configuration to the master's components."""
+
+    _sources: SourceWatcher | None = None  # created on first use
 
     def __init__(
         self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
@@ -60,6 +64,12 @@ class ConfigApplier:
         post, post_daemon = context.post_master, context.post_daemon
         for problem in watch_files(context.watcher, spec, post, post_daemon, base, locate):
             context.log.put(problem)
+        if self._sources is None and [each for each in spec.daemons if each.watch]:
+            from lowsuper.master.sources import SourceWatcher
+
+            self._sources = SourceWatcher(context)
+        if self._sources is not None:
+            self._sources.configure(spec, base, time_ns())
 
     def _on_directory_moved(self) -> None:
         """Resolve the relative paths of the current configuration again."""

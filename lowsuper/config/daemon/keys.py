@@ -93,6 +93,17 @@ def parse_touch(text: str) -> tuple[str, ...]:
     return paths
 
 
+def parse_pattern(text: str) -> tuple[str]:
+    """Validate one occurrence of `watch` or `watch_ignore`."""
+    if not text or "\0" in text:
+        raise ValueError("expected a pattern such as src/**/*.py")
+    if "," in text.partition("{")[2].partition("}")[0]:
+        raise ValueError("alternatives in braces are unsupported; repeat the key instead")
+    if any("**" in part and part != "**" for part in text.split("/")):
+        raise ValueError("** must be a whole path component, as in src/**/*.py")
+    return (text,)
+
+
 def parse_pidfile(text: str) -> str:
     """Validate a pidfile path and return it unchanged."""
     path = _parse_text(text)
@@ -285,6 +296,8 @@ KEYS = (
     KeyDefinition(("name",), parse_name, "name", values.NAME),
     KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
     KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]", path="watch"),
+    KeyDefinition(("watch",), parse_pattern, "watch", "PATTERN", adds=True, path="watch"),
+    KeyDefinition(("watch_ignore",), parse_pattern, "watch_ignore", "PATTERN", adds=True),
     KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
     KeyDefinition(("reloadsignal", "reload_signal"), parse_signal, "reload_signal", values.SIGNAL),
     KeyDefinition(("pre_start",), parse_lifecycle, "pre_start", values.COMMAND, adds=True),

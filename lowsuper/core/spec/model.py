@@ -165,6 +165,8 @@ class DaemonSpec(Record):
     reload_command: tuple[str, ...] = ()
     on_failure: tuple[str, ...] = ()
     survives: bool = True  # a smart daemon can outlive the master; False in a jail's pid namespace
+    watch: tuple[str, ...] = ()  # like `touch`, for patterns; see `core.spec.patterns`
+    watch_ignore: tuple[str, ...] = ()
     image: str | None = None  # reference of the OCI image that provides `root`
     entrypoint: tuple[str, ...] | None = None  # precedes the command; None: the image's
     image_env: tuple[EnvChange, ...] = ()  # replaces the master's environment

@@ -14,17 +14,6 @@ SKIPPED_NAMES = frozenset((".git", "node_modules", "__pycache__", "4913"))  # 49
 EDITOR_PREFIXES, EDITOR_SUFFIXES = (".#",), ("~", "#", ".swp", ".swo", ".swx")
 
 
-def parse_pattern(text: str) -> tuple[str]:
-    """Validate one occurrence of `watch` or `watch_ignore`."""
-    if not text or "\0" in text:
-        raise ValueError("expected a pattern such as src/**/*.py")
-    if "," in text.partition("{")[2].partition("}")[0]:
-        raise ValueError("alternatives in braces are unsupported; repeat the key instead")
-    if any(ANY_DEPTH in part and part != ANY_DEPTH for part in text.split("/")):
-        raise ValueError("** must be a whole path component, as in src/**/*.py")
-    return (text,)
-
-
 def split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:
     """Return the path before the first wildcard, and the components from there on."""
     parts = pattern.split("/")

@@ -67,6 +67,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "backoff": {"backoff": "200ms..1s"},
     "quick-restart": {"quick_restart": "true"},
     "touch": {"touch": "{base}/touched/{name}"},
+    "watch": {"watch": "{base}/sources/**", "watch_ignore": "*.log"},
     "signals": {"stopsignal": "INT", "reloadsignal": "USR2"},
     "start-stop-commands": {"pre_start": "true", "post_stop": "+true"},
     "control-commands": {"stop_command": _CHECK_MAIN, "reload_command": _CHECK_MAIN},

@@ -33,6 +33,7 @@ NEW_FEATURES = {
     "replicas",
     "requires-device",
     "start-stop-commands",
+    "watch",
 }
 """The features that the release before an upgrade does not have."""
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.spec.patterns import parse_pattern, select
+from lowsuper.config.daemon.keys import parse_pattern
+from lowsuper.core.spec.patterns import select
 from lowsuper.linux.inotify import absolute_path
 
 

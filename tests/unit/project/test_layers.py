@@ -76,7 +76,7 @@ CLIENTS = (
     "core.base",
 )
 """Modules that also run outside a master, where its modules are not loaded."""
-MAX_FUNCTION_IMPORTS = 214
+MAX_FUNCTION_IMPORTS = 215
 
 
 def module_of(path):

@@ -1,0 +1,66 @@
+"""Restarts by the `watch` key."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from lowsuper.client import Client
+from tests.support import control
+from tests.support.masters import DEADLINE
+
+SETTLE = "[uwsgi]\ntouch-settle = 50ms\n"
+
+
+def daemon(name: str, keys: str, command: str = "sleep 1000") -> str:
+    return f"[daemon:{name}]\ncommand = {command}\n{keys}\n"
+
+
+def connect(masters) -> Client:
+    return Client(control.socket_of(masters), end=monotonic() + 4 * DEADLINE)
+
+
+def edit(masters, name: str, text: str = "text") -> None:
+    path = masters.directory / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.with_name(f"{path.name}~").write_text(text)
+    path.with_name(f"{path.name}~").rename(path)
+
+
+def test_change_restarts_only_the_running_daemons_that_watch_the_file(masters):
+    watch = "watch = src/**/*.py\nwatch = other\n"
+    master = masters.start(
+        SETTLE
+        + daemon("web", f"{watch}replicas = 2")
+        + daemon("ignores", f"{watch}watch_ignore = new")
+        + daemon("stopped", watch)
+    )
+    with connect(masters) as client:
+        client.stop("stopped")
+        for run in (1, 2):
+            edit(masters, "src/new/a.py", "x" * run)
+            client.wait("web", past={"web-1": run, "web-2": run}, timeout=DEADLINE)
+            client.reexec()
+        master.wait_idle()
+        assert [each.run for each in client.status().values()] == [3, 3, 1, 1]
+
+
+def test_change_starts_a_failed_daemon(masters):
+    edit(masters, "src/app", "exit 1")
+    master = masters.begin(SETTLE + daemon("app", "watch = src\nrestart = never", "sh src/app"))
+    master.wait_event("DaemonDied", name="app")
+    edit(masters, "src/app", "echo repaired; exec sleep 1000")
+    master.wait_output("repaired")
+
+
+def test_apply_replaces_the_patterns(masters):
+    master = masters.start(SETTLE + daemon("app", "watch = old"))
+    masters.write(SETTLE + daemon("app", "watch = new") + daemon("marker", "touch = mark"))
+    with connect(masters) as client:
+        client.apply(wait=True, timeout=DEADLINE)
+        edit(masters, "old/a")
+        edit(masters, "mark")
+        client.wait("marker", past={"marker": 1}, timeout=DEADLINE)
+        master.wait_idle()
+        assert client.status()["app"].run == 2
+        edit(masters, "new/a")
+        client.wait("app", past={"app": 2}, timeout=DEADLINE)
