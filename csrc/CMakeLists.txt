@@ -53,7 +53,7 @@ add_executable(lowsuper-helper
 add_executable(lowsuper-init
   common/channel.c common/spawn.c common/subtree.c
   init/arguments.c init/command.c init/container.c init/early.c init/init.c init/messages.c
-  init/roots.c init/unmount.c init/watchdog.c)
+  init/record.c init/roots.c init/unmount.c init/watchdog.c)
 file(STRINGS ../lowsuper/__init__.py version REGEX "^__version__ = " LIMIT_COUNT 1)
 string(REGEX REPLACE "^__version__ = " "" version "${version}")
 target_compile_definitions(lowsuper-init PRIVATE "LOWSUPER_VERSION=${version}")

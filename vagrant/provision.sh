@@ -25,7 +25,7 @@
 # installed packages are neither started nor enabled, and no PostgreSQL cluster is created.
 #
 # Environment:
-#   PYTHON               The interpreter. Default: python3.
+#   PYTHON               The interpreter. Default: python3, or Debian's for an ARM appliance.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
 #   LOWSUPER_TIER        "root" fails a test that lacks a prerequisite; "any" skips it. Default: root.
@@ -53,11 +53,12 @@ clean_up() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-run | test | unit | setup | install | appliance) ;;
+run | test | unit | setup | install) ;;
 examples)
   # shellcheck disable=SC2086
   [ $# -gt 0 ] || set -- $default_examples
   ;;
+appliance) [ -z "$(list_arm_packages "${1:-}")" ] || select_debian_python ;;
 kernel) [ $# -eq 2 ] || die 'kernel requires a directory and a package' ;;
 wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
 *)

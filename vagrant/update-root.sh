@@ -37,10 +37,16 @@ other=b target=$b
 [ "$used" = a ] || { other=a target=$a; }
 [ ! -b "$target" ] || target=$(readlink -f "$target")
 
-# write_record TEXT: the record is one sector, so the write is atomic.
+# read_sector INDEX: use dd, since "read" reads one byte at a time and there may be no newline.
+read_sector() {
+  dd if="$record" bs=512 skip="$1" count=1 2>/dev/null | tr -d '\0'
+}
+
+# write_record TEXT [INDEX]: write one sector, which is atomic.
 write_record() {
   [ -e "$record" ] || die "boot record $record does not exist"
-  printf '%-511s\n' "$1" | dd of="$record" bs=512 count=1 conv=notrunc,fsync 2>/dev/null ||
+  printf '%-511s\n' "$1" |
+    dd of="$record" bs=512 seek="${2:-0}" count=1 conv=notrunc,fsync 2>/dev/null ||
     die "cannot write the boot record $record"
 }
 
@@ -110,8 +116,9 @@ check_input() {
 
 # Copy standard input to the inactive root.
 write_root() {
-  # Cancel any pending update first, so that a partly written root is never booted.
+  # Cancel any pending update and clear the mark first, so a partly written root is never booted.
   write_record "$used"
+  [ -z "$failures" ] || write_record '' 1
   error=$(dd of="$target" ibs=1M obs=1M conv=fsync 2>&1) || die "cannot write $target: $error"
 }
 
@@ -167,10 +174,13 @@ are_healthy() {
   run_lowsuper wait "$@" --stable "$settle" --timeout "$sum"
 }
 
-# Use dd: "read" reads one byte at a time, and an empty record has no newline.
-read -r good _ state <<END || :
-$(dd if="$record" bs=512 count=1 2>/dev/null | tr -d '\0')
+{ read -r good _ state && read -r mark; } <<END || mark=''
+$(read_sector 0)
 END
+read -r failed failures <<END || :
+$(read_sector 1)
+END
+[ "$failed $failures" = "$other 3" ] && abandoned=$other || abandoned=''
 good=${good:-a}
 case ${1:-} in
 install)
@@ -194,7 +204,11 @@ confirm)
     exit 0
   fi
   if are_healthy "$@"; then
-    write_record "$used"
+    if [ -n "$abandoned" ]; then
+      write_record "$used"
+    else
+      write_record "$(printf '%s\nconfirmed %s' "$used" "$good")"
+    fi
     echo "update-root: root $used confirmed" || :
   else
     echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
@@ -203,6 +217,8 @@ confirm)
   ;;
 status)
   echo "in use: $used; good: $good; the other one: ${state:-not to be tried}"
+  [ "$mark" != "confirmed $other" ] || echo "root $other is confirmed, and is tried if $used fails"
+  [ -z "$abandoned" ] || echo "root $abandoned repeatedly failed to boot"
   ;;
 *) usage ;;
 esac

@@ -38,7 +38,7 @@ static const char help[] =
 	"  -V, --version            show the version\n"
 	"\n"
 	"As PID 1 without a command, lowsuper-init acts as the system init. See lowsuper-init(8)\n"
-	"for --on-crash, --deadline, --console, --roots and --busybox-signals.\n";
+	"for --on-crash, --start-timeout, --deadline, --console, --roots and --busybox-signals.\n";
 
 static const char *const signal_names[] = {
 	[SIGHUP] = "HUP",     [SIGINT] = "INT",	      [SIGQUIT] = "QUIT",   [SIGILL] = "ILL",
@@ -134,6 +134,17 @@ int parse_system_option(struct system_options *options, char *arg)
 	if (skip_prefix(arg, "--roots=")) {
 		options->roots = arg;
 		return 1;
+	}
+	if ((value = skip_prefix(arg, "--root=")) && (*value == 'a' || *value == 'b') && !value[1]) {
+		options->root = *value - 'a';
+		return 1;
+	}
+	if ((value = skip_prefix(arg, "--start-timeout="))) {
+		const int seconds = parse_integer(value, INT32_MAX / 1000);
+
+		if (seconds >= 0)
+			options->start_timeout_ms = (int64_t)seconds * 1000;
+		return seconds >= 0;
 	}
 	if ((value = skip_prefix(arg, "--console="))) {
 		options->console = value;

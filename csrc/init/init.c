@@ -36,6 +36,7 @@
 #define BATCH_MAX 1000			/* children or messages per event loop iteration */
 #define BUTTONS 4
 #define DEATHS_MAX 5			/* master exits without a completed startup */
+#define TRIAL_TIMEOUT_MS 120000		/* default of --start-timeout in a trial boot */
 #define STABLE_UPTIME_MS 10000		/* master uptime that resets the restart delay */
 #define DELAY_MAX_MS 30000
 #define GRACE_MS 3000			/* maximum wait after SIGTERM and after SIGKILL */
@@ -67,6 +68,9 @@ struct init {
 	int had_master;			/* a master has run since boot; see early.c */
 	int64_t started_at, start_at;	/* last and next start of the master; 0: none */
 	int64_t delay_ms;
+	int64_t up_by;			/* deadline for the first complete startup; 0: none */
+	int is_failed_boot;		/* the shutdown follows from a failure to start the master */
+	struct active_root root;
 
 	int watchdog;			/* watchdog device, or -1 */
 	int ping, ping_answered;
@@ -96,12 +100,19 @@ static void shut_down(struct init *init, int kind)
 		init->phase = STOPPING;
 		init->deadline_at = now_ms() + init->options.deadline_ms;
 		init->phase_until = init->deadline_at - init->options.deadline_ms / 4;
-		init->start_at = 0;
+		init->start_at = init->up_by = 0;
 		init->feed_at = now_ms();
 	}
 	if (init->phase == STOPPING && init->master &&
 	    send_master(init, LOWSUPER_INIT_SHUTDOWN, kind, init->phase_until - now_ms()))
 		kill(init->master, SIGTERM);
+}
+
+static void give_up(struct init *init, const char *reason)
+{
+	log_line(init->output, reason, "; rebooting", NULL);
+	init->is_failed_boot = 1;
+	shut_down(init, LOWSUPER_INIT_REBOOT);
 }
 
 static void drop_watchdog(struct init *init)
@@ -152,6 +163,9 @@ static void start_unmounting(struct init *init)
 	while ((init->unmounter = fork()) < 0 && now_ms() < init->deadline_at)
 		poll(NULL, 0, 50);
 	if (init->unmounter == 0) {
+		/* All other processes are gone, so no installation can change the record. */
+		if (init->is_failed_boot)
+			count_failed_boot(&init->root, init->output);
 		unmount_all(init->deadline_at);
 		_exit(0);
 	}
@@ -256,8 +270,7 @@ static void on_master_exit(struct init *init)
 		init->wants_shell = 0;
 		start_shell(init);
 	} else if (init->options.on_crash == LOWSUPER_INIT_CRASH_REBOOT) {
-		log_line(init->output, "the master repeatedly failed to start; rebooting", NULL);
-		shut_down(init, LOWSUPER_INIT_REBOOT);
+		give_up(init, "the master repeatedly failed to start");
 	} else {
 		log_line(init->output,
 			 "the master repeatedly failed to start; waiting for a shutdown", NULL);
@@ -365,13 +378,31 @@ static void add_button(struct init *init, int kind, int *fd)
 	init->button_kind = kind;
 }
 
+static void on_master_up(struct init *init)
+{
+	init->deaths = 0;
+	init->up_by = 0;
+	if (init->root.has_failed && fork() == 0) {
+		reset_failed_boots(&init->root);
+		_exit(0);
+	}
+	init->root.has_failed = 0;
+}
+
+/* Let a startup step use its own timeout, and leave the full start timeout for the rest. */
+static void extend_startup(struct init *init, int64_t step_ms)
+{
+	if (init->up_by && step_ms > 0 && step_ms <= INT32_MAX)
+		init->up_by = now_ms() + step_ms + init->options.start_timeout_ms;
+}
+
 /* `*fd` is the descriptor passed with the message. It is set to -1 if ownership is taken. */
 static void handle_message(struct init *init, const struct lowsuper_init_message *message, int *fd)
 {
 	const int value = message->value;
 
 	if (message->op == LOWSUPER_INIT_ALIVE && !value) {
-		init->deaths = 0;
+		on_master_up(init);
 	} else if (message->op == LOWSUPER_INIT_ALIVE && value == init->ping) {
 		init->ping_answered = 1;
 		if (!init->feed_at)
@@ -389,6 +420,9 @@ static void handle_message(struct init *init, const struct lowsuper_init_message
 		init->is_down = 1;
 	} else if (message->op == LOWSUPER_INIT_SHELL) {
 		init->wants_shell = 1;
+		init->up_by = 0; /* an operator is at the console */
+	} else if (message->op == LOWSUPER_INIT_EXTEND) {
+		extend_startup(init, message->extra);
 	}
 }
 
@@ -507,7 +541,7 @@ static void read_signals(struct init *init)
 
 static int next_timeout(const struct init *init)
 {
-	const int64_t times[] = { init->start_at, init->feed_at, init->phase_until };
+	const int64_t times[] = { init->start_at, init->up_by, init->feed_at, init->phase_until };
 	const int64_t now = now_ms();
 	int64_t next = now + (init->signals < 0 ? 1000 : INT32_MAX);
 
@@ -531,12 +565,23 @@ static void run_iteration(struct init *init)
 	read_signals(init);
 	read_channel(init);
 	reap(init);
+	if (init->up_by && now_ms() >= init->up_by)
+		give_up(init, "timed out waiting for the master to start");
 	if (init->start_at && now_ms() >= init->start_at)
 		start_master(init);
 	if (init->feed_at && now_ms() >= init->feed_at)
 		feed_and_ping(init);
 	while (is_phase_over(init))
 		next_phase(init);
+}
+
+/* Only a reboot rolls an update back, so a trial boot has a deadline by default. */
+static void set_start_deadline(struct init *init)
+{
+	if (init->options.start_timeout_ms < 0)
+		init->options.start_timeout_ms = init->root.is_trial ? TRIAL_TIMEOUT_MS : 0;
+	if (init->options.start_timeout_ms)
+		init->up_by = now_ms() + init->options.start_timeout_ms;
 }
 
 /*
@@ -560,7 +605,9 @@ static int lock_memory(void)
 int main(int argc, char **argv)
 {
 	struct init init = {
-		.options = { .console = CONSOLE, .deadline_ms = 60000 },
+		.options = { .console = CONSOLE, .root = -1, .start_timeout_ms = -1,
+			     .deadline_ms = 60000 },
+		.root = { .record = -1 },
 		.envp = argv + argc + 1,
 		.output = -1,
 		.signals = -1,
@@ -593,6 +640,9 @@ int main(int argc, char **argv)
 		fd = open("/", O_PATH | O_CLOEXEC);
 	while (fd >= 0 && fd < 3);
 	close(fd);
+	if (init.is_system && init.options.root >= 0)
+		open_active_root(&init.root, init.options.root);
+	set_start_deadline(&init);
 	if (chdir("/") || (init.is_system && lock_memory()))
 		log_line(STDERR_FILENO, "cannot lock memory: ", strerror(errno), NULL);
 	argv[argc] = (char *)(uintptr_t)CHANNEL_VARIABLE;

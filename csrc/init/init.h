@@ -38,7 +38,9 @@ struct system_options {
 	const char *console;
 	char *program;			/* path of the master; NULL: search for it */
 	char *roots;			/* the argument --roots=RECORD,A,B, or NULL */
+	int root;			/* --root: 0 for A, 1 for B, or -1 */
 	int busybox_signals, on_crash;
+	int64_t start_timeout_ms;	/* 0: no limit; -1: the default */
 	int64_t deadline_ms;		/* timeout for the whole shutdown */
 };
 
@@ -58,6 +60,35 @@ struct container_options {
  * --roots=RECORD,A,B element of `argv`. Returns only on failure.
  */
 void enter_root(char *arg, char **argv, char **envp);
+
+/* record.c: the contents of the boot record. Roots are 0 for A and 1 for B. */
+struct record {
+	int good;			/* the confirmed root */
+	enum { UPDATE_NONE, UPDATE_NEW, UPDATE_TRIED } update;	/* of the other root */
+	int has_spare;			/* the other root is also marked as confirmed */
+	int failures;			/* failed boots of the confirmed root in a row */
+};
+
+/* Returns 0, or -1 with the record of a new system if `fd` is -1 or cannot be read. */
+int read_record(int fd, struct record *record);
+
+/* Set the state of the other root, which loses its mark, and sync. Returns 0, or -1 on failure. */
+int write_record(int fd, int good, const char *update);
+
+/* The root that the initramfs has selected. */
+struct active_root {
+	int which;
+	int record;			/* descriptor of the boot record, or -1 */
+	int is_trial;
+	int has_failed;			/* the record counts failed boots of this root */
+};
+
+/* The following three functions access a disk, so the event loop calls them in a child process. */
+void open_active_root(struct active_root *root, int which);
+void reset_failed_boots(const struct active_root *root);
+
+/* Count a boot in which the master could not start. The third one selects the other root. */
+void count_failed_boot(const struct active_root *root, int output);
 
 /*
  * early.c: start the daemons in the boot plan, if one exists. Call this in the process that is

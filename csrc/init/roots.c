@@ -21,7 +21,6 @@
 #define DEVICE_TIMEOUT_MS 20000		/* maximum wait for block devices to appear */
 #define RECORD_TIMEOUT_MS 2000		/* maximum wait for the record once both roots exist */
 #define RETRY_MS 50
-#define RECORD_BYTES 512		/* one sector, so that writes are atomic */
 #define RESOLVE_IN_ROOT 0x10		/* see openat2(2) */
 #define ROOT "/root"
 #define PROGRAM "/sbin/lowsuper-init"
@@ -141,25 +140,6 @@ static int open_record(const struct roots *roots)
 	return fd;
 }
 
-/* Write the boot record and sync it to disk. Returns 0, or -1 on failure. */
-static int write_record(int fd, int good, const char *trial)
-{
-	static char record[RECORD_BYTES];
-	size_t size = 0;
-
-	memset(record, ' ', sizeof record);
-	record[size++] = (char)('a' + good);
-	record[size++] = ' ';
-	record[size++] = (char)('b' - good);
-	record[size++] = ' ';
-	while (*trial)
-		record[size++] = *trial++;
-	record[size] = '\n';
-	if (pwrite(fd, record, sizeof record, 0) != sizeof record)
-		return -1;
-	return (int)syscall(SYS_fsync, fd);
-}
-
 /* Check that the mounted root contains PROGRAM, resolving symlinks inside that root. */
 static int has_program(void)
 {
@@ -202,14 +182,14 @@ static int mount_root(const struct roots *roots, int which)
 static int select_root(const struct roots *roots)
 {
 	const int fd = open_record(roots);
-	char record[6] = "a";
+	struct record record;
 	int good, other;
 
-	if (fd < 0 || pread(fd, record, sizeof record, 0) < 0)
+	if (read_record(fd, &record))
 		log_line(roots->output, roots->record, ": ", strerror(errno), NULL);
-	good = record[0] == 'b';
+	good = record.good;
 	other = !good;
-	if (record[1] == ' ' && record[2] == 'a' + other && record[4] == 'n') {
+	if (record.update == UPDATE_NEW) {
 		/* Record the attempt first, or a broken root would be retried on every boot. */
 		if (write_record(fd, good, "tried"))
 			log_line(roots->output,
@@ -218,9 +198,9 @@ static int select_root(const struct roots *roots)
 		else if (!mount_root(roots, other))
 			return other;
 		else
-			record[4] = 't';
+			record.update = UPDATE_TRIED;
 	}
-	if (record[1] == ' ' && record[4] == 't') {
+	if (record.update == UPDATE_TRIED) {
 		log_line(roots->output, roots->devices[other], " failed to boot; falling back to ",
 			 roots->devices[good], NULL);
 		write_record(fd, good, "failed");

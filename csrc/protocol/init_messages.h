@@ -20,6 +20,7 @@ enum lowsuper_init_op {
 	LOWSUPER_INIT_BUTTON,		/* carries the device; value: shutdown type for KEY_POWER */
 	LOWSUPER_INIT_DOWN,		/* all daemons have stopped; value: shutdown type */
 	LOWSUPER_INIT_SHELL,		/* start an emergency shell when the master exits */
+	LOWSUPER_INIT_EXTEND,		/* extra: the timeout (ms) of a startup step that begins */
 	LOWSUPER_INIT_PING = 16,	/* value: a positive sequence number */
 	LOWSUPER_INIT_REAPED,		/* value: the pid; extra: its raw wait status */
 	/* value: shutdown type; extra: the master's timeout in ms */

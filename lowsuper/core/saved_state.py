@@ -232,6 +232,7 @@ if TYPE_CHECKING:
         reaped: list[tuple[int, int]]  # pid, wait status
         log_settings: NotRequired[dict[str, str | int | None]]  # see `init.log_file`
         notices: NotRequired[list[str]]
+        oom_score: NotRequired[int | None]  # see `process.oom`
 
     SavedOutputs = list[tuple[int, Fd]]  # by output of the master
 

@@ -12,7 +12,7 @@ from time import monotonic_ns
 
 from lowsuper.core.base.errors import LowsuperError, assert_never
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.init import jobs, mount_points
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
 KILL_TIMEOUT_MS = 5000  # time for a boot command to exit after each signal
+UNLIMITED_STEP = 3600 * SECOND  # added to the start timeout for a check that has no timeout
 MODULES_TIMEOUT = 60 * SECOND  # a driver may read a disk's partition table while it is loaded
 
 
@@ -150,7 +151,7 @@ class BootRunner:
         match action:
             case Mount() | FstabMount():
                 return self._mount(action)
-            case WriteFile():
+            case WriteFile() | MakeDirectories():
                 return perform_action(action)
             case SetHostname(name=name):
                 return set_hostname(name)
@@ -213,6 +214,7 @@ class BootRunner:
         """
         if (pidfd := jobs.open_pidfd(key)) >= 0:
             try:
+                self._channel.extend_startup(timeout or UNLIMITED_STEP)
                 is_stopped = not wait_for_exit(pidfd, self._channel, timeout)
             finally:
                 os.close(pidfd)

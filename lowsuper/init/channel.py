@@ -29,6 +29,7 @@ from lowsuper.linux.primitives import _socket
 from lowsuper.log.master import MasterLog
 from lowsuper.master.early import EarlyBootDaemons
 from lowsuper.master.shutdown import OrderedShutdown
+from lowsuper.process import oom
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 
 VARIABLE = "LOWSUPER_INIT_FD"
 MESSAGE = Struct("=iiq")  # struct lowsuper_init_message: op, value, extra
-ALIVE, CONFIGURE, WATCHDOG, BUTTON, DOWN, SHELL = range(1, 7)  # enum lowsuper_init_op
+ALIVE, CONFIGURE, WATCHDOG, BUTTON, DOWN, SHELL, EXTEND = range(1, 8)  # enum lowsuper_init_op
 PING, REAPED, SHUTDOWN, RESUME, EARLY = range(16, 21)
 
 MILLISECOND = 1_000_000
@@ -137,6 +138,7 @@ class InitChannel:
             "is_up": self._is_up,
             "log_settings": self._log_settings,
             "notices": self.notices,
+            "oom_score": oom.original,
             "watchdog": self._watchdog,
             "reaped": [*self._reaped.items()],
         }
@@ -154,6 +156,7 @@ class InitChannel:
         restored._reaped, restored._watchdog = dict(saved["reaped"]), saved["watchdog"]
         restored._log_settings = saved.get("log_settings", {})
         restored.notices = saved.get("notices", [])
+        oom.original = saved.get("oom_score")
         return restored
 
     @property
@@ -177,6 +180,10 @@ class InitChannel:
         except OSError:
             return
 
+    def extend_startup(self, timeout: Ns) -> None:
+        """Keep lowsuper-init's start timeout from expiring during a step with its own timeout."""
+        self.send(EXTEND, 0, timeout // MILLISECOND)
+
     # Interface shared with `FrontChannel`; see `cli`.
 
     def rename(self, name: str) -> bool:
@@ -184,7 +191,10 @@ class InitChannel:
         return False
 
     def on_locked(self, spec: MasterSpec, _instance_lock: object) -> MasterSpec:
-        """Return the configuration unchanged."""
+        """Protect the master from the OOM killer, and return the configuration unchanged."""
+        # Without privileges, the master could not keep its daemons from lowering their scores.
+        if spec.master_as_root or (spec.user, spec.group, spec.caps) == (None, None, None):
+            oom.protect()
         return spec
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:
@@ -246,6 +256,7 @@ class InitChannel:
                 master,
                 machine.hook_timeout,
                 self._report_started,
+                self.extend_startup,
                 has_alternative=self.has_alternative,
             )
         if machine.mounts or machine.fstab or machine.links:

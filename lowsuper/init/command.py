@@ -28,6 +28,7 @@ from lowsuper.init.fallback import (
     require_daemons,
     select_config,
 )
+from lowsuper.init.roots import find_abandoned_root, is_trial_boot
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
 from lowsuper.log.master import MasterLog
 from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
@@ -62,6 +63,7 @@ See lowsuper(8) and lowsuper-machine(5).
 """
 CONFIG = "/etc/lowsuper/init.ini"
 SINGLE = "single"
+MAX_TRIAL_CRASHES = 3
 PLAN = OptionSpec("plan")
 
 
@@ -164,15 +166,24 @@ def boot_system(
 
 
 def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
-    """Report the crash of an earlier master, and find the oneshots that it completed."""
+    """Report an abandoned root or a crashed master, and find the completed oneshots.
+
+    Raises:
+        RebootRequiredError: The master of an update keeps crashing, so it cannot confirm it.
+    """
+    crashes = 0
     try:
-        if crashes := recovery.record_start():
-            channel.notices.append(
-                f"lowsuper-init restarted the master after a crash ({crashes} so far)"
-            )
-        channel.completed = recovery.read_completed()
+        crashes, channel.completed = recovery.record_start(), recovery.read_completed()
     except OSError as error:  # a full /run must not prevent the start
         boot.report_failure(f"cannot record the start of the master: {error}")
+    if crashes >= MAX_TRIAL_CRASHES and is_trial_boot():
+        raise RebootRequiredError("the master of the updated system keeps crashing")
+    if root := find_abandoned_root():
+        channel.notices.append(f"root {root} repeatedly failed to boot; running the other root")
+    if crashes:
+        channel.notices.append(
+            f"lowsuper-init restarted the master after a crash ({crashes} so far)"
+        )
     for notice in channel.notices:
         boot.report_failure(notice)
 
@@ -210,7 +221,7 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     if not system.progress.is_complete:
         write_progress(OVER)
     if any(interface.dhcp for interface in machine.links):
-        install()
+        install([each.link.name for each in machine.links if each.link.mtu is not None])
 
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from errno import EINVAL, ENOENT
 
+from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.hook import Mount, Unmount
 from lowsuper.hooks.file_actions import MNT_DETACH, perform_action
@@ -28,6 +29,7 @@ from lowsuper.init.steps import (
     REMOUNT,
     FstabMount,
     list_devices,
+    list_directories,
     parse_fstab,
 )
 from lowsuper.linux import devices, native, proc
@@ -152,11 +154,21 @@ class DiskManager:
         after = self.read_state()
         if is_tagged(mount) and mount.target not in after.mounted:  # hidden by the nofail option
             return JobState(FAILED, f"{mount.source} is not present")
+        self._create_directories(mount)
         media = after.media.get(after.device_of(mount), "")
         if not is_damaged:
             return JobState(DONE, "", media)
         mode = "read-only" if protects or is_read_only(mount) else "read-write"
         return JobState(DAMAGED, f"{mount.source} has uncorrected errors; mounted {mode}", media)
+
+    def _create_directories(self, mount: AnyMount) -> None:
+        """Create the configured directories of a file system, which stays usable without them."""
+        for each in list_directories(self._machine, self.mounts, mount.target):
+            try:
+                perform_action(each)
+            except (LowsuperError, OSError) as error:
+                with suppress(OSError):
+                    os.write(2, os.fsencode(f"lowsuper: boot: directory {each.path}: {error}\n"))
 
 
 def _check(command: Command) -> JobState:

@@ -15,10 +15,9 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
     create_marker,
-    read_file,
     retry_failed_steps,
 )
-from lowsuper.linux.devices import boot_record_path
+from lowsuper.init.roots import is_trial_boot
 from lowsuper.master.config_loader import ConfigLoader
 
 TYPE_CHECKING = False
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from lowsuper.init.channel import InitChannel
 
 RETRIES = 2  # for failures that may be temporary; lowsuper-init allows five starts in total
-RECORD_BYTES = 512
 
 
 def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
@@ -100,14 +98,3 @@ def _list_errors(arguments: Sequence[str], channel: InitChannel) -> Sequence[str
     except LowsuperError as error:
         return list(format_error_lines(error))
     return ()
-
-
-def is_trial_boot() -> bool:
-    """Return whether the root is an unconfirmed update; see UPDATES in lowsuper-init(8)."""
-    try:
-        with open(boot_record_path(), "rb") as file:
-            record = os.fsdecode(file.read(RECORD_BYTES)).split()
-    except OSError:
-        return False
-    init_arguments = read_file("/proc/1/cmdline").split("\0")
-    return record[2:3] == ["tried"] and f"--root={record[1]}" in init_arguments

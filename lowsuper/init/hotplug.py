@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.signals import SIGUSR1
+from lowsuper.core.daemon import Up
 from lowsuper.core.spec.devices import LINK, MOUNT
-from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.core.spec.machine import LEASE_SCRIPT, dhcp_daemon_name
 from lowsuper.init import jobs, mount_points
 from lowsuper.init.disk_plan import DEFERRED, RUNNING, JobState
 from lowsuper.init.disks import DiskManager, read_fstab
@@ -59,6 +61,7 @@ class HotplugManager:
         self._is_started = False
         self._watched_jobs: set[str] = set()
         self._mounts: dict[str, DeviceStatus] = {}
+        self._carriers: dict[str, tuple[str, str]] = {}  # the state and its number of changes
 
     def list_names(self) -> list[str]:
         """Return the names of the configured devices."""
@@ -109,9 +112,27 @@ class HotplugManager:
                 jobs.write(key, JobState(DEFERRED, media=str(index)))
             job = jobs.read(key)
         status = observe_link(link.name)
+        self._follow_carrier(link, status.state)
         if index and job.outcome == FAILED:  # it may be partly usable, so it can stay available
             return status.replace(state=FAILED, detail=job.detail)
         return status
+
+    def _follow_carrier(self, link: NetworkLink, state: str) -> None:
+        """Renew the lease when the carrier returns, since the cable may lead to another network."""
+        current = state, devices.count_carrier_changes(link.name)  # reveals a brief interruption
+        previous, self._carriers[link.name] = self._carriers.get(link.name, current), current
+        if state != "up" or current == previous:
+            return
+        name, supervisor = dhcp_daemon_name(link), self._master.supervisor
+        client = supervisor.states.get(name)
+        # SIGUSR1 could kill a client that is still starting, or one other than udhcpc.
+        if (
+            isinstance(client, Up)
+            and client.ready
+            and LEASE_SCRIPT in supervisor.specs[name].command.argv
+        ):
+            self._master.log_line(f"{name}: the carrier has returned; renewing the lease")
+            self._master.runs.signal(name, client.run, SIGUSR1, group=False)
 
     def _update_mounts(self) -> None:
         self._loop.set_timer(RETRY_TIMER, self._loop.now() + RETRY_DELAY, self._on_change)

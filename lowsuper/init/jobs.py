@@ -18,6 +18,7 @@ from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import native, proc
 from lowsuper.linux.fork import set_name
 from lowsuper.linux.primitives import _signal
+from lowsuper.process import oom
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -116,6 +117,7 @@ def _run(work: Callable[[], None], reader: int, writer: int) -> NoReturn:
         if os.read(reader, 1):
             native.close_range(3)
             set_name("lowsuper-job")
+            oom.restore()
             _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
             work()
     finally:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
-
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.master.states import BOOTING, ENDED, STARTED, STOPPING
-from lowsuper.core.spec.machine import DEGRADED, FALLBACK
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,7 +14,7 @@ if TYPE_CHECKING:
 
 UP_TIMER, HOOK_TIMER = "up", "startup hook"
 STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
-HOOK_TIMEOUT: Ns = 300 * SECOND  # the default if there is a fallback configuration
+HOOK_TIMEOUT: Ns = 300 * SECOND  # the default if there is a fallback configuration or an old root
 
 
 class StartupMonitor:
@@ -28,6 +25,7 @@ class StartupMonitor:
         master: MasterProcess,
         hook_timeout: Ns | None,
         on_started: Callable[[], None],
+        on_hook: Callable[[Ns], None],
         *,
         has_alternative: bool,
     ) -> None:
@@ -35,13 +33,15 @@ class StartupMonitor:
 
         Args:
             hook_timeout: The configured limit for each hook, or None for the default.
+            on_hook: Called with the timeout when a hook that has one begins.
             has_alternative: A fallback configuration or an old root can be booted. Otherwise, the
                 time spent in hooks counts as uptime: lowsuper-init then retries a slow failure
                 indefinitely, since the awaited device may still appear.
         """
-        if hook_timeout is None and os.path.exists(FALLBACK) and not os.path.exists(DEGRADED):
+        if hook_timeout is None and has_alternative:
             hook_timeout = HOOK_TIMEOUT
         self._master, self._hook_timeout, self._on_started = master, hook_timeout, on_started
+        self._on_hook = on_hook
         self._remaining_tasks = -1  # identifies the running hook
         self._counts_uptime = False
         self._last_hook: ConfigOrigin | None = None
@@ -69,6 +69,7 @@ class StartupMonitor:
             self._last_hook, self.has_timed_out = state.hook.origin, False
             if self._hook_timeout is not None:
                 loop.set_timer(HOOK_TIMER, Ns(loop.now() + self._hook_timeout), self._kill_hook)
+                self._on_hook(self._hook_timeout)
 
     def describe_failure(self) -> list[str]:
         """Return what is known about a failed start."""

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names
-from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.core.spec.values import Command
 
@@ -121,6 +122,7 @@ class ConfigureDns(Record):
 BootAction = (
     Mount
     | WriteFile
+    | MakeDirectories
     | SetHostname
     | LoadModules
     | EnableControllers
@@ -304,6 +306,10 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
     if machine.fstab:
         steps += _plan_fstab(system)
     steps += _plan_mounts(machine, system)
+    steps += (
+        _recorded_step(f"directory {each.path}", each)
+        for each in list_directories(machine, (*system.fstab, *machine.mounts), "")
+    )
     steps.append(_recorded_step("clock", SetClock(machine.rtc, machine.random_seed)))
     if machine.random_seed is not None:
         steps.append(
@@ -339,6 +345,18 @@ def _was_attempted(step: BootStep, system: SystemState) -> bool:
     ):
         return step.key in progress.failed
     return step.key in progress.failed or step.key in progress.done
+
+
+def list_directories(
+    machine: MachineSpec, mounts: Iterable[Mount | FstabMount], target: str
+) -> list[MakeDirectories]:
+    """Return the directories to create on the file system at `target`, or with "" on none."""
+    targets = sorted((each.target for each in mounts), key=len, reverse=True)
+    return [
+        each
+        for each in machine.directories
+        if next((path for path in targets if is_within(each.path, path)), "") == target
+    ]
 
 
 def list_devices(machine: MachineSpec) -> Iterable[str]:

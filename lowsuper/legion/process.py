@@ -151,6 +151,7 @@ class AgentProcess:
             argv=tuple(map(os.fsencode, (sys.executable, "-I", "-m", MODULE))),
             envp=(),
             fds=tuple(fds),
+            inherits_oom_score=True,
         )
         try:
             child = self._context.spawner.spawn(plan)

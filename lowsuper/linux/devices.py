@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 UEVENT = 15  # NETLINK_KOBJECT_UEVENT
 IFF_UP, IFF_RUNNING = 0x1, 0x40
 BLOCK_DEVICES = "/sys/dev/block"
+INTERFACES = "/sys/class/net"
 _GROUP = 1  # RTMGRP_LINK, and also the group of the kernel's uevents
 _GET_FLAGS, _GET_INDEX = 0x8913, 0x8933  # SIOCGIF*, see netdevice(7)
 _FLAGS, _INDEX = Struct("16sH22x"), Struct("16si20x")  # struct ifreq
@@ -65,6 +66,14 @@ def query_link(name: str) -> tuple[int, int]:
         return 0, 0
     finally:
         sock.close()
+
+
+def count_carrier_changes(name: str) -> str:
+    """Return how often an interface has gained or lost its carrier, or "" if that is unknown."""
+    try:
+        return proc.read_file(f"{INTERFACES}/{name}/carrier_changes").strip()
+    except FileNotFoundError:
+        return ""
 
 
 def device_number(path: str) -> str:

@@ -53,7 +53,7 @@ def pack_early(plan: SpawnPlan) -> bytes:
     """Serialize a spawn plan for lowsuper-init, without the master's descriptors."""
     if not plan.has_tty:
         plan = plan.replace(fds=(NULL_STDIN, FdSource(1, 1), FdSource(2, 2)))
-    return pack(plan)
+    return pack(plan.replace(inherits_oom_score=True))  # the master has not lowered it yet
 
 
 def read_records(data: bytes) -> Iterator[tuple[int, int, bytes]]:

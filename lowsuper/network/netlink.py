@@ -7,7 +7,7 @@ memory for an appliance.
 from __future__ import annotations
 
 import select
-from errno import EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV
+from errno import EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
 from time import monotonic
 
@@ -25,10 +25,13 @@ _ROUTE = Struct("=BBBBBBBBI")  # struct rtmsg
 _NUMBER = Struct("=I")
 
 CREATE, REPLACE = 0x400, 0x100  # NLM_F_*
-SET_LINK, ADD_ADDRESS, DELETE_ADDRESS, GET_ADDRESS, ADD_ROUTE = 19, 20, 21, 22, 24  # RTM_*
+SET_LINK, ADD_ADDRESS, DELETE_ADDRESS, GET_ADDRESS = 19, 20, 21, 22  # RTM_*
+ADD_ROUTE, DELETE_ROUTE = 24, 25
 LINK_GROUP = 1  # RTMGRP_LINK
 IFLA_ADDRESS, IFLA_MTU, IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS = 1, 4, 1, 2, 8
-RTA_OIF, RTA_GATEWAY, RTA_PRIORITY = 4, 5, 6
+RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY = 1, 4, 5, 6
+SCOPE_GLOBAL, SCOPE_LINK, SCOPE_ANY = 0, 253, 255  # RT_SCOPE_*
+DEFAULT = "0.0.0.0/0"  # also stands for the IPv6 default route
 ON_LINK = 4  # RTNH_F_ONLINK
 MAIN, BOOT, UNICAST, UP, NODAD = 254, 3, 1, 1, 2
 TIMEOUT = 5.0
@@ -83,7 +86,7 @@ def configure(link: NetworkLink, timeout: float = TIMEOUT) -> None:
             add_address(netlink, index, text)
         for text in link.gateways:
             step = f"add the gateway {text}"
-            add_gateway(netlink, index, text)
+            add_route(netlink, index, DEFAULT, text)
     except OSError as error:
         raise KernelError(step, error.errno or 0) from None
     finally:
@@ -105,17 +108,38 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
             raise
 
 
-def add_gateway(netlink: NetlinkClient, index: int, text: str, metric: int = 0) -> None:
-    """Add a default route through a gateway, replacing any with the same metric.
+def set_mtu(netlink: NetlinkClient, index: int, mtu: int) -> None:
+    """Set the MTU of an interface."""
+    body = _LINK.pack(0, 0, index, 0, 0)
+    netlink.execute(SET_LINK, 0, body, **{f"_{IFLA_MTU}": _NUMBER.pack(mtu)})
 
-    A gateway outside the interface's subnets, as with a /32 address, is treated as on-link.
-    """
-    family, packed = pack_address(text)
-    attributes = {f"_{RTA_GATEWAY}": packed, f"_{RTA_OIF}": _NUMBER.pack(index)}
+
+def _describe_route(index: int, destination: str, metric: int) -> tuple[int, dict[str, bytes]]:
+    """Return the prefix length and the attributes that identify a route."""
+    address, _, length = destination.partition("/")
+    attributes = {f"_{RTA_OIF}": _NUMBER.pack(index)}
+    if int(length):
+        attributes[f"_{RTA_DST}"] = pack_address(address)[1]
     if metric:
         attributes[f"_{RTA_PRIORITY}"] = _NUMBER.pack(metric)
+    return int(length), attributes
+
+
+def add_route(
+    netlink: NetlinkClient, index: int, destination: str, gateway: str, metric: int = 0
+) -> None:
+    """Add a route to a destination in CIDR notation, replacing any with the same metric.
+
+    A gateway outside the interface's subnets, as with a /32 address, is treated as on-link. With a
+    gateway of all zeros, the destination itself is on the link.
+    """
+    family, packed = pack_address(gateway)
+    length, attributes = _describe_route(index, destination, metric)
+    scope = SCOPE_GLOBAL if any(packed) else SCOPE_LINK
+    if any(packed):
+        attributes[f"_{RTA_GATEWAY}"] = packed
     for flags in (0, ON_LINK):
-        body = _ROUTE.pack(family, 0, 0, 0, MAIN, BOOT, 0, UNICAST, flags)
+        body = _ROUTE.pack(family, length, 0, 0, MAIN, BOOT, scope, UNICAST, flags)
         try:
             netlink.execute(ADD_ROUTE, CREATE | REPLACE, body, **attributes)
         except OSError as error:
@@ -123,6 +147,17 @@ def add_gateway(netlink: NetlinkClient, index: int, text: str, metric: int = 0) 
                 raise
         else:
             return
+
+
+def remove_route(netlink: NetlinkClient, index: int, destination: str, metric: int) -> None:
+    """Remove an IPv4 route if it exists."""
+    length, attributes = _describe_route(index, destination, metric)
+    body = _ROUTE.pack(_socket.AF_INET, length, 0, 0, MAIN, BOOT, SCOPE_ANY, UNICAST, 0)
+    try:
+        netlink.execute(DELETE_ROUTE, 0, body, **attributes)
+    except OSError as error:
+        if error.errno != ESRCH:
+            raise
 
 
 def remove_addresses(netlink: NetlinkClient, index: int) -> None:

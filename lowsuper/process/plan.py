@@ -104,6 +104,7 @@ class SpawnPlan(Record):
     has_pty: bool = False  # make the pseudoterminal among descriptors 0 to 2 the controlling one
     joins: int = 0  # CLONE_NEW* flags of the namespaces to join: see `process.namespaces`
     join_fd: int = -1  # /proc/PID of the process that is in those namespaces
+    inherits_oom_score: bool = False  # see `process.oom`
     dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted

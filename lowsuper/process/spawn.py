@@ -22,6 +22,7 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux.native import ffi, lib, pid_of, reap
 from lowsuper.linux.pathpolicy import REFUSAL_SIZE, describe_refusal
 from lowsuper.linux.pidfd import open_pidfd
+from lowsuper.process import oom
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
 
 TYPE_CHECKING = False
@@ -207,7 +208,8 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
         numbers += (mount.fd, mount.read_only | mount.flags)
         paths += (mount.source, mount.target)
     settings: list[int] = []
-    for name, value in plan.settings:
+    is_helper = plan.inherits_oom_score or not argv
+    for name, value in plan.settings if is_helper else oom.add_setting(plan.settings):
         settings += (SETTINGS.index(name), value)
     name = plan.name
     texts = (
@@ -230,7 +232,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
         len(plan.fds),
         len(plan.mounts),
         len(groups),
-        len(plan.settings),
+        len(settings) // 2,
         len(plan.filter) // 8,
         plan.filter_is_required,
         len(programs),

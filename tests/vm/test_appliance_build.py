@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from image import Archive, BuildError, unpack
+from image import Archive, BuildError, MissingError, unpack
 from programs import Programs
-from target import HERE, HOST, Target
+from target import ARCHITECTURES, HERE, HOST, Target
 
 CONFIG = """
 [machine]
@@ -138,3 +138,36 @@ def test_links_in_the_image_do_not_lead_to_the_host(tmp_path):
     assert list(tmp_path.iterdir()) == [tree]
     assert Path(f"{tree}{tmp_path}/a").exists()
     assert (tree / "b").exists()
+
+
+def test_missing_login_and_log_directory_cause_warnings():
+    machine = "[machine]\nmount = /dev/vda:/data:ext4\ndirectory = /data/created/below\n"
+    daemons = "".join(
+        f"[daemon:{name}]\ncommand = busybox getty 0 -\nlog = /data/{name}/log\n"
+        for name in ("created", "missing")
+    )
+    write("init.ini", machine + daemons)
+    write("rescue.ini", "[daemon:ssh]\ncommand = dropbear -F -s\n")
+    result = build("--fallback=rescue.ini", "init.ini")
+    assert result.returncode == 0, result.stderr
+    log, login = (line for line in result.stderr.splitlines() if "warning" in line)
+    assert ("/data/missing" in log, "--password-hash" in login) == (True, True)
+
+
+def test_plain_password_is_rejected_and_not_shown():
+    result = build("--password-hash=secret")
+    assert (result.returncode, "secret" in result.stderr) == (2, False)
+
+
+def test_unsuitable_python_for_arm_fails_before_any_download(monkeypatch, tmp_path):
+    write("python", '#!/bin/sh\necho 3.99 "$0"\n')
+    command = ("sh", HERE.parent / "appliance.sh", "build", "--arch", "arm64")
+    environ = os.environ | {"PYTHON": f"{tmp_path}/python", "LOWSUPER_VENV": f"{tmp_path}/venv"}
+    result = subprocess.run(command, env=environ, check=False, capture_output=True, text=True)
+    assert (result.returncode, "PYTHON" in result.stderr) == (1, True)
+
+    monkeypatch.setattr(sys, "executable", f"{tmp_path}/python")
+    monkeypatch.setattr("target.CACHE", tmp_path / "cache")
+    with pytest.raises(MissingError, match="python3"):
+        Target(ARCHITECTURES["arm64"])
+    assert os.listdir() == ["python"]

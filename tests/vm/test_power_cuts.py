@@ -193,7 +193,7 @@ class Device:
         record = self.read_record()
         partial = [root for root in "ab" if self.read_version(root) is None]
         assert not {*partial} & {*record.split()}, record
-        state = record.split()[2] if " " in record else "none"
+        state = ("none", *record.partition("\n")[0].split()[2:])[-1]
         return "partly written" if partial and record else state
 
 

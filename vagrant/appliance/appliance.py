@@ -10,6 +10,7 @@ import argparse
 import sys
 from pathlib import Path
 
+from accounts import PASSWORD_HASH
 from builder import build
 from chroot import InvalidConfigError
 from emulator import NO_DISK, run, ssh
@@ -44,6 +45,12 @@ def main() -> int:
     )
     subparser.add_argument(
         "--fallback", type=Path, metavar="FILE", help="configuration to boot if CONFIG is invalid"
+    )
+    subparser.add_argument(
+        "--password-hash",
+        type=parse_password_hash,
+        metavar="HASH",
+        help="root's password for the console, as printed by: openssl passwd -6",
     )
     subparser.add_argument(
         "--arch", choices=ARCHITECTURES, default=HOST.name, help="architecture (default: amd64)"
@@ -92,6 +99,15 @@ def main() -> int:
     except OSError as error:
         report(f"appliance: {error.filename or arguments.output}: {error.strerror}")
     return 1
+
+
+def parse_password_hash(text: str) -> str:
+    """Validate a password hash. The error does not repeat the text, which may be a password."""
+    if not PASSWORD_HASH.fullmatch(text):
+        raise argparse.ArgumentTypeError(
+            "must be the output of openssl passwd -6, in single quotes"
+        )
+    return text
 
 
 def parse_port(text: str) -> tuple[str, str]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import grp
 import hashlib
 import json
 import os
-import pwd
 import re
 import shutil
 import stat
@@ -15,6 +13,7 @@ import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
+from accounts import add_accounts, add_key, check_login, set_root_password
 from chroot import Chroot, InvalidConfigError
 from emulator import ROOTS
 from image import PLAN, Archive, BuildError, Entry, MissingError, find_modules, report, run_quietly
@@ -25,6 +24,7 @@ from target import ARCHITECTURES, HERE, SEARCH_PATH, Target
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -228,41 +228,13 @@ def check_fallback(text: str, fallback: Needs, main: Needs) -> list[str]:
     return [f"{FALLBACK}: error: {reason}, but uses {path}" for path in (*fallback.includes, *used)]
 
 
-def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) -> None:
-    """Copy users and groups from the host, unless /etc/passwd and /etc/group were added.
-
-    Unknown names are skipped here and reported by `lowsuper check`.
-    """
-    accounts = {"root": "root:x:0:0:root:/root:/bin/sh\n"}
-    groups = ["root", *groups]
-    for name in users:
-        with contextlib.suppress(KeyError):
-            user = pwd.getpwnam(name)
-            line = f"{name}:x:{user.pw_uid}:{user.pw_gid}::{user.pw_dir}:/bin/false\n"
-            accounts.setdefault(name, line)
-            groups.append(grp.getgrgid(user.pw_gid).gr_name)
-    lines = []
-    for name in dict.fromkeys(groups):
-        with contextlib.suppress(KeyError):
-            lines.append(f"{name}:x:{grp.getgrnam(name).gr_gid}:\n")
-    archive.file("etc/passwd", "".join(accounts.values()).encode())
-    archive.file("etc/group", "".join(lines).encode())
-
-
-def add_key(archive: Archive, output: Path) -> None:
-    """Authorize a client key for root, creating the key if necessary.
-
-    The host key is generated at boot. Otherwise all copies of the image would share it.
-    """
-    key, name = output / "key", "root/.ssh/authorized_keys"
-    if not key.exists():
-        run_quietly("dropbearkey", "-t", "ed25519", "-f", key)
-        report(f"{key}: new SSH key; copy it to the output directory before building an update")
-    run_quietly("dropbearconvert", "dropbear", "openssh", key, output / "key.openssh")
-    (public,) = re.findall(r"(?m)^ssh-\S+ \S+", run_quietly("dropbearkey", "-y", "-f", key))
-    added = archive.entries.pop(archive.resolve(name), None)
-    # dropbear ignores the file if another user can write to it.
-    archive.file(archive.resolve(name), added.data if added else f"{public}\n".encode(), 0o600)
+def check_log_directories(needs: Needs, mount_points: Sequence[str]) -> None:
+    """Warn about each log directory that would be missing from an empty file system."""
+    existing = (*mount_points, *needs.directories, "/dev/shm", "/run/lowsuper")  # noqa: S108
+    for directory in dict.fromkeys(map(os.path.dirname, needs.logs)):
+        if is_below(directory, mount_points) and not any(is_within(x, directory) for x in existing):
+            problem = f"log directory {directory} does not exist on an empty file system"
+            report(f"{needs.file}: warning: {problem}; add directory = {directory} to [machine]")
 
 
 def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace) -> bool:
@@ -279,6 +251,7 @@ def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace
     for name, source in files.items():
         image.add_config(source, name)
     archive.file("srv/www/index.html", b"This machine is managed by lowsuper.\n")
+    archive.link("var/run", "/run")
     archive.file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n")
     archive.file("etc/resolv.conf", b"")  # a mount point if the root is read-only
     if arguments.roots:
@@ -286,11 +259,15 @@ def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace
     add_key(archive, arguments.output)
     configs = image.read_needs(filter(archive.find, (CONFIG, FALLBACK)))
     image.satisfy(configs)
+    if arguments.password_hash:
+        set_root_password(archive, arguments.password_hash)
     errors = []
     has_host_key = any(name.startswith("etc/dropbear/") for name in archive.entries)
     for needs in configs:
         mount_points = list_mount_points(needs, configs)
         errors += image.check(needs, mount_points)
+        check_log_directories(needs, mount_points)
+        check_login(archive, needs)
         is_writable = not arguments.roots or {"/", "/etc", "/etc/dropbear"} & {*mount_points}
         if needs.generates_host_key and not (has_host_key or is_writable or needs.roots):
             image.add_host_key_mount(needs.file)

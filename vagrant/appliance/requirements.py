@@ -12,7 +12,10 @@ The output has one object per file, followed by one for each nested master. Keys
     users, groups, modules, timezones, library_path
     mounts      [source, target, type] for each file system in [machine]
     roots       the root directories of jails and daemons
-    has_early, has_links, has_legions, generates_host_key
+    logs        the log files
+    directories the directories that the configuration creates
+    is_nested, has_early, has_links, has_legions, generates_host_key
+    has_console_login, has_remote_login
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError
 from lowsuper.core.spec.command import parse_command, static_argv
+from lowsuper.core.spec.hook import MakeDirectories, MakeDirectory
 from lowsuper.core.spec.model import EARLY
 from lowsuper.core.spec.values import Command, ProbeSpec
 from lowsuper.process.plan import DEFAULT_PATH
@@ -84,6 +88,9 @@ def describe_accounts(spec: MasterSpec) -> dict[str, object]:
     users += [name for name in clients if not name.startswith("@")]
     groups = [spec.group, *spec.add_groups, group, *(daemon.group for daemon in spec.daemons)]
     groups += [name[1:] for name in clients if name.startswith("@")]
+    for directory in spec.machine.directories if spec.machine else ():
+        users.append(directory.user)
+        groups.append(directory.group)
     return {"users": [*filter(None, users)], "groups": [*filter(None, groups)]}
 
 
@@ -95,6 +102,20 @@ def list_mounts(machine: MachineSpec) -> Iterator[tuple[str, ...]]:
             yield from re.findall(r"(?m)^\s*([^#\s]\S*)\s+(/\S*)\s+(\S+)", file.read())
 
 
+def describe_logs(spec: MasterSpec) -> dict[str, object]:
+    """Return the log files, and the directories that are created for them or for other purposes."""
+    outputs = [output for each in spec.daemons for output in (each.log, each.log_stderr) if output]
+    logs = [spec.logto, spec.logto2, *(each.path for each in outputs if each.kind == "file")]
+    actions = [*(hook.action for hook in spec.hooks), *getattr(spec.machine, "directories", ())]
+    created = [each.path for each in actions if isinstance(each, MakeDirectory | MakeDirectories)]
+    return {"logs": [*filter(None, logs)], "directories": created}
+
+
+def runs_program(spec: MasterSpec, pattern: str) -> bool:
+    """Return whether the command of a daemon has a word that ends in a pattern."""
+    return any(re.search(rf"({pattern})(\s|$)", each.command.text) for each in spec.daemons)
+
+
 def describe(file: str, spec: MasterSpec) -> dict[str, object]:
     """Return the requirements of one configuration."""
     machine, daemons = spec.machine, spec.daemons
@@ -103,6 +124,7 @@ def describe(file: str, spec: MasterSpec) -> dict[str, object]:
         "includes": spec.files[1:],
         **describe_commands(spec),
         **describe_accounts(spec),
+        **describe_logs(spec),
         "checkers": [command.text for command in machine.fsck] if machine else (),
         "modules": machine.modules if machine else (),
         "mounts": list(list_mounts(machine)) if machine else (),
@@ -111,6 +133,8 @@ def describe(file: str, spec: MasterSpec) -> dict[str, object]:
         "has_early": any(daemon.start == EARLY for daemon in daemons),
         "has_links": bool(spec.jail and spec.jail.links),
         "has_legions": bool(spec.legions),
+        "has_console_login": runs_program(spec, "getty|login"),
+        "has_remote_login": runs_program(spec, "dropbear|sshd"),
         "generates_host_key": any(re.search("dropbear .*-R", d.command.text) for d in daemons),
     }
 
@@ -124,7 +148,7 @@ def main() -> int:
         except ConfigError as error:
             sys.stderr.writelines(f"{format_problem(problem)}\n" for problem in error.problems)
             return EXIT_CONFIG
-        results.append(describe(file, spec))
+        results.append(describe(file, spec) | {"is_nested": file not in sys.argv[1:]})
         for daemon in spec.daemons:
             program, *words = static_argv(daemon.command) or ("",)
             if os.path.basename(program) == "lowsuper":

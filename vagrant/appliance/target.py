@@ -27,6 +27,7 @@ HERE = Path(__file__).resolve().parent
 CACHE = Path(sys.prefix) / "appliance-packages"
 PACKAGE = Path(str(find_spec("lowsuper").origin)).parent  # type: ignore[union-attr]
 SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+DEBIAN_PYTHON = "/usr/bin/python3"
 
 SYSROOT_PACKAGES = (
     *("busybox-static", "dropbear-bin", "chrony", "e2fsprogs", "python3", "libpython3-dev"),
@@ -98,6 +99,9 @@ class Target:
         self.compiled = PACKAGE  # the directory of lowsuper's extensions and static programs
         self.emulator: Path | None = None
         if self.is_foreign:
+            # The image gets Debian's default Python, and bytecode from this interpreter.
+            if os.path.realpath(sys.executable) != os.path.realpath(DEBIAN_PYTHON):
+                raise MissingError(f"ARM images require {DEBIAN_PYTHON}; use vagrant/appliance.sh")
             self.emulator = self._require(f"qemu-{architecture.processor}")
             self._require(f"{architecture.triplet}-gcc")
             directory = CACHE / architecture.name
@@ -117,10 +121,8 @@ class Target:
 
     def _cross_compile(self) -> None:
         python = f"python3.{sys.version_info.minor}"
-        if os.path.realpath(sys.executable) != f"/usr/bin/{python}" or not self.find_program(
-            python
-        ):
-            raise MissingError("ARM images require Debian's default Python; unset PYTHON")
+        if not self.find_program(python):
+            raise MissingError(f"{python} not found in {self.root}; remove {self.root.parent}")
         run_quietly(
             *(self._require("cmake"), "-S", HERE.parents[1] / "csrc", "-B", self.compiled),
             *("--toolchain", HERE / "toolchain.cmake", f"-DTRIPLET={self.architecture.triplet}"),

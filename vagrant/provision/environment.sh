@@ -41,6 +41,13 @@ print(kind or "partial", sys.executable)') || die "cannot run $python"
   python=${found#* }
 }
 
+# An ARM image has Debian's default Python, so it must be built with the same version.
+select_debian_python() {
+  python=/usr/bin/python3
+  [ -z "${PYTHON:-}" ] || [ "$(identify_python "$PYTHON")" = "$(identify_python "$python")" ] ||
+    die "ARM images require $python; unset PYTHON"
+}
+
 # create_venv DIRECTORY: an existing environment is kept unless it uses another interpreter.
 create_venv() {
   if [ -e "$1/bin/python" ] &&

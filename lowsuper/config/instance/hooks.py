@@ -218,7 +218,8 @@ def _parse_mkdir(text: str) -> MakeDirectory:
     return MakeDirectory(_parse_path(text, "DIRECTORY"))
 
 
-def _parse_mkdirs(text: str) -> MakeDirectories:
+def parse_mkdirs(text: str) -> MakeDirectories:
+    """Parse `DIRECTORY [MODE [USER [GROUP]]]`."""
     path, rest = split_first_word(text)
     words = rest.split()
     if not path or len(words) > 3:
@@ -309,7 +310,7 @@ HANDLERS: dict[str, Callable[[str], HookAction]] = {
     "hostname": _parse_hostname,
     "unlink": _parse_unlink,
     "mkdir": _parse_mkdir,
-    "mkdirs": _parse_mkdirs,
+    "mkdirs": parse_mkdirs,
     "chmod": _parse_chmod,
     "sticky": _parse_sticky,
     "chown": _parse_chown,

@@ -8,12 +8,12 @@ from __future__ import annotations
 from lowsuper.config import values
 from lowsuper.config.daemon.isolation import parse_absolute_path, parse_hostname
 from lowsuper.config.daemon.keys import KeyDefinition, normalize
-from lowsuper.config.instance.hooks import MOUNT_FLAGS
+from lowsuper.config.instance.hooks import MOUNT_FLAGS, parse_mkdirs
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
 from lowsuper.core.base import units
 from lowsuper.core.spec.command import parse_command
-from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import (
     LEASE_SCRIPT,
     ON_CRASH,
@@ -91,6 +91,12 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
             data.append(option)
     target = target.rstrip("/") or "/"
     return (Mount(fstype, source, target, flags, ",".join(data)),)
+
+
+def parse_directory(text: str) -> tuple[MakeDirectories, ...]:
+    """Parse a directory to create: `PATH [MODE [USER [GROUP]]]`."""
+    action = parse_mkdirs(text)
+    return (action.replace(path=parse_absolute_path(action.path)),)
 
 
 def parse_interface(text: str) -> tuple[HostInterface, ...]:
@@ -171,6 +177,14 @@ MACHINE_KEYS = (
     KeyDefinition(
         ("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True, path="mount"
     ),
+    KeyDefinition(
+        ("directory",),
+        parse_directory,
+        "directories",
+        "PATH [MODE [USER [GROUP]]]",
+        adds=True,
+        path="own",
+    ),
     KeyDefinition(("rtc",), units.parse_bool, "rtc", values.BOOLEAN),
     KeyDefinition(("random_seed",), parse_absolute_path, "random_seed", values.PATH, path="entry"),
     KeyDefinition(("link",), parse_interface, "links", "INTERFACE[,PARAMETER...]", adds=True),
@@ -233,7 +247,8 @@ def create_dhcp_client(link: NetworkLink, origin: ConfigOrigin) -> DaemonSpec:
     It has a pidfile so that the lease survives a master restart. It sends no client ID (-C), so the
     server assigns the same address as it did to the firmware or another init.
     """
-    text = f"busybox udhcpc -C -f -R -t 5 -T 2 -A 10 -i {link.name} -s {LEASE_SCRIPT}"
+    options = "-O 26 -O 33 -O 119 -O 121"  # MTU, host routes, search list, classless routes
+    text = f"busybox udhcpc -C -f -R -t 5 -T 2 -A 10 {options} -i {link.name} -s {LEASE_SCRIPT}"
     return DaemonSpec(
         name=dhcp_daemon_name(link),
         command=Command(text, tuple(text.split())),

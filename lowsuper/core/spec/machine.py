@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.values import Command
 
 TYPE_CHECKING = False
@@ -60,6 +60,7 @@ class MachineSpec(Record):
     on_fsck_error: str = "read-only"  # or "read-write": how to mount despite uncorrected errors
     disk_timeout: Ns = 30 * SECOND  # how long the boot waits for each check or mount
     hook_timeout: Ns | None = None  # for each startup hook; None: see `init.startup`
+    directories: tuple[MakeDirectories, ...] = ()  # each is created once its disk is mounted
 
 
 def dhcp_daemon_name(link: NetworkLink) -> str:

@@ -412,3 +412,8 @@ def test_memory_is_small(start):
     lines = Path(f"/proc/{init.pid}/smaps_rollup").read_text().splitlines()
     sizes = {line.split()[0]: int(line.split()[1]) for line in lines[1:]}
     assert sizes["Private_Clean:"] + sizes["Private_Dirty:"] < 100
+
+
+@installed_only
+def test_start_timeout_reboots_a_system_whose_master_hangs(start):
+    assert start("--start-timeout=1", "--deadline=1").wait() == SIGHUP

@@ -133,3 +133,15 @@ def test_configuration_without_daemons_triggers_the_fallback(tmp_path, text):
             assert "/run/lowsuper/degraded" in ctl(machine, subcommand)
     finally:
         machine.end()
+
+
+def test_directories_exist_before_a_late_mount_is_available(start):
+    fsck = "fsck = sh -c 'until [ -e /run/go ]; do sleep 0.1; done'"
+    directories = "directory = /data/log/app 750 4321 4322\ndirectory = /run/app"
+    keys = "requires = mount:/data\nlog = /data/log/app/output\nrestart = never"
+    machine = start(f"{fsck}\nfstab = true\ndisk_timeout = 1s\n{directories}", keys)
+    assert machine.run("ls", "/data") == ""
+    machine.run("touch", "/run/go")
+    machine.wait_started("app")
+    found = machine.run("stat", "-c", "%u:%g %F", "/data/log/app", "/run/app")
+    assert found == "4321:4322 directory\n0:0 directory\n"

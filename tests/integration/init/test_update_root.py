@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.releases import read_release
+
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("busybox"), reason="needs: root and busybox"
 )
@@ -112,5 +114,51 @@ def test_confirmation_and_rollback_do_not_depend_on_the_log(log, failing):
     command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", "confirm", "ssh")
     with Path(log).open("wb") as output:
         subprocess.run(command, stdout=output, stderr=output, check=True, timeout=120)
-    assert read_record() == (["b", "a", "tried"] if failing else ["a"])
+    assert read_record() == (["b", "a", "tried"] if failing else ["a", "confirmed", "b"])
     assert ("reboot" in Path("calls").read_text()) == bool(failing)
+
+
+def run_script(script, *arguments):
+    """Run an update-root whose daemons are all healthy, and return its output."""
+    Path("script").write_text(f"UPDATE_SETTLE=0\nlowsuper() {{ :; }}\n{script.read_text()}")
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", *arguments)
+    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+
+
+@pytest.fixture(params=["b5ba00f", "e581b87"])
+def old_script(request, tmp_path):
+    return read_release(request.param, tmp_path / "release") / "vagrant/update-root.sh"
+
+
+def test_record_is_shared_with_earlier_releases(old_script):
+    """Root a runs the earlier script, and root b runs today's."""
+
+    def boot(root, state=""):
+        Path("init-arguments").write_text(f"/init\0--root={root}\0")
+        if state:
+            with Path("record").open("r+") as record:
+                record.write(f"{state}\n".ljust(512))
+
+    Path("a").write_bytes(OLD)
+    run_script(old_script, "install", "image")
+    assert run_script(SCRIPT, "status") == run_script(old_script, "status")
+    boot("b", "a b tried")
+    run_script(SCRIPT, "confirm", "app")
+    assert read_record() == ["b", "confirmed", "a"]
+    assert (
+        run_script(old_script, "status")
+        == run_script(SCRIPT, "status").splitlines(keepends=True)[0]
+    )
+    run_script(old_script, "confirm", "app")
+    assert read_record() == ["b", "confirmed", "a"]
+    run_script(old_script, "install", "image")
+    assert read_record() == ["b", "a", "new"]
+    boot("a", "b a tried")
+    run_script(old_script, "confirm", "app")
+    assert run_script(SCRIPT, "status") == run_script(old_script, "status")
+
+
+def test_mark_and_failures_are_cleared_before_the_root_is_written():
+    Path("record").write_text("a\nconfirmed b\n".ljust(512) + "b 3\n")
+    assert install("--sha256", DIGEST, "-", stdin=IMAGE[:1000]).returncode == 1
+    assert read_record() == ["a"]
