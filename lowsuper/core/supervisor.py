@@ -263,6 +263,7 @@ class Supervisor:
         self._previous = spec  # the configuration to which a failed reload returns
         self._state_change_queued = False  # a DaemonStateChanged event is queued
         self._changed: set[str] | None = set()  # the `names` of that event
+        self.handled = 0  # total number of events taken from the queue, without their consequences
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
 
@@ -338,6 +339,7 @@ class Supervisor:
             if self._activation is not None:
                 self._continue_activation()
                 continue
+            self.handled += not followups
             name, event = (followups or queue).popleft()
             if type(event) is PendingConfig:
                 if self.master.reload.loading:  # otherwise a shutdown has just begun

@@ -62,7 +62,7 @@ class DaemonRunner:
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._loop = context, context.loop
-        self._directory = context.exec_context.directory
+        self._directory, self._followed_at = context.exec_context.directory, -1
         self._next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
         self.table: RunTable = RunTable(
             context,
@@ -100,11 +100,18 @@ class DaemonRunner:
             self._smart = SmartDaemons(self._context, self.table)
         return self._smart
 
+    def _follow_directory(self) -> None:
+        """Resolve the working directory again, once for all the starts that one event causes."""
+        handled = self._context.supervisor.handled
+        if handled != self._followed_at:
+            self._followed_at = handled
+            self._directory.follow()
+
     # Actions of the daemon state machine.
 
     def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
         """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
-        self._directory.follow()
+        self._follow_directory()
         self._directory.visit(spec, lambda: self.get_commands().run(spec, action))
 
     def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
@@ -119,7 +126,7 @@ class DaemonRunner:
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
         if spec.pidfile is None:  # otherwise it must start where `find_running` has looked
-            self._directory.follow()
+            self._follow_directory()
         if spec.generation is None:
             failure = self.starter.start(spec, run)
         else:
@@ -166,7 +173,7 @@ class DaemonRunner:
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
-        self._directory.follow()
+        self._follow_directory()
         return self._directory.visit(spec, lambda: self.get_smart().find_running(spec, run))
 
     def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
