@@ -146,7 +146,11 @@ def needs_fallback(state: MasterState, alias: str, daemons: Daemons) -> bool:
     if name is None or alias not in state.deployment.pinned or alias in state.order.stopping:
         return False
     current = daemons.get(name)
-    is_working = isinstance(current, Up) and current.ready and not current.confirm_at
+    # A retry remains on trial only if its readiness cannot stem from the old instance.
+    is_credible = name in trials.find_names(state)
+    is_working = (
+        isinstance(current, Up) and current.ready and (is_credible or not current.confirm_at)
+    )
     is_refused = name in state.deployment.failed or name in state.order.blocked
     return is_refused and not is_working and name not in state.manually_stopped
 

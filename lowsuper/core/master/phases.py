@@ -345,6 +345,8 @@ def _perform_task(
             if not _drops_privileges(spec):
                 return state, ()
             return state.replace(dropped=True), (DropPrivileges(),)
+        case "commit":
+            return rollout.release_all(state), ()
         case "start":
             return reconfigure.start_all(spec, state, daemons)
         case "started":

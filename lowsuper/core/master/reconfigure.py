@@ -15,6 +15,7 @@ from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_serving_old_instances, is_stopped, select_autostart
 from lowsuper.core.master.states import (
+    COMMIT,
     DRAIN,
     NONE,
     RELOAD,
@@ -22,7 +23,6 @@ from lowsuper.core.master.states import (
     START,
     STARTED,
     STOP,
-    Deployment,
     MasterState,
     Ordering,
 )
@@ -202,18 +202,16 @@ def _resume_triggered(
 def _begin_reload(
     spec: MasterSpec, state: MasterState, overlapping: Names, daemons: Daemons, now: Ns
 ) -> MasterState:
-    """Enter the reloading phase, in which every daemon moves to the new configuration."""
+    """Enter the reloading phase."""
     old, kept = state.deployment, state.reload.survivors
-    aliases = old.pinned.intersection(alias for _, alias in old.old_instances)
     background = (n for n in state.order.background | kept if is_start_pending(daemons.get(n)))
-    state = state.replace(
+    state = rollout.suspend_all(state).replace(
         phase=RELOADING,
         since=now,
         touch_hooks=(),
         resigned=(),
         order=state.order.replace(restarting=NONE, background=frozenset(background)),
         reload=state.reload.replace(old_exit_hooks=()),
-        deployment=Deployment(old_instances=old.old_instances, pinned=aliases),
     )
     covered = {name for name, alias in old.old_instances if alias in kept}
     state = overlap.begin_trials(spec, state, covered.union(overlapping))
@@ -238,7 +236,9 @@ def reload_all(
     overlapping: Names = ()
     if not (hooks or index.has_order or forced):
         overlapping = overlap.find_replaceable(spec, state, index.by_name, daemons)
-    state = state.with_deployment(pinned=state.deployment.pinned.union(event.changed))
+    # An old instance inherits the pin, which records that it is on an earlier configuration.
+    outdated = {*overlapping}.intersection(event.changed)
+    state = state.with_deployment(pinned=state.deployment.pinned | outdated)
     state, renames = overlap.rename_old_instances(state, overlapping, daemons)
     state = _begin_reload(spec, state, overlapping, daemons, now)
     stopped = tuple(name for name in daemons if name not in overlapping and name not in kept)
@@ -260,8 +260,11 @@ def reload_all(
         if overlapping or kept:
             actions = (*renames, *(Dispatch(name, Reload()) for name in reversed(stopped)))
     actions = (*remove_unconfigured(spec, daemons), *actions)
-    if hooks or index.has_order:
-        return state.replace(tasks=(DRAIN, *hooks, START)), actions
+    if hooks:
+        return state.replace(tasks=(DRAIN, *hooks, COMMIT, START)), actions
+    state = rollout.release_all(state)
+    if index.has_order:
+        return state.replace(tasks=(DRAIN, START)), actions
     state, starts = _start_independently(spec, state, overlapping, daemons)
     return state, (*actions, *starts)
 

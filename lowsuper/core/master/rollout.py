@@ -24,7 +24,7 @@ from lowsuper.core.master.pending import (
     is_stopped,
     select_enabled,
 )
-from lowsuper.core.master.states import Rollout
+from lowsuper.core.master.states import Deployment, Rollout
 from lowsuper.core.report.log_events import RolloutFinished
 from lowsuper.core.spec.model import starts_with_master
 
@@ -154,6 +154,23 @@ def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> M
     owners = {name for name, _ in deployment.old_instances}
     resolved = {n for n in affected - owners if index.siblings(n).isdisjoint(deployment.pinned)}
     return trials.clear_results(state, resolved)
+
+
+def suspend_all(state: MasterState) -> MasterState:
+    """End every rollout and trial for a reload. The pins remain, in case the reload is undone."""
+    deployment = state.deployment
+    unproven = (deployment.unconfirmed | trials.find_names(state)) - deployment.failed
+    skipped = deployment.skipped.union(*(each.queue for each in deployment.rollouts))
+    return state.with_deployment(rollouts=(), trials=(), unconfirmed=unproven, skipped=skipped)
+
+
+def release_all(state: MasterState) -> MasterState:
+    """Let a reload move every daemon to the new configuration, and forget earlier results."""
+    old = state.deployment
+    aliases = old.pinned.intersection(alias for _, alias in old.old_instances)
+    return state.replace(
+        deployment=Deployment(trials=old.trials, old_instances=old.old_instances, pinned=aliases)
+    )
 
 
 def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Names = tuple[str, ...]
     NameSet = frozenset[str]  # unordered: sort the names before acting on them
     Phase = Literal["booting", "running", "reloading", "stopping", "ended"]
-    Task = Literal["pidfiles", "drop", "pidfiles2", "start", "drain", "started", "finish"]
+    Task = Literal["pidfiles", "drop", "pidfiles2", "start", "drain", "commit", "started", "finish"]
 
 # The values of `MasterState.phase`.
 BOOTING: Final = "booting"
@@ -35,6 +35,7 @@ DROP_PRIVILEGES: Final = "drop"
 PIDFILES2: Final = "pidfiles2"  # write the remaining pidfiles
 START: Final = "start"  # start the daemons
 DRAIN: Final = "drain"  # wait until the daemons have stopped
+COMMIT: Final = "commit"  # the hooks of a reload have succeeded, so it cannot be undone
 STARTED: Final = "started"  # wait until every daemon has had its first start attempt
 FINISH: Final = "finish"  # exit
 
