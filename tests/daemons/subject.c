@@ -10,12 +10,15 @@
  *   pidfile       write DIRECTORY/pid when ready
  *   fd=N          write a newline to this descriptor when ready
  *   port=N        listen on this loopback port when ready
+ *   release=N     record the release, and also obey control files whose names end in .N
+ *   graceful      finish the current request before exiting
  *   probe         only test whether a run is ready and healthy
  *   envfile, credential    fail unless that secret was provided
  *
  * Files in DIRECTORY that control it:
  *   crash         new runs exit with status 1 before they are ready
  *   quit          new runs exit with status 0 immediately
+ *   die           runs that are ready exit with status 1
  *   hold-ready    runs do not become ready, and jobs do not finish
  *   hold-exit     runs do not exit after a stop signal
  *
@@ -48,6 +51,7 @@ static char **options;
 static const char *name;
 static int journal, run, ready_lock = -1;
 static sigset_t signals;
+static pthread_mutex_t request_lock = PTHREAD_MUTEX_INITIALIZER;
 static atomic_int is_sick, pending_lines;
 
 static const char *option(const char *key)
@@ -62,7 +66,10 @@ static const char *option(const char *key)
 
 static int exists(const char *path)
 {
-	return !access(path, F_OK);
+	char specific[64];
+
+	snprintf(specific, sizeof specific, "%s.%s", path, option("release") ?: "");
+	return !access(path, F_OK) || !access(specific, F_OK);
 }
 
 static void record(const char *event, int value)
@@ -75,6 +82,8 @@ static void record(const char *event, int value)
 
 static void finish(int status)
 {
+	if (option("graceful"))
+		pthread_mutex_lock(&request_lock);
 	record("exit", status);
 	_exit(status);
 }
@@ -155,26 +164,41 @@ static void *write_lines(void *unused)
 		}
 }
 
+/* Return 0, or the error of accept(2). */
+static int serve_one(int listener)
+{
+	const int peer = accept(listener, NULL, NULL);
+	char request[1024];
+
+	if (peer < 0)
+		return errno;
+	if (read(peer, request, sizeof request) >= 11) {
+		if (!memcmp(request, "GET /client", 11))
+			record("served", 0);
+		dprintf(peer, "HTTP/1.0 %s\r\n\r\n", is_sick ? "500 Sick" : "200 OK");
+	}
+	close(peer);
+	return 0;
+}
+
 static void *serve(void *argument)
 {
 	struct pollfd listener = { .fd = (intptr_t)argument, .events = POLLIN };
-	char request[1024];
+	const int is_graceful = option("graceful") != NULL;
 
+	if (is_graceful)
+		fcntl(listener.fd, F_SETFL, O_NONBLOCK);
 	for (;;) {
-		const int peer = accept(listener.fd, NULL, NULL);
+		if (is_graceful)
+			pthread_mutex_lock(&request_lock);
+		const int error = serve_one(listener.fd);
+		if (is_graceful)
+			pthread_mutex_unlock(&request_lock);
 
-		if (peer < 0) {
-			if (errno != EAGAIN && errno != EINTR && errno != ECONNABORTED)
-				return NULL;
+		if (error && error != EAGAIN && error != EINTR && error != ECONNABORTED)
+			return NULL;
+		if (error)
 			poll(&listener, 1, -1);
-			continue;
-		}
-		if (read(peer, request, sizeof request) >= 11) {
-			if (!memcmp(request, "GET /client", 11))
-				record("served", 0);
-			dprintf(peer, "HTTP/1.0 %s\r\n\r\n", is_sick ? "500 Sick" : "200 OK");
-		}
-		close(peer);
 	}
 }
 
@@ -265,6 +289,8 @@ int main(int argc, char **argv)
 	umask(0);
 	open_journal();
 	crashes = exists("crash");
+	if (option("release"))
+		record("release", atoi(option("release")));
 	record("start", crashes);
 	if (flock(open("alone", O_RDWR | O_CREAT, 0666), LOCK_EX | LOCK_NB))
 		record("duplicate", 0);
@@ -287,6 +313,8 @@ int main(int argc, char **argv)
 	for (unsigned count = 0;; count++) {
 		if (count % 5 == 0 && !is_sick && getenv("WATCHDOG_USEC"))
 			notify("WATCHDOG=1");
+		if (exists("die"))
+			finish(1);
 		tick();
 	}
 }

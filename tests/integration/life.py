@@ -1,9 +1,12 @@
-"""Two seeded campaigns with real processes. Both need root.
+"""Three seeded campaigns with real processes. All need root.
 
-    python tests/integration/life.py [--seed N] [--for 1h] [--only combinations|faults]
+    python tests/integration/life.py [--seed N] [--for 1h] [--only combinations|deployments|faults]
 
 combinations: daemon features, states and operations are combined pairwise, and a checker asserts
 the six invariants. See the package `combinations`.
+
+deployments: good and faulty releases are deployed while a client sends requests. See the module
+`combinations.deployment`. This campaign gets a tenth of the time unless it is the only one.
 
 faults: a master runs thirty daemons. Daemons, their children, masters and auxiliary processes are
 killed or stopped, pidfiles are corrupted and disks fill up, while clients send requests. Afterwards
@@ -37,7 +40,7 @@ if not __package__:  # run as a script
 
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.linux import native
-from tests.integration.combinations import plan, runner
+from tests.integration.combinations import deployment, plan, runner
 from tests.support import jails
 from tests.support.control import Client, socket_of
 from tests.support.hostile_clients import mount
@@ -525,6 +528,15 @@ def run_combinations(arguments: argparse.Namespace, seconds: float) -> bool:
     return bool(campaign.violations)
 
 
+def run_deployments(arguments: argparse.Namespace, seconds: float) -> bool:
+    """Run the deployment campaign, and return whether it found a violation."""
+    with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as name:
+        program = arguments.program or runner.PROGRAM
+        campaign = runner.Campaign(Path(name), program, [program], arguments.logs, "deployment")
+        campaign.run(deployment.scenarios(arguments.seed), seconds, arguments.jobs)
+    return bool(campaign.violations)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -532,9 +544,9 @@ def main() -> int:
     add = parser.add_argument
     add("--seed", type=int, default=random.randrange(1 << 20) * plan.BLOCK, help="the first seed")
     add("--for", dest="time", type=parse_duration, default="0s", help="default: one seed")
-    add("--only", choices=("combinations", "faults"), help="run only this campaign")
-    add = parser.add_argument_group("combination campaign").add_argument
-    add("--program", type=Path, help="the lowsuper to test; implies --only combinations")
+    add("--only", choices=("combinations", "deployments", "faults"), help="run only this campaign")
+    add = parser.add_argument_group("combination and deployment campaigns").add_argument
+    add("--program", type=Path, help="the lowsuper to test; without --only, runs combinations")
     add("--previous", type=Path, nargs="+", help="programs to upgrade from; default: releases")
     add("--jobs", type=int, default=4, help="scenarios to run in parallel; default: 4")
     add("--logs", type=Path, help="write the details of each violation to LOGS/SEED.log")
@@ -544,9 +556,15 @@ def main() -> int:
     seconds = arguments.time / SECOND
     if arguments.only == "faults":
         return run_faults(arguments.seed, seconds)
+    if arguments.only == "deployments":
+        return run_deployments(arguments, seconds)
     if arguments.only or arguments.program:
         return run_combinations(arguments, seconds)
-    return run_faults(arguments.seed, seconds / 10) | run_combinations(arguments, seconds * 0.9)
+    return (
+        run_faults(arguments.seed, seconds / 10)
+        | run_deployments(arguments, seconds / 10)
+        | run_combinations(arguments, seconds * 0.8)
+    )
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ testbed     the master and its environment
 checker     the invariants about processes
 output      the invariant about output
 scenario    the course of one scenario, inside its namespaces
+deployment  a scenario of good and faulty releases, with the properties of a deployment
 runner      many scenarios, in parallel
 report      the coverage reached
 """

@@ -24,7 +24,7 @@ SCENARIO_TIMEOUT = 600
 
 _UNSHARE = ("unshare", "--pid", "--kill-child", "--mount-proc", "--net")
 # The shell remains as process 1 and reaps orphans.
-_INIT = 'echo 0 >"$1" && "$2" -m tests.integration.combinations.scenario; exit $?'
+_INIT = 'echo 0 >"$1" && "$2" -m "tests.integration.combinations.$3"; exit $?'
 
 
 def install_previous(directory: Path, cache: Path) -> list[Path]:
@@ -56,10 +56,18 @@ def _private_cgroup() -> Iterator[str]:
 
 class Campaign:
     def __init__(
-        self, directory: Path, program: Path, previous: list[Path], logs: Path | None = None
+        self,
+        directory: Path,
+        program: Path,
+        previous: list[Path],
+        logs: Path | None = None,
+        module: str = "scenario",
     ):
-        """Prepare a campaign. Without `logs`, the details of a violation are printed."""
-        self.logs = logs
+        """Prepare a campaign. Without `logs`, the details of a violation are printed.
+
+        `module` plays the scenarios: "scenario" or "deployment".
+        """
+        self.logs, self._module = logs, module
         self._previous = [str(each.absolute()) for each in previous]
         self.coverage = Coverage()
         self.violations: dict[int, str] = {}
@@ -80,7 +88,7 @@ class Campaign:
         with tempfile.TemporaryDirectory(prefix="lowsuper-") as base, _private_cgroup() as cgroup:
             try:
                 process = subprocess.run(
-                    [*_UNSHARE, "sh", "-c", _INIT, "init", cgroup, sys.executable],
+                    [*_UNSHARE, "sh", "-c", _INIT, "init", cgroup, sys.executable, self._module],
                     input=json.dumps(job | {"base": base}),
                     cwd=Path(__file__).parents[3],
                     capture_output=True,
@@ -106,7 +114,9 @@ class Campaign:
                     break
             for future, scenario in running.items():
                 self._record(scenario, future.result())
-        _print(f"{self.coverage}\n{self.count} scenarios, {len(self.violations)} with a violation")
+        if self._module == "scenario":
+            _print(str(self.coverage))
+        _print(f"{self.count} scenarios, {len(self.violations)} with a violation")
 
     def _record(self, scenario: Scenario, result: dict) -> None:
         seed, operations, violation = scenario["seed"], scenario["operations"], result["violation"]

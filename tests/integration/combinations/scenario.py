@@ -179,28 +179,15 @@ class Player:
 
     def describe(self) -> str:
         """Return the configuration and a timeline, for the analysis of a violation."""
-        bed = self.bed
-        timeline, other = list(bed.history), []
-        for line in bed.reader.data.decode(errors="replace").splitlines():
-            try:
-                timeline.append("{monotonic:.3f}     master: {message}".format(**json.loads(line)))
-            except (ValueError, TypeError, KeyError):
-                if not line.endswith(("xyz>", "accepting connections")):
-                    other.append(line)
-        for run in (run for subject in bed.subjects for run in subject.runs[-30:]):
-            timeline += [
-                f"{at:.3f}   {run}: {key} {run.values[key]}" for key, at in run.times.items()
-            ]
-        timeline.sort(key=lambda line: float(line.split()[0]))
         plans = [f"{subject.name} {plan}" for subject, plan in self.plans.items()]
-        return "\n".join([str(bed.options), *plans, *timeline, *other, str(list_processes()), ""])
+        return "\n".join([str(self.bed.options), *plans, *self.bed.describe()])
 
 
-def main() -> None:
+def main(player_class: type = Player) -> None:
     if os.getppid() != 1 or list_processes():
         sys.exit("a scenario needs a private pid namespace; use life.py")
     job = json.load(sys.stdin)
-    player = Player(job["scenario"], Path(job["base"]), job["program"])
+    player = player_class(job["scenario"], Path(job["base"]), job["program"])
     for subject in player.bed.subjects:
         for key in job["unknown_keys"]:
             subject.keys.pop(key, None)

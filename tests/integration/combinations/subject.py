@@ -138,7 +138,7 @@ class Subject:
 
     @property
     def runs(self) -> list[Run]:
-        return [run for run in self._runs if run.times]
+        return [run for run in self._runs if "start" in run.times]
 
     @property
     def active(self) -> list[Run]:

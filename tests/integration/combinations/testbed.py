@@ -38,7 +38,7 @@ _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 
 
 class ViolationError(Exception):
-    def __init__(self, invariant: int, text: str):
+    def __init__(self, invariant: int | str, text: str):
         super().__init__(f"invariant {invariant}: {text}")
 
 
@@ -177,6 +177,22 @@ class Testbed:
 
     def log(self, *words: object) -> None:
         self.history.append(" ".join(map(str, (f"{time.monotonic():.3f}", *words))))
+
+    def describe(self) -> list[str]:
+        """Return a timeline and the remaining processes, for the analysis of a violation."""
+        timeline, other = list(self.history), []
+        for line in self.reader.data.decode(errors="replace").splitlines():
+            try:
+                timeline.append("{monotonic:.3f}     master: {message}".format(**json.loads(line)))
+            except (ValueError, TypeError, KeyError):
+                if not line.endswith(("xyz>", "accepting connections")):
+                    other.append(line)
+        for run in (run for subject in self.subjects for run in subject.runs[-30:]):
+            timeline += [
+                f"{at:.3f}   {run}: {key} {run.values[key]}" for key, at in run.times.items()
+            ]
+        timeline.sort(key=lambda line: float(line.split()[0]))
+        return [*timeline, *other, str(list_processes()), ""]
 
     def write_config(self) -> None:
         self.config.write_text(render(self.options, self.subjects))
