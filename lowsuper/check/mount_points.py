@@ -14,6 +14,7 @@ from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.standard_mounts import list_tmpfs
 from lowsuper.linux.mount import list_mounts
+from lowsuper.process.container import find_linked_mount_point
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ def find_mount_problems(
         return []
     tree = _MountTree(jail, os.path.realpath(jail.root), temporary)
     problems = []
+    if jail.standard_mounts and not jail.image and (path := find_linked_mount_point(jail.root)):
+        reason = f"cannot mount {path}: it is a symbolic link in the jail"
+        problems.append(ConfigProblem(_find_origin(spec, jail.root, ""), reason, "", _CHANGE_PATH))
     for target, source in _list_mounts(jail):
         try:
             tree.attach(target, source)

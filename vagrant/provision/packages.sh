@@ -16,7 +16,7 @@ test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh
   sudo skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
-test_supervisors='uwsgi-core systemd tini dumb-init'
+test_supervisors='uwsgi-core systemd tini dumb-init podman runc'
 test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
   $arm_packages"
 
@@ -109,6 +109,9 @@ install_packages() {
       ;;
     esac
   done
+  case " $missing" in
+  *' podman '*) rm -f /etc/systemd/system/*.wants/podman* ;; # it has no init script
+  esac
   remove_install_policy
 }
 
