@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 
 from lowsuper.check.jail import JailSystemFacts
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import BindMount
 
 
 def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
@@ -26,13 +28,27 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
     try:
         resolved = resolve_images(spec, fetch=False, is_check=True)
     except ConfigError as error:
-        return error.spec or spec, list(error.problems)
+        return _without_new_volumes(error.spec or spec), list(error.problems)
+    resolved = _without_new_volumes(resolved)
     problems = list(resolved.notices[len(spec.notices) :])
     for daemon in resolved.daemons:
         is_static = not (daemon.envfile or daemon.env_expand or daemon.expand_command)
         if daemon.image is not None and daemon.root != IMAGE_ROOT and is_static:
             problems += _check_program(daemon)
     return resolved, problems
+
+
+def _without_new_volumes(spec: MasterSpec) -> MasterSpec:
+    """Omit the mounts whose source the master will create."""
+
+    def is_new(mount: BindMount) -> bool:
+        return mount.is_volume and not os.path.lexists(mount.source)
+
+    daemons = (
+        daemon.replace(mounts=tuple(each for each in daemon.mounts if not is_new(each)))
+        for daemon in spec.daemons
+    )
+    return spec.replace(daemons=tuple(daemons))
 
 
 def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:

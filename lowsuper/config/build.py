@@ -19,7 +19,7 @@ from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.signals import SIGHUP
 from lowsuper.core.base.units import parse_bool
 from lowsuper.core.spec.command import is_interactive
-from lowsuper.core.spec.model import MasterSpec, uses_images
+from lowsuper.core.spec.model import MasterSpec, has_image_keys, uses_images
 from lowsuper.core.spec.values import EnvChange
 
 TYPE_CHECKING = False
@@ -146,7 +146,7 @@ class SpecBuilder:
             from lowsuper.config.instance.jail import add_jail
 
             spec = add_jail(spec, self._draft.jail, self._draft.problems)
-        if uses_images(spec) or any(each.entrypoint is not None for each in spec.daemons):
+        if uses_images(spec) or any(map(has_image_keys, spec.daemons)):
             from lowsuper.config.daemon.images import add_images
 
             spec = add_images(spec, self._draft.daemons.find_origin, self._draft.problems)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import compose_command, compose_container
+from lowsuper.convert import compose_command, compose_container, compose_network
 from lowsuper.convert.compose_project import ProjectReader, as_mapping
 from lowsuper.convert.compose_values import NO_EQUIVALENT, ServiceValues, format_value, locate
 from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
@@ -32,6 +32,10 @@ _CONVERTERS = {
     "stdin_open": compose_command.convert_stdin,
     "ulimits": compose_container.convert_ulimits,
     "security_opt": compose_container.convert_security_options,
+}
+_IMAGE_CONVERTERS = {
+    "volumes": compose_container.convert_volumes,
+    "extra_hosts": compose_network.convert_extra_hosts,
 }
 _HOST_PORTS = "ports are not mapped; the daemon listens directly on the host's ports"
 _REASONS = {
@@ -105,6 +109,7 @@ class _Project:
         self.path = path
         self.read_optional = read_optional
         self.uses_images = images
+        self.host_names = ""  # of all services, separated by spaces
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
@@ -135,12 +140,11 @@ class _Project:
             if value and key not in ("services", "version", "name") and not key.startswith("x-"):
                 locate(config, key)
                 config.comment_on(key, format_value(value), _REASONS.get(key, NO_EQUIVALENT))
-        services = as_mapping(document.get("services"))
-        if len(services) > 1:
-            config.add_comment(
-                f"To resolve service names, add this to /etc/hosts: 127.0.0.1 {' '.join(services)}"
-            )
-        converters = [_Service(self, name, as_mapping(each)) for name, each in services.items()]
+        services = {
+            key: as_mapping(each) for key, each in as_mapping(document.get("services")).items()
+        }
+        self._collect_names(services)
+        converters = [_Service(self, name, each) for name, each in services.items()]
         for step in (_Service.read_dependencies, _Service.convert, _Service.add_daemons):
             for service in converters:
                 locate(config, service.name)
@@ -151,7 +155,23 @@ class _Project:
                     raise ConvertError(f"{location}: service {service.name}: {error}") from None
         for service in converters:
             service.add_dependencies()
+        _report_port_conflicts({service.name: service for service in converters})
         return config
+
+    def _collect_names(self, services: dict[str, Mapping]) -> None:
+        if self.uses_images:
+            names = (compose_network.list_names(*each) for each in services.items())
+            self.host_names = " ".join(dict.fromkeys(name for each in names for name in each))
+        elif len(services) > 1:
+            self.config.add_comment(
+                f"To resolve service names, add this to /etc/hosts: 127.0.0.1 {' '.join(services)}"
+            )
+
+
+def _report_port_conflicts(services: dict[str, _Service]) -> None:
+    ports = {name: service.list_ports() for name, service in services.items()}
+    for name, other, port in compose_network.find_conflicts(ports):
+        services[name].report_port(port, f"the service {other}")
 
 
 class _Service:
@@ -199,18 +219,15 @@ class _Service:
     def convert(self) -> None:
         daemon, values = self._daemon, self._values
         if self._has_image:
-            image = values.resolve("image", self._get("image"))
-            daemon.set("image", compose_container.image_reference(image))
-            if not self._service.keys() & {"network_mode", "ports", "expose"}:
-                values.report("image", self._get("image"), _HOST_PORTS)
+            self._convert_image()
         self._convert_command()
         self._convert_user()
         self._convert_directory()
         self._convert_start()
         is_restarted = self._convert_restart()
         daemon.set("stop_group", "false")
+        daemon.set("umask", "022")
         if not self._has_image:
-            daemon.set("umask", "022")
             daemon.set("clean_env", "true")
             daemon.set("env_default", "PATH=${PATH:-/usr/local/bin:/usr/bin:/bin}")
         for key, value in values.items(self._service):
@@ -225,6 +242,15 @@ class _Service:
         if "COMPOSE_PROJECT_NAME" in str(self._service) and "COMPOSE_PROJECT_NAME" not in variables:
             locate(self._project.config, self.name)
             values.report("COMPOSE_PROJECT_NAME", None, "not set by lowsuper; add it to .env")
+
+    def _convert_image(self) -> None:
+        daemon, values = self._daemon, self._values
+        image = values.resolve("image", self._get("image"))
+        daemon.set("image", compose_container.image_reference(image))
+        if self._project.host_names and self._get("network_mode") != "none":
+            daemon.set("hosts", f"{compose_network.LOOPBACK} {self._project.host_names}")
+        if not self._service.keys() & {"network_mode", "ports", "expose"}:
+            values.report("image", self._get("image"), _HOST_PORTS)
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")
@@ -354,8 +380,8 @@ class _Service:
             compose_container.convert_limit(values, key, value)
         elif key == "deploy":
             self._convert_deploy(value)
-        elif key == "volumes" and self._has_image:
-            compose_container.convert_volumes(values, value)
+        elif key in _IMAGE_CONVERTERS and self._has_image:
+            _IMAGE_CONVERTERS[key](values, value)
         elif key == "network_mode" and (mode := values.resolve(key, value)) in ("none", "host"):
             if mode == "none":
                 self._daemon.set("namespaces", "net")
@@ -384,6 +410,17 @@ class _Service:
             self._replicas.append(daemon)
             if daemon.starts_automatically:
                 self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
+        for protocol, first, _ in sorted(self.list_ports()) if self._count > 1 else ():
+            self.report_port(f"{first}/{protocol}", "another replica")
+
+    def list_ports(self) -> set[compose_network.PortRange]:
+        variables = self._project.find_variables(self._values.directory)
+        return compose_network.list_ports(self._service, variables)
+
+    def report_port(self, port: str, other: str) -> None:
+        self._get("ports" if "ports" in self._service else "expose")
+        reason = f"port conflict with {other}, which needs the same port; change it in one of them"
+        self._replicas[-1].comment_on("ports", port, reason)
 
     def add_dependencies(self) -> None:
         for condition, other in self._dependencies:

@@ -139,21 +139,27 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
         ):
             values.report("volumes", target, "only whole volumes and bind mounts are converted")
             continue
+        is_copied = not is_bind and not _has_nocopy(entry)
         if not is_bind:
             parent = os.path.join(values.directory, ".volumes")
             name = source or values.daemon.name + target
             source = os.path.join(parent, name if "\0" in name else sanitize_name(name))
-            reason = (
-                f"stored in {source}, which is initially empty; copy the data and set its owner"
-            )
+            reason = f"stored in {source}; copy the data of an existing volume there"
             values.report("volumes", target, reason)
-            config.set("hook-as-root", mkdirs_hook(parent, "700"))
-        if not is_bind or (
-            isinstance(entry, str) and "\0" not in source and not os.path.exists(source)
-        ):
+            if not is_copied:
+                config.set("hook-as-root", mkdirs_hook(parent, "700"))
+                config.set("hook-as-root", mkdirs_hook(source))
+        elif isinstance(entry, str) and "\0" not in source and not os.path.exists(source):
             config.set("hook-as-root", mkdirs_hook(source))
         mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
-        values.daemon.set("mounts", mount + ":ro" * is_read_only)
+        options = ",".join(["ro"] * is_read_only + ["copy"] * is_copied)
+        values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
+
+
+def _has_nocopy(entry: Value) -> bool:
+    if isinstance(entry, dict):
+        return as_mapping(entry.get("volume")).get("nocopy") == "true"
+    return "nocopy" in as_text(entry).rpartition(":")[2].split(",")
 
 
 def _parse_volume(values: ServiceValues, entry: Value) -> tuple[str, str, bool, bool]:

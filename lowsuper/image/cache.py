@@ -84,7 +84,8 @@ def remove_scratch(path: str, *, wait: bool = False) -> None:
             mount.detach(f"{path}/merged")
         with suppress(FileNotFoundError):
             os.rmdir(f"{path}/merged")  # fails rather than let rm descend into a mount
-        _remove_tree(path)
+        # Unlike shutil.rmtree, rm(1) copes with any depth that a container creates.
+        run_utility("rm", "-rf", path)
     finally:
         unlock(fd)
 
@@ -107,14 +108,15 @@ def replace_file(path: str, data: bytes, scratch: str) -> None:
     rename_over(file.name, path, scratch)
 
 
-def _remove_tree(path: str) -> None:
-    """Run rm(1), which unlike shutil.rmtree copes with any depth that a container creates."""
-    programs = (f"{directory}/rm" for directory in DEFAULT_PATH.split(":"))
-    program = next((each for each in programs if os.access(each, os.X_OK)), "/bin/rm")
+def run_utility(name: str, *args: str) -> bool:
+    """Run a standard program, which prints its own errors; return whether it succeeded."""
+    programs = (f"{directory}/{name}" for directory in DEFAULT_PATH.split(":"))
+    program = next((each for each in programs if os.access(each, os.X_OK)), f"/bin/{name}")
     # Importing `subprocess` takes longer than a typical removal.
-    pid = os.posix_spawn(program, ["rm", "-rf", path], {"PATH": DEFAULT_PATH})
+    pid = os.posix_spawn(program, [name, *args], {"PATH": DEFAULT_PATH})
     with suppress(ChildProcessError):  # SIGCHLD is ignored
-        os.waitpid(pid, 0)
+        return os.waitpid(pid, 0)[1] == 0
+    return True
 
 
 class ImageCache:

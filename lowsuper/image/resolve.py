@@ -11,6 +11,7 @@ import os
 from lowsuper.config.daemon.images import (
     DIGEST_PREFIX,
     IMAGE_COMMAND,
+    IMAGE_ROOT,
     IMAGE_SIGNAL,
     split_file_reference,
 )
@@ -22,13 +23,14 @@ from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
+from lowsuper.image.volumes import fill_volume
 from lowsuper.linux import passwd
 from lowsuper.process.container import find_linked_mount_point
 from lowsuper.process.user import identity_in_image, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin
@@ -42,6 +44,7 @@ def resolve_images(spec: MasterSpec, *, fetch: bool, is_check: bool = False) -> 
     """Return the configuration with its images applied.
 
     Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
+    With `fetch`, new volumes are also filled.
     With `is_check`, the wrong architecture is an error. A master only warns, because some images
     are mislabeled.
 
@@ -53,6 +56,9 @@ def resolve_images(spec: MasterSpec, *, fetch: bool, is_check: bool = False) -> 
         spec = resolver.resolve_jail(spec.jail.image)
     else:
         spec = spec.replace(daemons=tuple(map(resolver.resolve_daemon, spec.daemons)))
+    resolver.check_ports()
+    if fetch and not any(problem.is_error for problem in resolver.problems):
+        resolver.problems += _fill_volumes(spec.daemons)
     if any(problem.is_error for problem in resolver.problems):
         raise ConfigError(resolver.problems, spec)
     return spec.replace(notices=(*spec.notices, *resolver.problems))
@@ -210,6 +216,21 @@ class _Resolver:
         chdir = spec.chdir or settings.directory
         return spec.replace(jail=jail, daemons=tuple(daemons), chdir=chdir)
 
+    def check_ports(self) -> None:
+        """Warn about daemons on the host's network whose images listen on the same port."""
+        owners: dict[str, str] = {}
+        for daemon in self._spec.daemons:
+            is_default = daemon.command == IMAGE_COMMAND and daemon.entrypoint is None
+            is_shared = daemon.netns is None and "net" not in daemon.namespaces
+            found = self._images.get(daemon.image or "")
+            if not (found and daemon.image and is_default and is_shared) or daemon.replica > 1:
+                continue
+            for port in found[1].ports:
+                if (other := owners.setdefault(port, daemon.name)) != daemon.name:
+                    reason = f"port {port} is also exposed by the image of {other}"
+                    advice = "configure one of the two programs to use another port"
+                    self._warn(daemon.image, reason, advice, daemon.name)
+
     def _apply(self, daemon: DaemonSpec, settings: ImageSettings) -> DaemonSpec:
         """Replace a daemon's placeholders, and limit its capabilities."""
         if daemon.stop_signal == IMAGE_SIGNAL:
@@ -221,6 +242,17 @@ class _Resolver:
                 reason, advice = "the image has no Entrypoint or Cmd", "specify a command"
                 self.problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
         return daemon.replace(bounding_caps=CONTAINER_CAPS)
+
+
+def _fill_volumes(daemons: Iterable[DaemonSpec]) -> Iterator[ConfigProblem]:
+    """Prepare the mounts that have the `copy` option; yield an error for each failure."""
+    for daemon in daemons:
+        for volume in (each for each in daemon.mounts if each.is_volume):
+            try:
+                fill_volume(volume, daemon.root or IMAGE_ROOT)
+            except (ImageError, OSError) as error:
+                origin = daemon.origin.of_key("mounts", volume.source)
+                yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)
 
 
 def _join(words: Iterable[str]) -> str:

@@ -27,7 +27,7 @@ def pin_source(reference: str, scratch: str, stack: ExitStack) -> str:
     try:
         file = stack.enter_context(pathpolicy.pin("open", path, "read"))
         if not stat.S_ISDIR(os.fstat(file.fd).st_mode):
-            pinned = path if file.is_fixed else _share(file.fd)
+            pinned = path if file.is_fixed else share_fd(file.fd)
         elif file.is_fixed and all(_is_fixed(f"{path}/{each}") for each in _list_layout(path)):
             pinned = path
         else:
@@ -37,7 +37,7 @@ def pin_source(reference: str, scratch: str, stack: ExitStack) -> str:
     return f"{transport}:{pinned}{tag}"
 
 
-def _share(fd: int) -> str:
+def share_fd(fd: int) -> str:
     """Return a path with which a child can open one of our descriptors."""
     return f"/proc/{os.readlink('/proc/self')}/fd/{fd}"
 
@@ -71,5 +71,5 @@ def _mirror(directory: str, mirror: str, stack: ExitStack) -> str:
             file = stack.enter_context(pathpolicy.pin("open", f"{directory}/{name}", "read"))
             if stat.S_ISREG(os.fstat(file.fd).st_mode):
                 os.makedirs(os.path.dirname(f"{mirror}/{name}"), exist_ok=True)
-                os.symlink(_share(file.fd), f"{mirror}/{name}")
+                os.symlink(share_fd(file.fd), f"{mirror}/{name}")
     return mirror

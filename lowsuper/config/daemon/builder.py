@@ -36,7 +36,7 @@ _DEPENDENT_FIELDS = {
     **dict.fromkeys(("at", "every"), ("start_timeout", "timezone", "jitter")),
     **dict.fromkeys(("log", "log_stderr"), ("log_maxsize", "log_max_age", "log_backups")),
     "health": ("health_every", "health_fails", "health_grace"),
-    "image": ("entrypoint",),
+    "image": ("entrypoint", "hosts"),
     "listen": ("start", "idle_stop"),
     "start": ("idle_stop",),
 }

@@ -125,6 +125,10 @@ def _find_conflicts(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[tuple[str,
     if daemon.image is None:
         if daemon.entrypoint is not None:
             yield "entrypoint", "has no effect without the image key", "use command"
+        if daemon.hosts and not (spec.jail and spec.jail.image):
+            yield "hosts", "requires image or namespace-image", "add the names to /etc/hosts"
+        if any(each.is_volume for each in daemon.mounts):
+            yield "mounts", "the copy option requires the image key", "remove the option"
         return
     if daemon.root is not None:
         yield (

@@ -187,16 +187,16 @@ def parse_absolute_path(text: str) -> str:
 
 
 def parse_mounts(text: str) -> tuple[BindMount, ...]:
-    """Parse a semicolon-separated list of bind mounts of the form `SOURCE:TARGET[:ro]`."""
+    """Parse a semicolon-separated list of bind mounts of the form `SOURCE:TARGET[:OPTIONS]`."""
     return tuple(map(_parse_mount, parse_touch(text)))
 
 
 def _parse_mount(text: str) -> BindMount:
     parts = text.split(":")
-    read_only = len(parts) == 3 and parts[2] == "ro"
-    if len(parts) != 2 + read_only:
-        raise ValueError(f"invalid mount {text}; expected SOURCE:TARGET or SOURCE:TARGET:ro")
+    options = set(parts[2].split(",")) if len(parts) == 3 else set()
+    if len(parts) not in (2, 3) or not options <= {"ro", "copy"}:
+        raise ValueError(f"invalid mount {text}; expected SOURCE:TARGET[:ro|:copy|:ro,copy]")
     for path in parts[:2]:
         if not path.startswith("/"):
             raise ValueError(f"{path or text} is not an absolute path")
-    return BindMount(parts[0], parts[1], read_only)
+    return BindMount(parts[0], parts[1], "ro" in options, is_volume="copy" in options)

@@ -406,6 +406,9 @@ KEYS = (
         ("image",), lazy("daemon.images.parse_reference"), "image", "REFERENCE", path="read"
     ),
     KeyDefinition(
+        ("hosts",), lazy("daemon.hosts.parse_hosts"), "hosts", "ADDRESS NAME...", adds=True
+    ),
+    KeyDefinition(
         ("entrypoint",), lazy("daemon.images.parse_entrypoint"), "entrypoint", "COMMAND|none"
     ),
     KeyDefinition(

@@ -41,7 +41,7 @@ def name_loopback(hostname: str) -> str:
 
 def list_host_entries(daemon: DaemonSpec) -> tuple[str, ...]:
     """Return the entries that a daemon's keys add to /etc/hosts."""
-    return (name_loopback(daemon.hostname),) if daemon.hostname else ()
+    return (*daemon.hosts, name_loopback(daemon.hostname)) if daemon.hostname else daemon.hosts
 
 
 def build_hosts(entries: Iterable[str], inherited: str, nodename: str) -> str:

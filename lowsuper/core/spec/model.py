@@ -169,7 +169,8 @@ class DaemonSpec(Record):
     watch_ignore: tuple[str, ...] = ()
     image: str | None = None  # reference of the OCI image that provides `root`
     entrypoint: tuple[str, ...] | None = None  # precedes the command; None: the image's
-    image_env: tuple[EnvChange, ...] = ()  # replaces the master's environment
+    image_env: tuple[EnvChange, ...] = ()  # replaces the master's environment; in a jail, only HOME
+    hosts: tuple[str, ...] = ()  # additional lines for /etc/hosts in an image
     image_ids: tuple[int, ...] = ()  # uid, gid and supplementary groups, looked up in the image
     bounding_caps: tuple[int, ...] | None = None  # without `caps`: an upper limit that grants none
     private_tmp: bool = False  # this and the next four: see `process.private_mounts`
@@ -355,6 +356,12 @@ def master_log_use(spec: MasterSpec) -> PathUse:
     """Return what the master does with its log file."""
     changes_access = any(hook.origin.key in LOG_FILE_HOOKS for hook in spec.hooks)
     return "owned-log" if changes_access else "master-log"
+
+
+def has_image_keys(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon has a setting that requires an image."""
+    has_volume = any(each.is_volume for each in daemon.mounts)
+    return daemon.entrypoint is not None or bool(daemon.hosts) or has_volume
 
 
 def uses_images(spec: MasterSpec) -> bool:

@@ -79,6 +79,7 @@ class BindMount(Record):
     read_only: bool = False
     optional: bool = False  # a missing source is not an error
     mapped: bool = False  # map file owners into the jail's user namespace, if there is one
+    is_volume: bool = False  # an empty source gets the image's files; see `image.volumes`
 
 
 class NetworkLink(Record):

@@ -87,6 +87,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "image": {
         "image": "oci-archive:{base}/image.tar",
         "entrypoint": "none",
+        "hosts": "127.0.0.1 peer",
         "mounts": "{base}:{base};/usr:/usr:ro",
     },
     "sandbox": {"seccomp": "default", "no_new_privs": "true", "caps": "none"},

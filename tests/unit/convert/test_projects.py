@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
@@ -131,6 +133,38 @@ def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
         ("/x", "/y", False),
     ]
     assert losses == {"compose.yaml:5", "compose.yaml:6"}
+
+
+def test_services_with_images_get_each_others_names_and_new_volumes(convert):
+    text = """services:
+      web: {image: a, links: ['db:sql'], extra_hosts: ['mail:10.0.0.1', 'host=host-gateway']}
+      db: {image: b, networks: {back: {aliases: [pg]}}, volumes: ['a:/a:ro', 'b:/b:nocopy']}
+    """
+    web, db = convert({"compose.yaml": text}, images=True)[0].daemons
+    assert db.hosts == ("127.0.0.1 web sql db pg",)
+    assert web.hosts == (*db.hosts, "10.0.0.1 mail", "127.0.0.1 host")
+    assert [(each.read_only, each.is_volume) for each in db.mounts] == [
+        (True, True),
+        (False, False),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("keys", "conflicts"),
+    [
+        ("ports: ['8082:80']", ["80/tcp"]),
+        ("expose: ['70-90']", ["80/tcp"]),
+        ("ports: [{target: 80, published: 1}]", ["80/tcp"]),
+        ("ports: ['80:81', '80/udp']", []),
+        ("expose: [81], scale: 2", ["81/tcp"]),
+    ],
+)
+def test_services_that_need_the_same_port_are_reported(convert, keys, conflicts):
+    text = f"services:\n  a: {{image: a, ports: ['8081:80']}}\n  b: {{image: b, {keys}}}\n"
+    assert (
+        re.findall(r"(\d+/...): port conflict", convert({"compose.yaml": text}, images=True)[1])
+        == conflicts
+    )
 
 
 def test_dotenv_lines_that_honcho_reads_differently_are_reported(convert):

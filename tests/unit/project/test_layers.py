@@ -60,6 +60,7 @@ STDLIB_OF_PURE_BY_MODULE = {
     "config.read.blocks": {"re"},
     "config.instance.network": {"ipaddress"},
     "config.instance.publish": {"ipaddress"},
+    "config.daemon.hosts": {"ipaddress"},
     "config.daemon.readiness": {"re"},
     "core.spec.crontab": {"cronsim", "datetime"},
     "core.base.jsonline": {"_json"},

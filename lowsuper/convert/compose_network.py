@@ -1,0 +1,83 @@
+"""The names and ports of Compose services, which all share the host's network."""
+
+from __future__ import annotations
+
+import re
+
+from lowsuper.config.daemon.hosts import parse_hosts
+from lowsuper.convert.compose_project import as_list, as_mapping
+from lowsuper.convert.compose_values import as_text
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.spec.template import expand
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from lowsuper.convert.compose_project import Mapping
+    from lowsuper.convert.compose_values import ServiceValues
+    from lowsuper.convert.yaml_loader import Value
+
+LOOPBACK = "127.0.0.1"
+_PORTS = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(\w+))?", re.ASCII)
+
+PortRange = tuple[str, int, int]
+"""The protocol, and the first and last port."""
+
+
+def _interpolate(values: Iterable[Value], variables: dict[str, str]) -> Iterator[str]:
+    """Yield the scalars with the current variables. The conversion reports invalid ones."""
+    for value in values:
+        with suppress(ValueError):
+            yield expand(as_text(value), variables)
+
+
+def list_names(name: str, service: Mapping) -> list[str]:
+    """Return the valid, constant host names that Compose resolves to a service or its links."""
+    networks = service.get("networks")
+    options = networks.values() if isinstance(networks, dict) else ()
+    aliases = [each.get("aliases") for each in options if isinstance(each, dict)]
+    candidates = (service.get("container_name"), service.get("hostname"), service.get("links"))
+    names = []
+    for value in (name, *(each for group in (*candidates, *aliases) for each in as_list(group))):
+        with suppress(ValueError):
+            names += parse_hosts(f"{LOOPBACK} {as_text(value).split(':')[-1]}")[0].split()[1:]
+    return names
+
+
+def convert_extra_hosts(values: ServiceValues, value: Value) -> None:
+    """Convert `extra_hosts`, whose entries are NAME=ADDRESS or NAME:ADDRESS."""
+    for name, addresses in as_mapping(value).items():
+        for address in as_list(addresses) or [None]:
+            text = values.resolve("extra_hosts", name if address is None else f"{name}:{address}")
+            host, _, ip = text.partition(":")
+            line = f"{LOOPBACK if ip == 'host-gateway' else ip.strip('[]')} {host}"
+            try:
+                values.daemon.set("hosts", line if "\0" in line else parse_hosts(line)[0])
+            except ValueError as error:
+                values.report("extra_hosts", name, str(error))
+
+
+def list_ports(service: Mapping, variables: dict[str, str]) -> set[PortRange]:
+    """Return the ports on which a service listens in its container."""
+    if service.get("network_mode") == "none":
+        return set()
+    entries = [
+        f"{each.get('target')}/{each.get('protocol') or 'tcp'}" if isinstance(each, dict) else each
+        for each in (*as_list(service.get("ports")), *as_list(service.get("expose")))
+    ]
+    texts = (text.rpartition(":")[2] for text in _interpolate(entries, variables))
+    matches = filter(None, map(_PORTS.fullmatch, texts))
+    return {(each[3] or "tcp", int(each[1]), int(each[2] or each[1])) for each in matches}
+
+
+def find_conflicts(ports: dict[str, set[PortRange]]) -> Iterator[tuple[str, str, str]]:
+    """Yield two services and a port that both need, given the ports of each service."""
+    holder, held = "", ("", 0)  # the protocol and the highest port so far
+    for (protocol, first, last), name in sorted(
+        (each, name) for name, ranges in ports.items() for each in ranges
+    ):
+        if (protocol, first) <= held and name != holder:
+            yield name, holder, f"{first}/{protocol}"
+        if (protocol, last) > held:
+            holder, held = name, (protocol, last)

@@ -1,0 +1,59 @@
+"""Daemons with images get the names, volumes and port warnings that a Compose project needs."""
+
+from __future__ import annotations
+
+import tarfile
+
+import pytest
+
+from tests.support.image_host import IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+VOLUME = LAYOUTS["daemon"] + "mounts = /run/volumes/data:/data:copy"
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Host(tmp_path) as shell:
+        yield shell
+
+
+@pytest.mark.parametrize("before", ["true", "mkdir -p /run/volumes/data/.lowsuper-copy/files/x"])
+def test_new_volume_gets_the_files_and_owner_of_the_image_once(host, before):
+    files = {
+        "/srv": {"uid": 4321, "gid": 4322, "mode": 0o750},
+        "/srv/seed": "seed\n",
+        "/data": {"type": tarfile.SYMTYPE, "linkname": "/srv"},
+    }
+    script = "cd /data; (stat -c '%u %g %a' .; ls -A; cat seed) >/out/result; touch new"
+    host.build(files=files, Cmd=["sh", "-c", script], User="app")
+    host.write(VOLUME)
+    host.output(f"lowsuper check app.ini && test ! -e /run/volumes && {before}")
+    assert host.run_once(VOLUME) == "4321 4322 750 seed seed"
+    host.output("echo changed >/run/volumes/data/seed; chown 0 /run/volumes/data")
+    assert host.run_once(VOLUME) == "0 4322 750 new seed changed"
+
+
+def test_volume_is_not_filled_through_a_users_link(host):
+    host.build(files={"/data": {"uid": 4321}}, Cmd=["id"])
+    host.output("mkdir /run/volumes /run/empty; ln -s /run/empty /run/volumes/data")
+    host.output("chown -h 4321 /run/volumes /run/volumes/data")
+    host.write(VOLUME)
+    host.output("lowsuper app.ini", 78)
+    assert host.output("stat -c %u /run/empty") == "0\n"
+
+
+@in_both_layouts
+def test_hosts_key_adds_names(host, layout):
+    host.build(Cmd=["sh", "-c", "grep -w db /etc/hosts >/out/result"])
+    assert host.run_once(layout + "hosts = 127.0.0.1 web db") == "127.0.0.1 web db"
+
+
+def test_images_that_expose_the_same_port_cause_a_warning(host):
+    host.build(Cmd=["id"], ExposedPorts={"5432/tcp": {}})
+    host.output(f"lowsuper image pull {IMAGE}")
+    for keys, count in (("", 1), ("command = id -u", 0), ("namespaces = net", 0)):
+        host.write(f"{LAYOUTS['daemon']}[daemon:other]\nimage = {IMAGE}\n{keys}")
+        assert host.output("lowsuper check app.ini").count("5432") == count
