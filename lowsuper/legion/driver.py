@@ -66,6 +66,7 @@ class ElectionDriver(ABC):
         self._no_lord_warning = no_lord_warning
         self._status_interval = status_interval
         self._is_started = self._quits = False
+        self._reported_state = ""
         self._next_valor: int | None = None  # to rejoin with, once this node has left
         self._wake_at = self._status_due = self._status_sent = Ns(0)
 
@@ -138,6 +139,7 @@ class ElectionDriver(ABC):
                 self._wake_at = at
             case states.Resign(until=until, reason=reason):
                 self._send_to_master(messages.Resign(self.name, until, reason))
+                self._send_status(now_boot())
             case states.LogLine(text=text):
                 self._log_line(text)
             case states.ReportStatus():
@@ -147,9 +149,16 @@ class ElectionDriver(ABC):
                 self._send_status(now_boot())
                 self._on_left()
 
+    def _send_lease(self, lease: messages.Lease) -> None:
+        """Grant a lease. The master's status must say "lord" before a daemon can ask for it."""
+        if self._reported_state != states.LORD:
+            self._send_status(now_boot())
+        self._send_to_master(lease)
+
     def _send_status(self, now: Ns) -> None:
         self._status_sent, self._status_due = now, Ns(now + self._status_interval)
         status = self._build_status(now)
+        self._reported_state = status.state
         self._send_to_master(status)
         warning = self._no_lord_warning.check(status, now)
         if warning:

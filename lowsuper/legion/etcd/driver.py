@@ -205,7 +205,7 @@ class EtcdDriver(ElectionDriver):
             case etcd_states.SendRequest():
                 self._submit(action)
             case etcd_states.ExtendLease(until=until, token=token):
-                self._send_to_master(messages.Lease(self.name, until, str(token)))
+                self._send_lease(messages.Lease(self.name, until, str(token)))
             case etcd_states.TriggerHooks(event=event, member=member):
                 self._send_to_master(messages.LegionEvent(self.name, event, self._describe(member)))
             case states.StopDriver():

@@ -259,7 +259,7 @@ class UdpDriver(ElectionDriver):
             case election_states.RejoinGroup():
                 self._socket.rejoin(leave_first=True)
             case election_states.ExtendLease(until=until):
-                self._send_to_master(messages.Lease(self.name, until))
+                self._send_lease(messages.Lease(self.name, until))
             case election_states.TriggerHooks(event=event, member=member):
                 self._send_to_master(messages.LegionEvent(self.name, event, self._describe(member)))
             case _:

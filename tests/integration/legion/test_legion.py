@@ -26,6 +26,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import attempts
 from tests.support.tracing import suspended
 
 pytestmark = needs_root
@@ -331,9 +332,11 @@ def run_cli(legion, *words):
 def test_legion_is_shown(legion):
     begin(legion)
     assert run_cli(legion, "legion", "--is-lord", "l") == "l: lord\n"
-    text = run_cli(legion, "legion")
+    for _ in attempts("the third node does not vote", TAKEOVER):
+        legion.pass_time(0.1)
+        if "(votes: 3, 2 needed)" in (text := run_cli(legion, "legion")):
+            break
     assert text.startswith("l: this node is the lord; its lease expires in "), text
-    assert "(votes: 3, 2 needed)" in text
     lines = text.splitlines()
     assert len(lines) == 5, text
     assert "this node" in lines[2], text
