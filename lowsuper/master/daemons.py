@@ -59,6 +59,7 @@ class DaemonRunner:
     # Created on first use.
     commands: LifecycleCommands | None = None
     _smart: SmartDaemons | None = None
+    _followed_at = -1  # `Supervisor.posted` when the working directory was last resolved
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._loop = context, context.loop
@@ -91,6 +92,12 @@ class DaemonRunner:
     def _on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
         if spec.pidfile is not None or uses_notify(spec):  # otherwise it cannot name a successor
             self.get_smart().successors.on_reload_command(spec, command)
+
+    def _follow_directory(self) -> None:
+        """Resolve the working directory again, once for all starts that have the same cause."""
+        if self._followed_at != self._context.supervisor.posted:
+            self._followed_at = self._context.supervisor.posted
+            self._directory.follow()
 
     def get_smart(self) -> SmartDaemons:
         """Return the component for smart daemons, importing and creating it on first use."""
