@@ -40,7 +40,7 @@ class StubSupervisor:
             for number, spec in enumerate(specs)
         }
         self.master = MasterState(phase="running")
-        self.devices = {}
+        self.devices, self.notices = {}, []
         self.posted: list[object] = []
         self.runs = self  # also acts as the daemon runner
         self.histories = {name: DaemonHistory() for name in self.specs}

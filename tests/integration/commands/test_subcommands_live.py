@@ -164,7 +164,10 @@ def test_progress_lists_pending_daemons(masters, shell, tmp_path):
         # The progress line is erased before the final message is printed.
         assert (code, text.rpartition("\r\x1b[K")[2].partition(",")[0]) == (0, f"{words[1]}: up")
     done = shell.pipe("stop", "db")
-    assert (done.stdout, done.stderr) == ("db: down\n", "lowsuper: waiting for db (stopping)\n")
+    assert done.stdout == "db: down\n"
+    # An unchanged message is not repeated. Another one follows if the time after SIGKILL is seen.
+    assert done.stderr.startswith("lowsuper: waiting for db (stopping)\n")
+    assert done.stderr.count("(stopping)") == 1
     shell.pipe("start", "db")
     assert shell.pipe("stop", "db", "-q").stderr == ""
 

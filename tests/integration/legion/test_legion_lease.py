@@ -227,10 +227,11 @@ def test_lord_keeps_its_lease_during_a_long_shutdown(either, tmp_path):
         for n in range(count)
     )
     begin(either, job("") + chain, job(f"pre_start = sh -c 'echo next >> {path}'"))
-    either.nodes[1].wait_started(f"d{count - 1}")
+    ask(either, 1, "wait", f"d{count - 1}", **{"for": "ready"})
+    path.write_text("")  # another node may have been the lord before the first one
     assert either.nodes[1].stop() == 0
-    either.nodes[2].wait_started("job")
-    assert path.read_text().split() == ["held"] * count + ["next"]
+    wait_text(path, "^next$")
+    assert path.read_text().split()[: count + 1] == ["held"] * count + ["next"]
 
 
 def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_path):

@@ -102,9 +102,6 @@ def test_no_file_is_needed(start, tmp_path, change):
     app = tmp_path / "app"
     app.mkdir()
     (app / "env").write_text("A=1\n")
-    if change == "rename":  # removing the file would count as a touch
-        (app / "tmp").mkdir()
-        (app / "tmp" / "touch").touch()
     text = """
 chdir = {T}/app
 logto = {T}/app/master.log
