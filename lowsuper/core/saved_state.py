@@ -264,6 +264,7 @@ if TYPE_CHECKING:
         version: int
         release: str
         tongue: int  # the protocol version of the auxiliary processes
+        time: NotRequired[Ns]  # when the state was saved, in CLOCK_REALTIME
         rescues: list[Ns]  # when the master re-executed itself after an internal error
         fds: list[Fd]
         arguments: list[str]

@@ -14,6 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
@@ -58,8 +59,13 @@ class ConfigApplier:
         self._context.users.configure(spec, in_effect)
         self._runs.configure(spec, in_effect)
 
-    def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
-        """Watch the files of a configuration. `locate` makes a pidfile's path absolute."""
+    def watch_files(
+        self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath, since: Ns = 0
+    ) -> None:
+        """Watch the files of a configuration. `locate` makes a pidfile's path absolute.
+
+        New `watch` patterns also cover the changes after `since` (CLOCK_REALTIME; default: now).
+        """
         context, base = self._context, self._directory.base
         post, post_daemon = context.post_master, context.post_daemon
         for problem in watch_files(context.watcher, spec, post, post_daemon, base, locate):
@@ -69,7 +75,7 @@ class ConfigApplier:
 
             self._sources = SourceWatcher(context)
         if self._sources is not None:
-            self._sources.configure(spec, base, time_ns())
+            self._sources.configure(spec, base, since or time_ns())
 
     def _on_directory_moved(self) -> None:
         """Resolve the relative paths of the current configuration again."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import sys
 from errno import EINVAL
+from time import time_ns
 
 import lowsuper
 from lowsuper.core import reexec
@@ -218,6 +219,7 @@ class ReexecCoordinator:
             "version": state_file.VERSION,
             "release": lowsuper.__version__,
             "tongue": lib.LOWSUPER_PROTOCOL_VERSION,
+            "time": time_ns(),
             "rescues": [],
             "fds": [],
             "arguments": self._loader.arguments,

@@ -145,7 +145,7 @@ class MasterRestorer:
         with self._step("the stats sockets"):
             master.subsystems.resume_stats(spec, saved)
         with self._step("the file watches"):
-            master.config.watch_files(spec, self._locate)
+            master.config.watch_files(spec, self._locate, saved.get("time", 0))
             master.context.watcher.resume(saved["files"])
         with self._step("the master FIFO and the control socket"):
             master.interfaces.resume(saved["access"])

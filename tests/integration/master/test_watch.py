@@ -64,3 +64,18 @@ def test_apply_replaces_the_patterns(masters):
         assert client.status()["app"].run == 2
         edit(masters, "new/a")
         client.wait("app", past={"app": 2}, timeout=DEADLINE)
+
+
+def test_change_during_a_reexec_is_not_lost(masters):
+    hook = """import os, time
+if os.environ.get("LOWSUPER_REEXEC", "").startswith("resume"):
+    time.sleep(0.02)  # file timestamps are coarse
+    open("src/app", "a").write("edited")
+"""
+    edit(masters, "site/sitecustomize.py", hook)
+    edit(masters, "src/app")
+    environment = {"PYTHONPATH": str(masters.directory / "site")}
+    masters.start(SETTLE + daemon("app", "watch = src"), env=environment)
+    with connect(masters) as client:
+        client.reexec()
+        client.wait("app", past={"app": 1}, timeout=DEADLINE)
