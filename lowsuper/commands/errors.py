@@ -36,8 +36,6 @@ FOREIGN_SUBCOMMANDS = {
     "top": "tree",
     "down": "stop",
     "up": "run",
-    "enable": "start",
-    "disable": "stop",
 }
 """Maps the subcommands of other supervisors to lowsuper's, for "did you mean" hints."""
 

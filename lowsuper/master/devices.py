@@ -8,11 +8,20 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import DeviceChanged
 from lowsuper.core.master.devices import record
 from lowsuper.core.report.log_events import DeviceStateChanged
-from lowsuper.core.spec.devices import LINK, MOUNT, PENDING, UNKNOWN, DeviceStatus, list_devices
+from lowsuper.core.spec.devices import (
+    LINK,
+    MOUNT,
+    PENDING,
+    UNKNOWN,
+    DeviceStatus,
+    is_within,
+    list_devices,
+)
 from lowsuper.linux import devices, proc
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.netlink import ROUTE
@@ -144,8 +153,14 @@ class DeviceMonitor:
         if before is not None and before.identity not in ("", status.identity):
             self._supervisor.post(DeviceChanged(name, is_available=False))  # removed or replaced
         if before is not None and status.is_available and name.startswith(MOUNT):
-            disabled.on_mounted(self._context, name.removeprefix(MOUNT))
+            self._restore_disabled(name.removeprefix(MOUNT))
         self._supervisor.post(_to_event(name, status))
+
+    def _restore_disabled(self, mount_point: str) -> None:
+        """Read the record of disabled daemons if it is on a disk that has just appeared."""
+        with suppress(disabled.NoRecordError):
+            if is_within(disabled.locate(self._context).directory, mount_point):
+                disabled.restore(self._context)
 
 
 def _find_aborted(states: dict[str, DeviceStatus]) -> dict[str, DeviceStatus]:

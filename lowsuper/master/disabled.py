@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 
 from lowsuper.control.disabled_record import find_record
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master.disabled import is_disabled
-from lowsuper.core.spec.devices import is_within
 from lowsuper.linux import proc
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
@@ -81,10 +80,3 @@ def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> No
                 early.discard(name)
         context.post_master(ControlCommand("stop", stopped))
         context.post_master(DisabledChanged((*known, *sorted(added))))
-
-
-def on_mounted(context: MasterContext, mount_point: str) -> None:
-    """Read the record if it is on a disk that has appeared after the master's start."""
-    with suppress(NoRecordError):
-        if is_within(locate(context).directory, mount_point):
-            restore(context)
