@@ -195,7 +195,8 @@ def _parse_mount(text: str) -> BindMount:
     parts = text.split(":")
     options = set(parts[2].split(",")) if len(parts) == 3 else set()
     if len(parts) not in (2, 3) or not options <= {"ro", "copy"}:
-        raise ValueError(f"invalid mount {text}; expected SOURCE:TARGET[:ro|:copy|:ro,copy]")
+        forms = "SOURCE:TARGET or SOURCE:TARGET:ro; with an image, also :copy or :ro,copy"
+        raise ValueError(f"invalid mount {text}; expected {forms}")
     for path in parts[:2]:
         if not path.startswith("/"):
             raise ValueError(f"{path or text} is not an absolute path")
