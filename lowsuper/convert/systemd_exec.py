@@ -294,7 +294,7 @@ def _create_mount_point(unit: Unit, source: str, path: str) -> None:
     config = unit.daemon.config
     config.set("hook-as-root", mkdirs_hook(os.path.dirname(path) if is_file else path))
     if is_file:
-        config.set("hook-as-root", f"appendn:{quote_hook_path(path)}")
+        config.set("hook-as-root", f"append:{quote_hook_path(path)}")
 
 
 def _read_capabilities(unit: Unit, key: str) -> set[str] | None:

@@ -191,14 +191,15 @@ def _parse_write_line(text: str) -> WriteFile:
 
 
 def _parse_append(text: str) -> WriteFile:
-    return _parse_write(text).replace(append=True)
-
-
-def _parse_append_line(text: str) -> WriteFile:
     path, rest = split_first_word(text)
     if not path:
         raise ValueError("expected FILE [TEXT]")
-    return WriteFile(path, f"{rest}\n", append=True)
+    return WriteFile(path, rest, append=True)
+
+
+def _parse_append_line(text: str) -> WriteFile:
+    append = _parse_append(text)
+    return append.replace(text=f"{append.text}\n")
 
 
 def _parse_create(text: str) -> WriteFile:

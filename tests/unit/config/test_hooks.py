@@ -40,6 +40,7 @@ GOOD = [
     ('write:"/my f" a', WriteFile("/my f", "a")),
     ("writen:/f a", WriteFile("/f", "a\n")),
     ("append:/f a", WriteFile("/f", "a", append=True)),
+    ("append:/f", WriteFile("/f", "", append=True)),
     ("appendn:/f a", WriteFile("/f", "a\n", append=True)),
     ("appendn:/f", WriteFile("/f", "\n", append=True)),
     ("create:/f", WriteFile("/f", "")),
