@@ -45,7 +45,9 @@ run_with_retry() {
   shift
   : >"$retry_list"
   status=0
-  run_pytest --retry-list="$retry_list" "$@" || status=$?
+  # A test that hangs fails with a traceback, instead of stalling the run.
+  run_pytest --retry-list="$retry_list" -o faulthandler_timeout=900 \
+    -o faulthandler_exit_on_timeout=true "$@" || status=$?
   [ -s "$retry_list" ] || return "$status"
   inform 'only timing-sensitive tests failed; retrying them serially'
   run_pytest --verbose "@$retry_list" || return

@@ -101,7 +101,7 @@ def test_wait_includes_a_deferred_reload(masters, jail, tmp_path):
     master = masters.start(jail + DAEMON)
     masters.write(f"{jail}exec-pre-jail = cat {gate}\n{DAEMON}")
     with lowsuper.connect(str(tmp_path / "control")) as client:
-        client.reload()
+        client.request("reload")  # without waiting for the hook
         with gate.open("w"):  # the second jail is being created
             masters.write(jail + DAEMON.replace(":a", ":third"))
             master.signal(signal.SIGHUP)
