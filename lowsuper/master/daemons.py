@@ -93,12 +93,6 @@ class DaemonRunner:
         if spec.pidfile is not None or uses_notify(spec):  # otherwise it cannot name a successor
             self.get_smart().successors.on_reload_command(spec, command)
 
-    def _follow_directory(self) -> None:
-        """Resolve the working directory again, once for all starts that have the same cause."""
-        if self._followed_at != self._context.supervisor.posted:
-            self._followed_at = self._context.supervisor.posted
-            self._directory.follow()
-
     def get_smart(self) -> SmartDaemons:
         """Return the component for smart daemons, importing and creating it on first use."""
         if self._smart is None:

@@ -36,6 +36,8 @@ def test_inline_daemon_with_a_computed_count():
         "replicas = 1001",
         "colour = %(replica)",
         "requires = nothing",
+        "after = web",
+        "after = db\n[daemon:db]\ncommand = x\nreplicas = 3\nrequires = web",
         "pidfile = /run/same.pid",
         "env = REPLICA=1",
         "start = on-demand\nlisten = :80",
@@ -48,3 +50,9 @@ def test_inline_daemon_with_a_computed_count():
 def test_a_mistake_is_reported_once(text):
     (error,) = (each for each in problems_of(f"{WEB}{text}\n") if each.is_error)
     assert error.origin.line
+
+
+@pytest.mark.parametrize(("port", "count"), [("8000", 1), ("%(8000 + replica)", 0)])
+def test_health_check_on_a_shared_socket_is_reported(port, count):
+    text = f"{WEB}listen = 127.0.0.1:{port}\nhealth = http://127.0.0.1:{port}/\n"
+    assert [each.origin.key for each in load_text(text).notices] == ["health"] * count

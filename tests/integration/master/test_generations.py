@@ -1,0 +1,190 @@
+"""A failed deployment leaves the other processes on their generation of the configuration."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import stat
+import sys
+from pathlib import Path
+
+import pytest
+
+from lowsuper.client import ClientError
+from tests.integration.master.test_replicas import SLEEP, connect, pids
+from tests.support.masters import DEADLINE, wait_gone, wait_text
+from tests.support.polling import wait_until
+
+
+def apply(client, masters, text):
+    masters.write(text)
+    client.apply(wait=True, timeout=DEADLINE)
+
+
+def apply_badly(client, masters, text):
+    with pytest.raises(ClientError) as error:
+        apply(client, masters, text)
+    assert error.value.code == "failed"
+
+
+def wait_replaced(client, name, pid):
+    wait_until(lambda: pids(client, name)[name] not in (None, pid), f"{name} is not restarted")
+    client.wait(name, "ready", timeout=DEADLINE)
+    return pids(client, name)[name]
+
+
+def release(base, name, umask, keys=""):
+    """Return a release that differs in the master's settings; one without a directory fails."""
+    (base / name).mkdir(exist_ok=True)
+    (base / name / "env").write_text(f"FILE={name}\n")
+    (base / name / "app").write_text(
+        f"[ {name} = old ] || exit 3\n"
+        f'echo "$RELEASE $FILE $(umask) $LISTEN_FDS" > {base}/seen.$$; echo >&4; exec sleep 1000\n'
+    )
+    return (
+        f"env = RELEASE={name}\nchdir = {base}/{name}\numask = {umask}\n[daemon:db]\n{SLEEP}"
+        f"[daemon:web]\ncommand = sh app\nenvfile = env\nlisten = {base}/{name}.sock\n"
+        f"ready = fd:4\nrequires = db\nmin_uptime = 0.1s\n{keys}\n"
+    )
+
+
+@pytest.mark.parametrize("cause", ["crash", "dependency", "restart", "reexec"])
+def test_skipped_replica_restarts_with_its_generation(masters, cause):
+    base = masters.directory
+    old = release(base, "old", "027", "replicas = 2")
+    masters.start(old)
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        apply_badly(client, masters, release(base, "new", "077", "replicas = 2"))
+        pid = pids(client, "web-2")["web-2"]
+        if cause == "reexec":
+            client.reexec()
+        if cause in ("crash", "reexec"):
+            os.kill(pid, signal.SIGKILL)
+        else:
+            client.restart("db" if cause == "dependency" else "web-2", timeout=DEADLINE)
+        pid = wait_replaced(client, "web-2", pid)
+        assert (base / f"seen.{pid}").read_text().split() == ["old", "old", "0027", "1"]
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(str(base / "old.sock"))
+        assert list(client.diff()["changed"]) == ["web-2"]
+        assert client.why("web-2").rollout == "skipped"
+
+        apply(client, masters, old)
+        assert pids(client, "web-2")["web-2"] == pid
+        assert not client.diff()["changed"]
+        assert {each.rollout for each in client.status().values()} == {None}
+        assert not (base / "new.sock").exists()
+
+
+def test_overlap_returns_to_the_old_generation_if_its_process_exits(masters):
+    base = masters.directory
+    masters.start(release(base, "old", "027", "overlap = true"))
+    with connect(masters) as client:
+        client.start("web", timeout=DEADLINE)
+        pid = pids(client, "web")["web"]
+        text = release(base, "old", "027", "overlap = true\nbackoff = 1h")
+        apply_badly(client, masters, text.replace("sh app", "false").replace("old.sock", "2.sock"))
+        assert stat.S_ISSOCK((base / "old.sock").stat().st_mode)
+        assert list(client.diff()["changed"]) == ["web"]
+        os.kill(pid, signal.SIGKILL)
+        assert (base / f"seen.{wait_replaced(client, 'web', pid)}").exists()
+
+
+def site(version, web="", migration="true"):
+    return (
+        f"[daemon:migrate]\ntype = oneshot\nrestart = never\ncommand = {migration}\n"
+        f"[daemon:web]\n{SLEEP}env = V={version}\nreplicas = 2\nrequires = migrate\n"
+        f"min_uptime = 0.1s\n{web}\n"
+    )
+
+
+def test_failed_migration_stops_no_replica_and_prevents_no_restart(masters):
+    masters.start(site(1))
+    with connect(masters) as client:
+        before = pids(client, "web")
+        apply_badly(client, masters, site(2, migration="false"))
+        assert pids(client, "web") == before
+        os.kill(before["web-1"], signal.SIGKILL)
+        pid = wait_replaced(client, "web-1", before["web-1"])
+        assert b"V=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+
+
+def test_unhealthy_release_reaches_one_replica_and_does_not_end_the_master(masters):
+    keys = (
+        "health = exec:sh -c 'test $V = 1'\nhealth_every = 0.5s\nrestart = never\non_give_up = exit"
+    )
+    masters.start(site(1, keys))
+    with connect(masters) as client:
+        before = pids(client, "web-2")
+        apply_badly(client, masters, site(2, keys))
+        client.wait("web-1", "stopped", timeout=DEADLINE)
+        assert pids(client, "web-2") == before
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+def test_scaling_down_stops_smart_replicas(masters, command):
+    base = masters.directory
+    text = f"[daemon:web]\n{SLEEP}pidfile = {base}/%(replica).pid\ndaemonize = true\nreplicas = "
+    master = masters.start(f"{text}2\n")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        surplus = pids(client, "web-2")["web-2"]
+        masters.write(f"{text}1\n")
+        getattr(client, command)()
+        wait_gone(surplus)
+        client.stop("web")
+    assert master.stop() == 0
+
+
+def test_reload_lets_a_migration_finish_with_its_database(masters):
+    base = masters.directory
+    os.mkfifo(base / "go")
+    (base / "migrate").write_text(
+        f"echo begin >> {base}/trace\n[ -e {base}/done ] || read x < {base}/go\n"
+        f"touch {base}/done; echo end >> {base}/trace\n"
+    )
+    masters.begin(
+        f"[daemon:db]\n{SLEEP}[daemon:other]\n{SLEEP}"
+        f"[daemon:migrate]\ntype = oneshot\nrequires = db\ncommand = sh {base}/migrate\n"
+        f"[daemon:web]\n{SLEEP}requires = migrate, db\n"
+    )
+    wait_text(base / "trace", "begin")
+    with connect(masters) as client:
+        before = pids(client, "db", "other")
+        client.reload()
+        wait_replaced(client, "other", before["other"])
+        assert pids(client, "db")["db"] == before["db"]
+        (base / "go").write_text("\n")
+        client.wait("web", "ready", timeout=DEADLINE)
+        assert pids(client, "db")["db"] != before["db"]
+        assert (base / "trace").read_text().split() == ["begin", "end"] * 2
+
+
+def test_pre_start_delays_neither_jobs_nor_apply(masters):
+    base = masters.directory
+    text = (
+        f"[daemon:app]\n{SLEEP}pre_start = sleep 1000\nstart_timeout = 1h\n"
+        f"[daemon:job]\nevery = 1h\ncommand = echo ran > {base}/job\n"
+    )
+    masters.begin(text)
+    wait_text(base / "job", "ran")
+    with connect(masters) as client:
+        apply(client, masters, f"{text}[daemon:new]\n{SLEEP}")
+        assert client.status("app")["app"].state == "starting"
+
+
+def test_restart_by_a_daemon_that_a_reload_is_stopping_returns_at_once(masters):
+    base = masters.directory
+    (base / "vpn").write_text(
+        f"trap '{sys.executable} -m lowsuper restart dns -n {base}/test.ini\n"
+        f"echo $? > {base}/status; exit' TERM\necho >&4; sleep 1000 & wait\n"
+    )
+    masters.start(
+        f"[daemon:dns]\n{SLEEP}[daemon:vpn]\ncommand = sh {base}/vpn\nafter = dns\n"
+        "ready = fd:4\nstop_group = false\nstop_timeout = 1h\n"
+    )
+    with connect(masters) as client:
+        client.reload()
+        wait_text(base / "status", "^[1-9]")
