@@ -161,6 +161,6 @@ def test_missing_mount_points_are_created(tmp_path):
     unit.write_text(f"{SERVICE}BindPaths={unit}:{tmp_path}/b/file {tmp_path}:{tmp_path}/c")
     assert [hook.action for hook in load_text(convert_with_losses(str(unit))[0]).hooks] == [
         MakeDirectories(f"{tmp_path}/b"),
-        WriteFile(f"{tmp_path}/b/file", "\n", append=True),
+        WriteFile(f"{tmp_path}/b/file", "", append=True),
         MakeDirectories(f"{tmp_path}/c"),
     ]
