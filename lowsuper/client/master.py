@@ -411,17 +411,19 @@ class Client:
         text = data[:size].decode("utf-8", "surrogateescape")
         return int(self.request("attach", name=name, input=text)["written"])
 
-    def reload(self, names: Names = ()) -> None:
+    def reload(self, names: Names = (), *, wait: bool = False) -> None:
         """Reload the master's configuration, or send the named daemons their reload signal.
 
+        With `wait`, a reload of the master blocks until its hooks and its jail's setup are over.
+
         Raises:
-            ClientError: The configuration is invalid, or a hook or the setup of a jail failed
-                (code `failed`). The previous configuration stays active.
+            ClientError: The configuration is invalid, or an awaited hook or setup failed (code
+                `failed`). The previous configuration stays active.
         """
         if names:
             self.request("reload", patience=None, names=_list(names))
         else:
-            self._config_request("reload", wait=True)
+            self._config_request("reload", wait=wait)
             self._reconnect_to_jail()
 
     def apply(

@@ -22,7 +22,7 @@ def test_failed_hook_restores_the_daemons_with_their_environment(masters):
     masters.write(f"hook-as-user = putenv:RELEASE=two\nexec-as-user = exit 7\n{APP}")
     with connect(socket_of(masters)) as control:
         with pytest.raises(ClientError, match="exec-as-user"):
-            control.reload()
+            control.reload(wait=True)
         assert control.diff()["master"]
     master.wait_output("^ran one in .*/old$")
     wait_until(lambda: master.drain() or "alert reload-failed []" in master.text, "no alert")
@@ -34,7 +34,7 @@ def test_reload_waits_for_its_hooks_but_not_for_readiness(masters):
     master = masters.start(APP)
     masters.write(f"exec-as-user = sleep 0.2; touch done\n{APP}ready = file:never\n")
     with connect(socket_of(masters)) as control:
-        control.reload()
+        control.reload(wait=True)
     assert (masters.directory / "done").exists()
     assert master.stop() == 0
 
@@ -111,7 +111,7 @@ def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command,
     wait_until(lambda: is_served("127.0.0.1", port), "no response")
     write_server(masters, f":{port}", keys)
     with connect(socket_of(masters)) as control:
-        control.apply(wait=True) if command == "apply" else control.reload()
+        getattr(control, command)(wait=True)
         wait_until(lambda: is_served("127.0.0.2", port), "the new address is not served")
     master.expect_no_event("StartFailed")
     assert master.stop() == 0
@@ -130,7 +130,7 @@ def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command
             other.listen()
         write_server(masters, f":{port}", "replicas = 2")
         with pytest.raises(ClientError):
-            control.apply(wait=True) if command == "apply" else control.reload()
+            getattr(control, command)(wait=True)
         wait_until(
             lambda: is_served("127.0.0.1", port), "the old address is not served", master=master
         )
