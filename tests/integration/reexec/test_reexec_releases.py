@@ -10,7 +10,8 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
 from tests.support.installed import install
-from tests.support.masters import RUNTIME, kill_all, needs_root
+from tests.support.masters import DEADLINE, RUNTIME, kill_all, needs_root
+from tests.support.polling import wait_until
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
 pytestmark = needs_root
@@ -30,18 +31,53 @@ stats = {T}/stats.socket
 """
 
 
+@pytest.fixture
+def start_earlier(masters, tmp_path, tmp_path_factory):
+    """Return a function that starts a master of an earlier release, which `install` replaces."""
+
+    def start(commit, text):
+        source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
+        release = install_release(source, tmp_path / "old")
+        program = tmp_path / "installed"
+        program.symlink_to(release.program)
+        earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
+        environment = {RUNTIME: f"{tmp_path}/.run"}
+        path = str(masters.write(text))
+        return masters.adopt(earlier(path, cwd=tmp_path, env=environment)).wait_ready()
+
+    return start
+
+
+def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlier):
+    text = (
+        "[daemon:proxy]\ncommand = sleep 1000\nrequires = web\n[daemon:web]\ncommand = sleep 1000\n"
+        "replicas = 3\nmin_uptime = 0\nready = exec:test -e {T}/go\nenv = V="
+    )
+    (tmp_path / "go").touch()
+    master = start_earlier("e581b87", f"{text}1\n")
+    with Client(socket_of(masters)) as client:
+        before = {name: client.daemon(name)["pid"] for name in ("proxy", "web-2", "web-3")}
+        (tmp_path / "go").unlink()
+        masters.write(f"{text}2\n")
+        client.done("apply")
+        wait_until(lambda: client.daemon("web-1")["run"] == 2)
+        install(tmp_path)
+        client.done("reexec")
+        master.wait_line(REEXECUTED)
+        assert {name: client.daemon(name)["pid"] for name in before} == before
+        assert list(client.done("diff")["changes"]["changed"]) == ["web-2", "web-3"]
+        (tmp_path / "go").touch()
+        master.wait_event("RolloutFinished", DEADLINE, last="web-3", succeeded=True)
+        assert not client.done("diff")["changes"]["changed"]
+        assert client.daemon("proxy")["pid"] == before["proxy"]
+    assert master.stop() == 0
+
+
 @pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
-def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, tmp_path_factory, commit):
+def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, start_earlier, commit):
     masters.allow_survivors()
-    source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
-    release = install_release(source, tmp_path / "old")
-    program = tmp_path / "installed"
-    program.symlink_to(release.program)
     (tmp_path / "touched").touch()
-    earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
-    environment = {RUNTIME: f"{tmp_path}/.run"}
-    path = str(masters.write(CONFIG))
-    master = masters.adopt(earlier(path, cwd=tmp_path, env=environment)).wait_ready()
+    master = start_earlier(commit, CONFIG)
     names = ("web", "net", "small", "shell", "db", "told")
     with Client(socket_of(masters)) as client:
         before = {name: client.daemon(name)["pid"] for name in names}
