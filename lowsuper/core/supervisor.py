@@ -78,154 +78,20 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections import deque
     from collections.abc import Iterable, Iterator, Mapping
-    from typing import Protocol
 
-    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
+    from lowsuper.core.effects import Effects
     from lowsuper.core.events import (
         DaemonAction,
         DaemonEvent,
         MasterAction,
         MasterEvent,
-        PidfileLocked,
-        ProcessFound,
-        ProcessNotFound,
     )
-    from lowsuper.core.reload.changes import ConfigDiff
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     # A queued event and its recipient: a daemon name, or None for the master or the supervisor.
     QueuedEvent = tuple[str | None, "DaemonEvent | MasterEvent | PendingConfig"]
-
-    class DaemonEffects(Protocol):
-        """Operations on daemon processes. Asynchronous results arrive as events."""
-
-        def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
-            """Start a daemon's program. Return an immediate failure; other results are events."""
-
-        def signal(
-            self, name: str, run: RunId, signal: int, *, group: bool = True, send_cont: bool = False
-        ) -> None:
-            """Signal a daemon's main process or, if that has exited, its remaining processes.
-
-            `group` includes the process group. `send_cont` also sends SIGCONT, in case the
-            processes are suspended.
-            """
-
-        def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
-            """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
-
-        def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
-            """Schedule the `on_failure` commands if the actions of a step call for an alert."""
-
-        def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
-            """Monitor readiness until the state changes, posting NotReady and Ready events."""
-
-        def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
-            """Schedule a health check. HealthCheckResult follows unless the state changes."""
-
-        def kill(self, name: str, run: RunId) -> None:
-            """Send SIGKILL to all processes of a daemon."""
-
-        def find_running(
-            self, spec: DaemonSpec, run: RunId
-        ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
-            """Check whether a smart daemon is running and, if so, start watching it."""
-
-        def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
-            """Write the pidfile on behalf of a running daemon."""
-
-        def remove_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
-            """Remove the file created by `write_pidfile`, unless it has been replaced."""
-
-        def release_daemon(self, spec: DaemonSpec, run: RunId) -> None:
-            """Stop watching a smart daemon and unlock its pidfile."""
-
-        def set_timer(self, name: str, run: RunId, at: Ns) -> None:
-            """Set the daemon's timer, replacing any earlier deadline."""
-
-        def cancel_timer(self, name: str) -> None:
-            """Cancel the daemon's timer."""
-
-    class Effects(Protocol):
-        """The side effects available to the supervisor. Asynchronous results are events."""
-
-        @property
-        def runs(self) -> DaemonEffects:
-            """The operations on daemon processes."""
-
-        def now(self) -> Ns:
-            """Return CLOCK_MONOTONIC in nanoseconds."""
-
-        def on_state_changed(self, name: str, state: State) -> None:
-            """Handle a change of a daemon's state."""
-
-        def rename(self, name: str, new: str) -> None:
-            """Transfer a daemon's running processes to a new name."""
-
-        def on_daemon_removed(self, name: str) -> None:
-            """Release the resources of a daemon that has been removed."""
-
-        def log_event(self, event: LogEvent) -> None:
-            """Write an event to the log."""
-
-        def log_stats(self, states: Mapping[str, State]) -> None:
-            """Log the state of every daemon."""
-
-        def on_action_failed(
-            self, name: str | None, action: DaemonAction | MasterAction, error: Exception
-        ) -> None:
-            """Log an unexpected error from an action, or raise it if it is fatal.
-
-            `name` is the affected daemon, or None for an action of the master.
-            """
-
-        def run_hook(self, hook: Hook) -> None:
-            """Run a hook; HookFinished follows."""
-
-        def kill_hook(self) -> None:
-            """Send SIGKILL to the running hook; HookFinished always follows."""
-
-        def load_config(self, *, incremental: bool) -> None:
-            """Start rereading the configuration, for an apply if `incremental` is true.
-
-            The result goes to `Supervisor.post_config`, with daemon names assigned by `keep_names`.
-            """
-
-        def cancel_load(self) -> None:
-            """Cancel the pending `load_config`; no result is posted."""
-
-        def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
-            """Switch to a new configuration's environment, directory, logs and watched files.
-
-            The returned iterator performs the work in short steps.
-            """
-
-        def restore_config(self, spec: MasterSpec) -> Iterator[None]:
-            """Undo the last `activate_config`, and raise an alert."""
-
-        def update_resources(self) -> None:
-            """Follow daemons that have changed generation, and release what none uses any more."""
-
-        def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
-            """Write the master's pidfiles that are due before or after dropping privileges."""
-
-        def drop_privileges(self, spec: MasterSpec) -> None:
-            """Switch permanently to the configured user."""
-
-        def reopen_logs(self, rotate: bool) -> None:
-            """Reopen the log file, rotating it first if `rotate` is true."""
-
-        def select_fifo(self, slot: int) -> None:
-            """Switch to the master FIFO in the given slot."""
-
-        def announce_ready(self) -> None:
-            """Notify the parent process or service manager that startup is complete."""
-
-        def finish(self, code: int) -> None:
-            """Clean up, and exit with `code` after this event loop iteration."""
 else:
     from _collections import deque  # avoids the cost of importing `collections`
 

@@ -38,7 +38,7 @@ class FatalMasterError(BaseException):
 
 
 class MasterEffects:
-    """Implements `core.supervisor.Effects` for a real master."""
+    """Implements `core.effects.Effects` for a real master."""
 
     _hook_effects: SavedEnvironment  # before the latest activation
 

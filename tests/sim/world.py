@@ -1,6 +1,6 @@
 """Simulate a master with a virtual clock, scripted processes and seeded event order.
 
-`SimulatedMaster` implements `core.supervisor.Effects` for the real `Supervisor`. Simultaneous
+`SimulatedMaster` implements `core.effects.Effects` for the real `Supervisor`. Simultaneous
 events arrive in random order and batches, as they can with epoll. Invariants are checked after
 every iteration; a violation raises `InvariantError` with the seed and the trace.
 
