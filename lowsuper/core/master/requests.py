@@ -20,7 +20,13 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_stopping_for_reload
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_pending, find_predecessors, is_stopped, select_enabled
+from lowsuper.core.master.pending import (
+    find_pending,
+    find_predecessors,
+    is_stopped,
+    select_autostart,
+    select_enabled,
+)
 from lowsuper.core.master.states import START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunSkipped
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
@@ -103,7 +109,10 @@ def _start(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons)
     reloading = legion.find_reloading(spec, state, daemons)
     state = _allow(spec, state, names)
     if START in state.tasks:
-        return state, ()  # the pending START task starts them
+        # That task starts them. Until then, an earlier run must not count as the result.
+        repeated = select_autostart(state, index_of(spec).select(named))
+        stale = (each.name for each in repeated if has_finished(daemons.get(each.name)))
+        return state, tuple(Dispatch(name, ResetFailures()) for name in stale)
     requested = [
         each
         for each in index_of(spec).select(names)

@@ -287,6 +287,8 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
     # Try the release where there is least to lose.
     name = next((n for n in rollout.queue if not is_serving(daemons.get(n))), None)
     if name is not None:
+        if stop_order.must_wait(spec, state, name):  # by then, it might be the last that serves
+            return state, ()
         return _replace(spec, state, rollout, name, daemons)
     if not _are_fit(state, rollout.updated, daemons):
         return state, ()
