@@ -117,7 +117,7 @@ def _find_given_up(
 
     The action waits while an old instance or, during a deployment, another replica is serving.
     """
-    name, failed = _resolve_failure(state, event, daemons)
+    name, failed = _resolve_failure(spec, state, event, daemons)
     daemon = index_of(spec).by_name.get(name)
     if daemon is None or not failed or state.phase == STOPPING or name in state.order.restarting:
         return None
@@ -128,7 +128,7 @@ def _find_given_up(
 
 
 def _resolve_failure(
-    state: MasterState, event: DaemonFinished, daemons: Daemons
+    spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> tuple[str, bool]:
     """Return the configured daemon that an event concerns, and whether it has failed.
 
@@ -137,7 +137,9 @@ def _resolve_failure(
     name = overlap.find_owner(state, event.name)
     if name is None:
         return event.name, event.failed
-    is_retried = name in state.order.starting or overlap.needs_fallback(state, event.name, daemons)
+    is_retried = name in state.order.starting or overlap.needs_fallback(
+        spec, state, event.name, daemons
+    )
     return name, has_failed(daemons.get(name)) and not is_retried
 
 
@@ -192,13 +194,15 @@ def _on_finished(
 ) -> Result:
     """Handle a finished daemon; if it failed, stop the daemons that require it."""
     is_restarting = event.name in state.order.restarting
-    name, failed = _resolve_failure(state, event, daemons)
+    name, failed = _resolve_failure(spec, state, event, daemons)
     is_fatal = find_fatal(spec, state, event, daemons) is not None
     given_up = _find_given_up(spec, state, event, daemons)
     if given_up is not None and given_up.on_give_up == "resign":
         state = legion.resign(state, given_up)
     fallback: Actions = ()
-    if state.phase not in (STOPPING, ENDED) and overlap.needs_fallback(state, event.name, daemons):
+    if state.phase not in (STOPPING, ENDED) and overlap.needs_fallback(
+        spec, state, event.name, daemons
+    ):
         state, fallback = overlap.fall_back(spec, state, event.name, daemons)
     # A daemon with a pending restart may have finished before it received the stop event.
     state, actions = _on_down(spec, state, event.name, was_stopped=False)

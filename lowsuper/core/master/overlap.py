@@ -14,6 +14,7 @@ from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
@@ -140,7 +141,7 @@ def stop_old_instances(
     return stop_order.stop(spec, state, aliases, STOP_REASON, daemons)
 
 
-def needs_fallback(state: MasterState, alias: str, daemons: Daemons) -> bool:
+def needs_fallback(spec: MasterSpec, state: MasterState, alias: str, daemons: Daemons) -> bool:
     """Return whether an old instance has exited while the new configuration does not work."""
     name = find_owner(state, alias)
     if name is None or alias not in state.deployment.pinned or alias in state.order.stopping:
@@ -151,8 +152,21 @@ def needs_fallback(state: MasterState, alias: str, daemons: Daemons) -> bool:
     is_working = (
         isinstance(current, Up) and current.ready and (is_credible or not current.confirm_at)
     )
-    is_refused = name in state.deployment.failed or name in state.order.blocked
+    is_refused = name in state.deployment.failed or _is_blocked_by_change(
+        spec, state, name, daemons
+    )
     return is_refused and not is_working and name not in state.manually_stopped
+
+
+def _is_blocked_by_change(
+    spec: MasterSpec, state: MasterState, name: str, daemons: Daemons
+) -> bool:
+    """Return whether a daemon is blocked by a dependency that its old instance does not have."""
+    if name not in state.order.blocked:
+        return False
+    pinned = state.with_deployment(pinned=state.deployment.pinned | {name})
+    new, old = (find_unmet(spec, each, (name,), daemons).get(name) for each in (state, pinned))
+    return new is not None and old is not None and new.lost != old.lost
 
 
 def fall_back(spec: MasterSpec, state: MasterState, alias: str, daemons: Daemons) -> Result:

@@ -89,6 +89,7 @@ def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     allowed = frozenset(names)
     if allowed.isdisjoint(state.manually_stopped):
         return state
+    state = rollout.on_start(spec, state, allowed.intersection(state.manually_stopped))
     remaining = tuple(name for name in state.manually_stopped if name not in allowed)
     return disabled.keep_stopped(spec, state.replace(manually_stopped=remaining))
 

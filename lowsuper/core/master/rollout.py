@@ -66,7 +66,12 @@ def plan_apply(
     index, changed = index_of(spec), frozenset(event.changed)
     aliases = {alias for name, alias in state.deployment.old_instances if name in changed}
     # A pinned daemon that has not changed matches the file again, as after a rollback.
-    state = _withdraw(state, {*event.removed, *(state.deployment.pinned - changed - aliases)})
+    matching = {
+        n
+        for n in state.deployment.pinned - changed - aliases
+        if not _awaits_start(state, n, daemons)
+    }
+    state = _withdraw(state, {*event.removed, *matching})
     state = state.with_deployment(
         pinned=state.deployment.pinned & aliases, new_dependencies=frozenset(event.new_dependencies)
     )
@@ -84,6 +89,12 @@ def plan_apply(
         handled.update(queue)
     rest = tuple(name for name in event.changed if name not in handled)
     return _dequeue(trials.clear_results(state, rest), rest), rest
+
+
+def _awaits_start(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon is down until its turn in a rollout comes."""
+    pending = find_pending(state, name)
+    return pending.rollout == "queued" and not pending.start and is_stopped(state, name, daemons)
 
 
 def _plan_set(
@@ -140,6 +151,18 @@ def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
             state = _end(state, rollout, name)
             logs.append(Log(RolloutFinished(name, False, rollout.queue)))
     return state, tuple(logs)
+
+
+def on_start(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
+    """Add replicas that an operator puts back, on the new release, to the rollout of their set."""
+    index, rollouts = index_of(spec), []
+    for each in state.deployment.rollouts:
+        others = {*names}.difference(each.queue, each.updated)
+        joined = index.in_file_order(
+            n for n in others if not index.siblings(n).isdisjoint(each.queue)
+        )
+        rollouts.append(each.replace(updated=(*joined, *each.updated)))
+    return state.with_deployment(rollouts=tuple(rollouts))
 
 
 def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
