@@ -1,0 +1,190 @@
+"""The properties that must hold in every state and for every action of the supervisor.
+
+availability
+    lowsuper never stops the last serving process of a service, unless a request means that. A
+    deployment stops no serving process while a sibling on the new release does not serve.
+convergence
+    Once nothing is pending, every daemon that should run and can run is running, and stopped
+    daemons are still stopped.
+result
+    A command succeeds only if its documented result was reached. A rollback does not fail.
+diff
+    `diff` is empty exactly when every daemon is on the current file.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.sim.exploration.records import (
+    ANSWERED_FOR,
+    HANGING,
+    NAMED,
+    PROVEN,
+    READY,
+    RELOADED,
+    SICK,
+    STOPPING,
+    Client,
+    Process,
+)
+from tests.sim.exploration.systems import GOOD, load
+
+if TYPE_CHECKING:
+    from tests.sim.exploration.model import Step
+
+AVAILABILITY, CONVERGENCE, RESULT, DIFF = "availability", "convergence", "result", "diff"
+
+
+class Violation(BaseException):
+    """A property does not hold. The supervisor would catch an `Exception` from an effect."""
+
+    def __init__(self, kind: str, text: str) -> None:
+        super().__init__(f"{kind}: {text}")
+        self.kind = kind
+
+
+def check_stop(step: Step, process: Process) -> None:
+    """Check that lowsuper may stop a process."""
+    if process.may_stop or process.phase == STOPPING:
+        return
+    name = process.daemon
+    if step.daemons[name].kind == "oneshot":
+        raise Violation(AVAILABILITY, f"{process} is interrupted although it has not changed")
+    needed = [x for x in step.requirements(name) if x != "migrate"]
+    if not all(map(step.is_available, needed)):
+        return
+    if not process.is_serving:
+        return
+    if name not in step.replaceable and not step.is_outdated(process):
+        raise Violation(AVAILABILITY, f"{process} is stopped although no request affects it")
+    siblings = [x for x in step.members(process.service) if x != name and x not in step.stopped]
+    if not (siblings or step.daemons[name].overlap):
+        return  # a single process cannot be replaced without a gap
+    others = [x for x in step.processes.values() if x.is_serving and x is not process]
+    # An old instance that has only seemed to start looks like any other to lowsuper.
+    others += [x for x in step.processes.values() if x.phase == ANSWERED_FOR and x.name != x.daemon]
+    if not any(each.service == process.service for each in others):
+        raise Violation(AVAILABILITY, f"{process} is the last serving process")
+    wanted = step.wanted_release(name)
+    for sibling in siblings if process.release != wanted else ():
+        if step.releases.get(sibling) == wanted and not any(x.daemon == sibling for x in others):
+            text = f"{process} is stopped while {sibling} on the new release does not serve"
+            raise Violation(AVAILABILITY, text)
+
+
+def check_shutdown(step: Step) -> None:
+    """Check that the master may exit because a daemon has failed."""
+    status = step.master.status()
+    failed = {step.releases.get(name) for name, each in status.items() if each.state == "failed"}
+    if not failed:
+        raise Violation(AVAILABILITY, "the master exits although no daemon has failed")
+    for each in step.processes.values():
+        if each.is_serving and step.is_outdated(each) and each.release not in failed:
+            raise Violation(AVAILABILITY, f"the master exits while {each} serves")
+
+
+def check_start(step: Step, process: Process, previous: str) -> None:
+    """Check that lowsuper may start a process. `previous` is the release of the last start."""
+    name = process.name
+    if name in step.stopped:
+        raise Violation(CONVERGENCE, f"{name} is started although the operator stopped it")
+    if name in step.processes:
+        raise Violation(CONVERGENCE, f"{name} is started twice")
+    was_moved = previous not in (process.release, NAMED, RELOADED) and not step.system.uses_link
+    if was_moved and not step.has_loaded:
+        if step.has_restored:
+            raise Violation(AVAILABILITY, f"{name} changes its release in a failed reload")
+        if step.status_before()[name].rollout == "skipped":
+            raise Violation(AVAILABILITY, f"{name} gets the release that its rollout refused")
+
+
+def check_hook(step: Step) -> None:
+    if step.has_restored and not step.has_loaded:
+        raise Violation(RESULT, "a hook runs again after a failed reload")
+
+
+def fulfils(step: Step, client: Client, process: Process) -> bool:
+    """Return whether a process has started as well as a command promises."""
+    spec = step.daemons.get(process.name)
+    if spec is None:
+        return False
+    if client.verb in ("apply", "roll") and process.release != step.wanted_release(process.name):
+        return False
+    is_rolled = client.verb == "roll" or (client.verb == "apply" and spec.replica)
+    if is_rolled or spec.overlap or spec.min_uptime:
+        # For a process that already runs, `start` can only rely on its probe.
+        return process.phase in (
+            (PROVEN, SICK, ANSWERED_FOR) if client.verb == "start" else (PROVEN,)
+        )
+    return process.phase in (READY, PROVEN, SICK)
+
+
+def check_result(step: Step, client: Client, *, succeeded: bool) -> None:
+    """Check the result of a command."""
+    if not succeeded:
+        if is_rollback(step, client) and step.is_available("web"):
+            raise Violation(RESULT, "applying the old file fails")
+    elif client.verb == "stop":
+        if any(x.daemon in step.members(client.target) for x in step.processes.values()):
+            raise Violation(RESULT, f"stop succeeds while {client.target} has a process")
+    elif client.verb == "reload":
+        if step.fallback is not None or (step.has_restored and not step.has_loaded):
+            raise Violation(RESULT, "reload succeeds although its hook has not")
+    elif client.owed:
+        raise Violation(
+            RESULT, f"{client.verb} succeeds before {client.owed[0][0]} has started well"
+        )
+
+
+def is_rollback(step: Step, client: Client) -> bool:
+    return client.verb == "apply" and step.file.release == GOOD and "db" not in step.stopped
+
+
+def check_diff(step: Step) -> None:
+    """Check `diff` against the releases that the daemons really run."""
+    step.loaded = step.file
+    listed = step.master.diff(load(step.system, step.file))
+    outdated = {each.daemon for each in step.processes.values() if step.is_outdated(each)}
+    if missing := outdated - listed:
+        raise Violation(DIFF, f"diff omits {min(missing)}, which is not on the current file")
+    for name in sorted(listed - outdated):
+        if step.file != step.before.loaded and not step.system.uses_link:
+            break  # the master has not accepted the file
+        if step.system.uses_link or step.releases.get(name) == step.wanted_release(name):
+            raise Violation(DIFF, f"diff lists {name}, which is on the current file")
+
+
+def check_settled(step: Step) -> None:
+    """Check a state in which nothing happens unless a faulty process or the operator acts."""
+    status, processes = step.master.status(), step.processes.values()
+    for each in processes:
+        if each.daemon in step.stopped or each.daemon not in step.daemons:
+            raise Violation(CONVERGENCE, f"{each} still runs although it was stopped or removed")
+    running = {each.daemon for each in processes}
+    usable = {each.service for each in processes if each.is_serving}
+    usable |= {name for name, each in status.items() if each.state == "done"}
+    undecided = {x.service for x in processes if x.phase == HANGING and not x.is_retry}
+    for name in step.daemons:
+        if step.releases.get(name, RELOADED) == RELOADED and step.requirements(name) & undecided:
+            continue  # startup and reload wait for the first attempt of every replica
+        if status[name].rollout == "skipped" and step.releases.get(name) == NAMED:
+            continue  # it was down, and the rolling restart that was to start it has ended
+        has_ended = status[name].state in ("done", "failed")
+        should_run = name not in step.stopped and not has_ended
+        if should_run and name not in running and step.requirements(name) <= usable:
+            raise Violation(CONVERGENCE, f"{name} does not run: {status[name].words}")
+    if step.client is not None:
+        _check_waiting(step, step.client)
+
+
+def _check_waiting(step: Step, client: Client) -> None:
+    """Check that a command has a reason to wait although nothing is pending."""
+    processes = step.processes.values()
+    if client.verb == "rollback":
+        if any(map(step.is_outdated, processes)):
+            raise Violation(CONVERGENCE, "the rollback is not completed")
+    else:
+        is_hanging = any(each.phase == HANGING for each in processes)
+        if client.verb == "stop" or is_rollback(step, client) or not (is_hanging or step.stopped):
+            raise Violation(RESULT, f"{client.verb} never returns")

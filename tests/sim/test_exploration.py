@@ -1,0 +1,125 @@
+"""Deployments keep their properties in every order of events; see `exploration`."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.control import reload
+from lowsuper.core.master import requests, rollout, survivors, trials
+from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.reload import changes
+from lowsuper.core.supervisor import Supervisor
+from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, RESULT
+from tests.sim.exploration.search import Bound, Counterexample, Exploration
+from tests.sim.exploration.systems import SYSTEMS
+
+BY_NAME = {each.name: each for each in SYSTEMS}
+
+BOUNDS = {  # commands, faults, races; about a minute in total
+    "replicas": [(3, 0, 0), (2, 1, 0), (1, 2, 1)],
+    "give-up": [(4, 1, 0), (1, 3, 1)],
+    "proxy": [(2, 1, 0), (1, 3, 1)],
+    "hook": [(3, 1, 0)],
+    "link": [(4, 1, 0), (1, 3, 1)],
+    "overlap": [(3, 0, 0), (2, 2, 0)],
+    "shared-probe": [(4, 2, 1)],
+    "migration": [(4, 1, 0), (2, 1, 1)],
+    "stack": [(2, 1, 0), (1, 2, 1)],
+}
+
+
+def explore(name: str, bound: tuple[int, int, int], commands=()) -> Counterexample | None:
+    """Return a shortest counterexample, if any. `commands` replaces those of the system."""
+    system = BY_NAME[name]._replace(commands=tuple(commands) or BY_NAME[name].commands)
+    return next(Exploration(system, Bound(*bound)).counterexamples(), None)
+
+
+@pytest.mark.parametrize(
+    ("name", "bound"), [(name, bound) for name in BY_NAME for bound in BOUNDS[name]], ids=str
+)
+def test_properties_hold(name, bound):
+    counterexample = explore(name, bound)
+    assert counterexample is None, str(counterexample)
+
+
+@pytest.mark.parametrize(
+    ("name", "bound", "commands"),
+    [
+        ("replicas", (2, 2, 0), ("v2: reload", "v1: apply")),
+        ("proxy", (2, 2, 0), ("v2: reload", "v1: apply")),
+        ("replicas", (4, 0, 0), ("stop web", "restart --rolling web", "v2: apply", "v1: apply")),
+        ("proxy", (2, 0, 1), ("v2: apply", "restart web")),
+    ],
+    ids=str,
+)
+def test_known_sequences_beyond_those_bounds(name, bound, commands):
+    counterexample = explore(name, bound, commands)
+    assert counterexample is None, str(counterexample)
+
+
+def require_every_replica(nodes, node):
+    return all(map(nodes._is_ready, nodes._index.members(node)))
+
+
+def start_like_an_operator(spec, state, _rollout, name, daemons, replace=rollout._replace):
+    state, actions = replace(spec, state, _rollout, name, daemons)
+    state, more = requests.handle_command(spec, state, "start", (name,), daemons)
+    return state, (*actions, *more)
+
+
+def ignore_old_instances(before, started, after, compare=changes.compare):
+    return compare(before, {name: each for name, each in started.items() if "~" not in name}, after)
+
+
+FAULTS = {  # a decision and its faulty replacement; the property, the system and its commands
+    "a rollout ignores its unhealthy replicas": (
+        (rollout, "_are_fit", lambda *_: True),
+        (AVAILABILITY, "replicas", "v2: apply"),
+    ),
+    "on_give_up does not wait for the old release": (
+        (rollout, "is_covered", lambda *_: False),
+        (AVAILABILITY, "give-up", "v2: apply"),
+    ),
+    "an unattended retry retires the old process": (
+        (trials, "may_pass_unattended", lambda _: True),
+        (AVAILABILITY, "shared-probe", "v2: restart web"),
+    ),
+    "skipped replicas get the refused release": (
+        (Supervisor, "_move", lambda self, name: self.table.move(name)),
+        (AVAILABILITY, "stack", "v2: apply", "restart db"),
+    ),
+    "a rollback restarts untouched replicas": (
+        (rollout, "_dequeue", lambda state, _: state),
+        (AVAILABILITY, "give-up", "v2: apply", "v1: apply"),
+    ),
+    "a reload interrupts a migration": (
+        (survivors, "_is_in_progress", lambda _: False),
+        (AVAILABILITY, "stack", "v1: reload"),
+    ),
+    "a dependent needs every replica": (
+        (Availability, "is_available", require_every_replica),
+        (CONVERGENCE, "proxy", "v2: reload"),
+    ),
+    "a rollout starts a stopped database": (
+        (rollout, "_replace", start_like_an_operator),
+        (CONVERGENCE, "stack", "v2: apply", "stop db"),
+    ),
+    "reload does not wait for its hooks": (
+        (reload, "may_revert", lambda _: False),
+        (RESULT, "hook", "v2: reload"),
+    ),
+    "diff overlooks an old instance": (
+        (changes, "compare", ignore_old_instances),
+        (DIFF, "overlap", "v2: apply"),
+    ),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_restored_fault_is_found(fault, monkeypatch):
+    patch, (kind, name, *commands) = FAULTS[fault]
+    monkeypatch.setattr(*patch)
+    bounds = ((len(commands), *rest) for rest in ((0, 0), (1, 0), (2, 0), (0, 1)))
+    counterexample = next(filter(None, (explore(name, each, commands) for each in bounds)), None)
+    assert counterexample is not None
+    assert counterexample.kind == kind, str(counterexample)
