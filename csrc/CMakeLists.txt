@@ -43,6 +43,7 @@ add_executable(lowsuper-helper
   helper/start/plan.c helper/start/privileges.c helper/start/rlimits.c helper/start/spare.c
   helper/start/join.c helper/start/mounts.c helper/start/steps.c
   helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
+  helper/domain/reaper.c
   helper/http/response.c helper/http/worker.c
   helper/output/logger.c helper/output/pipes.c helper/output/stream.c helper/output/text.c
   helper/output/tee.c helper/output/tee_lines.c helper/output/tee_output.c

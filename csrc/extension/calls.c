@@ -70,6 +70,7 @@ const char *lowsuper_step_name(int step)
 		[LOWSUPER_STEP_TTY] = "tty",
 		[LOWSUPER_STEP_SECCOMP] = "seccomp",
 		[LOWSUPER_STEP_JOIN] = "join",
+		[LOWSUPER_STEP_REAPER] = "reaper",
 	};
 	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT,
 		       "each step needs a name");

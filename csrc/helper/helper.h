@@ -31,6 +31,7 @@ struct task {
 	char **paths;			/* one for each entry of `fds` whose `fd` is -1 */
 	char **mount_paths;		/* source and target of each mount */
 	struct lowsuper_refusal refusal; /* why the last path was refused, if it was */
+	int reaper_fd;			/* socket to the reaper, or -1 */
 	int is_prepared;		/* child_prepare() has run */
 	int is_filtered;		/* the filter is already installed */
 	pid_t *successor;		/* shared with the shim; see step_join_pid() */
@@ -74,6 +75,17 @@ struct keeper {
 };
 
 _Noreturn void keeper_run(struct task *task, const struct keeper *keeper);
+
+#define REAPER_NAME "lowsuper-reaper"
+
+/* reaper.c: start PID 1 of a new namespace for our later children. Returns the reaper's pipe. */
+int reaper_start(struct task *task);
+
+/* reaper.c: return whether the exited daemon left processes. `fence_fd` can end the wait. */
+int reaper_has_orphans(int pipe_fd, int fence_fd);
+
+/* reaper.c: the entry point of the reaper, which has no plan. */
+_Noreturn void reaper_run(void);
 
 /* process.c: close all descriptors except `fds`. Sorts the array and ignores entries of -1. */
 void close_fds_except(int *fds, int count);

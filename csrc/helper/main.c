@@ -33,6 +33,8 @@ int main(int argc, char **argv)
 	/* A probe only tests whether the clone and the exec succeed. */
 	if (argc > 0 && !strcmp(argv[0], "lowsuper-probe"))
 		return 0;
+	if (argc > 0 && !strcmp(argv[0], REAPER_NAME))
+		reaper_run();
 	for (size_t i = 0; argc > 1 && i < sizeof roles / sizeof *roles; i++) {
 		if (strcmp(argv[0], roles[i].name))
 			continue;

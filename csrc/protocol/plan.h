@@ -35,6 +35,7 @@ enum lowsuper_step {
 	LOWSUPER_STEP_TTY,		/* acquire the controlling terminal */
 	LOWSUPER_STEP_SECCOMP,
 	LOWSUPER_STEP_JOIN,		/* arg: CLONE_NEW* */
+	LOWSUPER_STEP_REAPER,		/* start the PID 1 of a container */
 	LOWSUPER_STEP_COUNT		/* COUNT + id identifies a failed lowsuper_setting */
 };
 
@@ -64,6 +65,7 @@ enum lowsuper_flag {
 	LOWSUPER_FOLLOWS_MOUNTS = 4096,	/* the mount namespace receives later mounts */
 	LOWSUPER_PRIVATE_MOUNTS = 8192,	/* mounts may be of any type, not only bind mounts */
 	LOWSUPER_DROPS_DEVICE_CAPS = 16384,
+	LOWSUPER_HAS_REAPER = 0x4000000,	/* nsinit hides behind another PID 1; see reaper.c */
 	LOWSUPER_JOINS = 0x1000000,	/* the plan includes a lowsuper_join */
 	LOWSUPER_HAS_PTY = 0x2000000,	/* one of descriptors 0 to 2 is a new pseudoterminal */
 	LOWSUPER_CAPS_ARE_LIMIT = 65536	/* `caps` only restricts the bounding set */

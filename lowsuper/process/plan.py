@@ -110,6 +110,7 @@ class SpawnPlan(Record):
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
     has_private_mounts: bool = False  # see `process.private_mounts`
+    has_reaper: bool = False  # with NSINIT: the daemon sees an unprivileged PID 1 instead
     drops_device_caps: bool = False  # even if `caps` is None
 
 

@@ -54,6 +54,7 @@ def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
         follows_mounts=not plan.namespaces & NEWNS,
         own_proc=plan.own_proc and not spec.standard_mounts,
         has_private_mounts=True,
+        has_reaper=spec.standard_mounts,
         drops_device_caps=spec.private_devices,
         caps=plan.caps and plan.caps & ~(lib.LOWSUPER_DEVICE_CAPS if spec.private_devices else 0),
     )

@@ -59,6 +59,7 @@ _OPTIONAL = (
 )
 """The optional plan fields and the flags that mark them as present."""
 _SWITCHES = (
+    ("has_reaper", lib.LOWSUPER_HAS_REAPER),
     ("dies_with_master", lib.LOWSUPER_DIES_WITH_MASTER),
     ("own_proc", lib.LOWSUPER_OWN_PROC),
     ("caps_are_limit", lib.LOWSUPER_CAPS_ARE_LIMIT),

@@ -34,6 +34,7 @@ struct keeper_state {
 	pid_t daemon;			/* 0 once reaped, because the PID may be reused */
 	const volatile pid_t *successor; /* NULL unless a PID namespace is joined */
 	int is_inside;			/* `daemon` is the successor */
+	int reaper_fd;			/* the pipe of the reaper, or -1 */
 	int status;			/* raw wait status of the reaped daemon */
 	int last_signal;		/* last signal sent to the daemon, or 0 */
 	int killing;
@@ -63,11 +64,13 @@ static void start_daemon(struct task *task, struct keeper_state *state)
 		if (task->successor == MAP_FAILED)
 			task_fail(task, LOWSUPER_STEP_FORK, errno, 0);
 	}
+	if (task->plan->flags & LOWSUPER_HAS_REAPER && self == 1)
+		state->reaper_fd = reaper_start(task);
 	state->daemon = fork();
 	if (state->daemon < 0)
 		task_fail(task, LOWSUPER_STEP_FORK, errno, 0);
 	if (state->daemon == 0) {
-		task->parent = self;
+		task->parent = state->reaper_fd < 0 ? self : 0; /* 0: we are not visible */
 		child_run(task);
 	}
 	/* The PID cannot have been reused, because only this process can reap the daemon. */
@@ -126,6 +129,8 @@ static void reap(struct keeper_state *state)
 	}
 	/* The daemon's orphans are reparented to us, so ECHILD means that the domain is empty. */
 	left = !(pid < 0 && errno == ECHILD);
+	if (left && daemon && !state->daemon && state->reaper_fd >= 0)
+		left = reaper_has_orphans(state->reaper_fd, state->fence.fd);
 	if (daemon && !state->daemon)
 		notify_master(state,
 			      (struct lowsuper_message){
@@ -325,7 +330,7 @@ static void read_signals(struct keeper_state *state)
 
 static void set_up(struct task *task, struct keeper_state *state)
 {
-	int fds[5];
+	int fds[6];
 	sigset_t set;
 
 	prctl(PR_SET_NAME, state->keeper->name, 0, 0, 0);
@@ -353,8 +358,9 @@ static void set_up(struct task *task, struct keeper_state *state)
 	fds[2] = state->signals.fd;
 	fds[3] = STDERR_FILENO;
 	fds[4] = state->fence.fd;
+	fds[5] = state->reaper_fd;
 	/* This also closes the error pipe, which must reach end of file when the daemon execs. */
-	close_fds_except(fds, 5);
+	close_fds_except(fds, 6);
 	if (state->fence.fd >= 0)
 		protect_keeper();
 }
@@ -363,6 +369,7 @@ void keeper_run(struct task *task, const struct keeper *keeper)
 {
 	struct keeper_state state = {
 		.keeper = keeper,
+		.reaper_fd = -1,
 		.dies_with_master = (task->plan->flags & LOWSUPER_DIES_WITH_MASTER) != 0,
 		.channel = { .fd = task->head.channel_fd, .events = POLLIN },
 		.signals = { .fd = -1, .events = POLLIN },

@@ -144,7 +144,8 @@ int step_fds(struct task *task, int32_t *arg)
 		if (fds[i].target >= first)
 			first = fds[i].target + 1;
 	*arg = -1;
-	if (move_fd(&task->head.error_fd, first) || move_fd(&task->head.master_fd, first))
+	if (move_fd(&task->head.error_fd, first) || move_fd(&task->head.master_fd, first) ||
+	    move_fd(&task->reaper_fd, first))
 		return -1;
 	for (uint32_t i = 0; i < task->plan->mounts; i++)
 		if (move_fd(&task->mounts[i].fd, first))

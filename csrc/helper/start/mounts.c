@@ -69,6 +69,14 @@ static int make_read_only(int tree, unsigned flags)
 			    sizeof attributes);
 }
 
+int clone_read_only(const char *path)
+{
+	const int tree =
+		(int)syscall(SYS_open_tree, AT_FDCWD, path, OPEN_TREE_CLONE_ | OPEN_TREE_CLOEXEC_);
+
+	return tree < 0 || make_read_only(tree, 0) ? -1 : tree;
+}
+
 /* Return whether errno reports a missing path that the mount tolerates. */
 static int is_skipped(const struct lowsuper_mount *mount)
 {

@@ -99,7 +99,7 @@ void task_read(struct task *task, int fd)
 	/* Use pread because the master's write left the shared file offset at the end. */
 	if (pread(fd, &head, sizeof head, 0) != (ssize_t)sizeof head || fstat(fd, &status))
 		_exit(127);
-	*task = (struct task){ .head = head, .log_fd = -1 };
+	*task = (struct task){ .head = head, .log_fd = -1, .reaper_fd = -1 };
 	size = (size_t)status.st_size - sizeof head;
 	/* Reserve pointers for at most `size` strings and for the terminators of 10 arrays. */
 	pointer_bytes = (size + 8 + 10) * sizeof(char *);

@@ -154,6 +154,7 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_ROOT, step_root },
 	{ LOWSUPER_STEP_PROC, step_proc },
 	{ LOWSUPER_STEP_MOUNTS, step_mounts },
+	{ LOWSUPER_STEP_REAPER, step_reaper },
 	{ LOWSUPER_STEP_RLIMITS, step_rlimits },
 	{ LOWSUPER_STEP_CHDIR, step_chdir },
 	{ LOWSUPER_STEP_CAPS, step_bounding },

@@ -49,4 +49,10 @@ int step_root(struct task *task, int32_t *arg);
 int step_proc(struct task *task, int32_t *arg);
 int step_mounts(struct task *task, int32_t *arg);
 
+/* Return a detached, read-only bind mount of a trusted path, or -1. */
+int clone_read_only(const char *path);
+
+/* reaper.c */
+int step_reaper(struct task *task, int32_t *arg);
+
 #endif

@@ -46,6 +46,7 @@ def test_jail_with_a_linked_proc_is_refused(host):
     options = f"namespace = {host.directory}/root\nnamespace-standard-mounts = true"
     host.write(f"{options}\nattach-control-daemon = /missing")
     assert "mount /proc" in host.output("lowsuper app.ini", 125)
+    assert "mount /proc" in host.output("lowsuper check app.ini", 78)
 
 
 def test_nested_keep_mounts_are_attached_parents_first(host):
@@ -68,3 +69,30 @@ def test_user_outside_the_id_range_is_reported(host):
     host.build(Cmd=["id"], User="100001")
     host.write(f"namespace-image = {IMAGE}\nnamespace-user = true")
     assert "100001" in host.output("lowsuper app.ini", 78)
+
+
+@pytest.mark.parametrize("user", ["root", "app"])
+def test_output_of_pid_1_is_the_log(host, user):
+    host.build(Cmd=["sh", "-c", "echo one >>/proc/1/fd/1; echo two >>/proc/1/fd/2"], User=user)
+    host.write(LAYOUTS["daemon"] + "log = /run/out/log\nlog_stderr = /run/out/err\ncontrol = true")
+    host.output("lowsuper app.ini")
+    host.wait("cat /run/out/log /run/out/err", "one two")
+
+
+def test_pid_1_gives_a_tracer_nothing(host):
+    script = """exec >/out/result
+        test /proc/1/root -ef / && echo same-root
+        grep -E 'CapPrm|NoNewPrivs|Seccomp:' /proc/1/status
+        test -e /proc/1/exe && ! touch /proc/1/exe && echo read-only"""
+    host.build(Cmd=["sh", "-c", script])
+    result = host.run_once(LAYOUTS["daemon"] + "caps = sys_ptrace,dac_override,fowner")
+    assert result == f"same-root CapPrm: {0:016} NoNewPrivs: 1 Seccomp: 2 read-only"
+
+
+def test_orphans_are_reaped_and_get_the_stop_signal(host):
+    script = """(sleep 0 & echo $! >/orphan)
+        while test -e /proc/$(cat /orphan); do sleep 0.01; done
+        (trap 'echo stopped >/out/result; exit' TERM; touch /up; sleep 1000 & wait) &
+        until test -e /up; do sleep 0.01; done"""
+    host.build(Cmd=["sh", "-c", script])
+    assert host.run_once(LAYOUTS["daemon"]) == "stopped"
