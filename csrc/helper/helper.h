@@ -72,6 +72,7 @@ struct keeper {
 	int forward_signals;
 	void (*kill_all)(void);		/* send SIGKILL; called again after each reap */
 	void (*signal_all)(int signo);
+	int (*await_orphan)(void);	/* optional: wait briefly; return whether a child appeared */
 };
 
 _Noreturn void keeper_run(struct task *task, const struct keeper *keeper);

@@ -68,6 +68,7 @@ enum lowsuper_flag {
 	LOWSUPER_HAS_REAPER = 0x4000000,	/* nsinit hides behind another PID 1; see reaper.c */
 	LOWSUPER_JOINS = 0x1000000,	/* the plan includes a lowsuper_join */
 	LOWSUPER_HAS_PTY = 0x2000000,	/* one of descriptors 0 to 2 is a new pseudoterminal */
+	LOWSUPER_SPARES_GROUP = 0x10000000,	/* a joined command's group outlives its success */
 	LOWSUPER_CAPS_ARE_LIMIT = 65536	/* `caps` only restricts the bounding set */
 };
 

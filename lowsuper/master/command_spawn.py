@@ -9,8 +9,8 @@ import os
 from contextlib import ExitStack
 
 from lowsuper.core.base.errors import LowsuperError, suppress
-from lowsuper.core.spec.lifecycle import ON_FAILURE, parse_lifecycle_command
-from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.lifecycle import ON_FAILURE, RELOAD_COMMAND, parse_lifecycle_command
+from lowsuper.core.spec.model import DaemonSpec, can_name_successor
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.process.namespaces import (
@@ -70,6 +70,8 @@ class CommandPlanner:
             plan = self._build_plan(spec.replace(envfile=(), env_default=(), env_expand=()))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
         plan = NamespaceView(spec, batch.pid).plan_command(plan, line.command.argv, batch.variables)
+        if batch.key == RELOAD_COMMAND and can_name_successor(batch.spec):
+            plan = plan.replace(spares_group=True)  # a successor may not have left the group yet
         if batch.spec.expand_command == "systemd" and batch.key != ON_FAILURE:
             from lowsuper.process.variables import expand_command
 

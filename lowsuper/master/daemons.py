@@ -15,10 +15,10 @@ from lowsuper.core.events import (
     TimerExpired,
 )
 from lowsuper.core.spec.model import (
+    can_name_successor,
     has_lifecycle_commands,
     has_smart_daemons,
     needs_monitoring,
-    uses_notify,
 )
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.run_table import RunTable
@@ -90,7 +90,7 @@ class DaemonRunner:
         self.get_smart().successors.on_main_pid(name, pidfd, process)
 
     def _on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
-        if spec.pidfile is not None or uses_notify(spec):  # otherwise it cannot name a successor
+        if can_name_successor(spec):
             self.get_smart().successors.on_reload_command(spec, command)
 
     def get_smart(self) -> SmartDaemons:

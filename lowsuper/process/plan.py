@@ -101,6 +101,7 @@ class SpawnPlan(Record):
     filter: bytes = b""  # seccomp program; see `core.spec.seccomp`
     filter_is_required: bool = True  # if false, start even where seccomp is unavailable
     has_tty: bool = False  # make descriptor 0 the controlling terminal
+    spares_group: bool = False  # in a joined pid namespace, do not kill the group after a success
     has_pty: bool = False  # make the pseudoterminal among descriptors 0 to 2 the controlling one
     joins: int = 0  # CLONE_NEW* flags of the namespaces to join: see `process.namespaces`
     join_fd: int = -1  # /proc/PID of the process that is in those namespaces

@@ -68,6 +68,7 @@ _SWITCHES = (
     ("drops_device_caps", lib.LOWSUPER_DROPS_DEVICE_CAPS),
     ("has_tty", lib.LOWSUPER_HAS_TTY),
     ("has_pty", lib.LOWSUPER_HAS_PTY),
+    ("spares_group", lib.LOWSUPER_SPARES_GROUP),
     ("joins", lib.LOWSUPER_JOINS),
 )
 """The plan fields that set a flag if they are true."""

@@ -29,15 +29,22 @@ def announce(pid):
 signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
 if not sys.argv[2:]:
     announce(os.getpid())
-elif os.fork():
-    os._exit(0)
-elif os.path.exists("late"):
-    os.kill(int(sys.argv[2]), signal.SIGUSR1)
-    time.sleep(0.3)
-    announce(os.getpid())
 else:
-    announce(os.getpid())
-    os.kill(int(sys.argv[2]), signal.SIGUSR1)
+    read_fd, write_fd = os.pipe()
+    if os.fork():
+        os.read(read_fd, 1)
+        os._exit(0)
+    os.setsid()
+    if os.path.exists("late"):
+        os.kill(int(sys.argv[2]), signal.SIGUSR1)
+        time.sleep(0.1)
+        os.write(write_fd, b".")
+        time.sleep(0.2)
+        announce(os.getpid())
+    else:
+        os.write(write_fd, b".")
+        announce(os.getpid())
+        os.kill(int(sys.argv[2]), signal.SIGUSR1)
 while (number := signal.sigwait(SIGNALS)) != signal.SIGTERM:
     if number == signal.SIGUSR2:
         if not (child := os.fork()):

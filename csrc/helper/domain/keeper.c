@@ -33,6 +33,7 @@ struct keeper_state {
 	const struct keeper *keeper;
 	pid_t daemon;			/* 0 once reaped, because the PID may be reused */
 	const volatile pid_t *successor; /* NULL unless a PID namespace is joined */
+	int spares_group;		/* see LOWSUPER_SPARES_GROUP */
 	int is_inside;			/* `daemon` is the successor */
 	int reaper_fd;			/* the pipe of the reaper, or -1 */
 	int status;			/* raw wait status of the reaped daemon */
@@ -110,7 +111,7 @@ static pid_t reap_child(struct keeper_state *state, int *status)
 	if (!info.si_pid)
 		return 0;
 	follow_successor(state);
-	if (info.si_pid == state->daemon)
+	if (info.si_pid == state->daemon && !(state->spares_group && !info.si_status))
 		kill(-state->daemon, SIGKILL);
 	return waitpid(info.si_pid, status, options);
 }
@@ -118,7 +119,7 @@ static pid_t reap_child(struct keeper_state *state, int *status)
 static void reap(struct keeper_state *state)
 {
 	const pid_t daemon = state->daemon;
-	int status, left;
+	int status = -1, left;
 	pid_t pid;
 
 	while ((pid = reap_child(state, &status)) > 0) {
@@ -131,6 +132,10 @@ static void reap(struct keeper_state *state)
 	left = !(pid < 0 && errno == ECHILD);
 	if (left && daemon && !state->daemon && state->reaper_fd >= 0)
 		left = reaper_has_orphans(state->reaper_fd, state->fence.fd);
+	/* Only a successful exit that was not requested can be a handover. Never delay a fence. */
+	if (!left && !status && !state->last_signal && !state->killing && state->fence.fd < 0 &&
+	    state->keeper->await_orphan)
+		left = state->keeper->await_orphan();
 	if (daemon && !state->daemon)
 		notify_master(state,
 			      (struct lowsuper_message){
@@ -369,6 +374,7 @@ void keeper_run(struct task *task, const struct keeper *keeper)
 {
 	struct keeper_state state = {
 		.keeper = keeper,
+		.spares_group = (task->plan->flags & LOWSUPER_SPARES_GROUP) != 0,
 		.reaper_fd = -1,
 		.dies_with_master = (task->plan->flags & LOWSUPER_DIES_WITH_MASTER) != 0,
 		.channel = { .fd = task->head.channel_fd, .events = POLLIN },

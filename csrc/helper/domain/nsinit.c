@@ -5,8 +5,11 @@
  * pid_namespaces(7).
  */
 #define _GNU_SOURCE
+#include <poll.h>
 #include <signal.h>
+#include <stddef.h>
 #include <sys/prctl.h>
+#include <sys/wait.h>
 
 #include "helper/helper.h"
 #include "protocol/plan.h"
@@ -22,6 +25,23 @@ static void signal_all(int signo)
 	kill(-1, signo);
 }
 
+/*
+ * A reload command that has joined the namespace may have started the daemon's successor, which
+ * becomes our child only when the command exits. Our own exit would kill both, so allow up to one
+ * second while the namespace has other processes.
+ */
+static int await_orphan(void)
+{
+	for (int i = 0; i < 100 && !kill(-1, 0); i++) {
+		siginfo_t info;
+
+		if (!waitid(P_ALL, 0, &info, WEXITED | WNOHANG | WNOWAIT | __WALL))
+			return 1;
+		poll(NULL, 0, 10);
+	}
+	return 0;
+}
+
 void nsinit_run(struct task *task)
 {
 	static const struct keeper keeper = {
@@ -29,6 +49,7 @@ void nsinit_run(struct task *task)
 		.forward_signals = 1,
 		.kill_all = kill_all,
 		.signal_all = signal_all,
+		.await_orphan = await_orphan,
 	};
 
 	/*

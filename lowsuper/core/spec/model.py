@@ -461,6 +461,11 @@ def uses_notify(spec: DaemonSpec) -> bool:
     return by_ready or spec.watchdog is not None or bool(spec.notify_access)
 
 
+def can_name_successor(spec: DaemonSpec) -> bool:
+    """Return whether a daemon can name a new main process, in a pidfile or with MAINPID=."""
+    return spec.pidfile is not None or uses_notify(spec)
+
+
 def needs_monitoring(spec: DaemonSpec) -> bool:
     """Return whether a daemon uses readiness, health checks, a watchdog or sd_notify."""
     notifies = spec.ready is not None or spec.watchdog is not None or bool(spec.notify_access)

@@ -9,10 +9,9 @@ import threading
 import pytest
 
 from tests.integration.examples.test_real_nginx import Site, wait_workers
-from tests.integration.pidfile.test_successors import ask, expect_main, stop
+from tests.integration.pidfile.test_successors import DOMAINS, ask, begin_section, expect_main, stop
 from tests.support.masters import (
     DEADLINE,
-    domain_type_options,
     find_program,
     free_port,
     needs_root,
@@ -21,8 +20,6 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import retry, wait_until
-
-DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
 
 
 def request(port):
@@ -58,11 +55,7 @@ def load(port, tolerated=()):
 
 
 def begin(masters, domain_type, *keys):
-    masters.allow_survivors()
-    lines = (
-        f"[uwsgi]\n{domain_type_options(domain_type)}chdir = {masters.directory}",
-        f"[daemon:d]\nns_pid = {domain_type == 'pidns'}\nstop_timeout = 1m\nfreq = 1m",
-    )
+    lines = begin_section(masters, domain_type), "stop_timeout = 1m", "freq = 1m"
     master = masters.start("\n".join((*lines, *keys, "")))
     return master, master.pid_of("d")
 

@@ -20,14 +20,25 @@ from tests.support.masters import (
 from tests.support.polling import wait_until
 
 PROGRAM = f"{sys.executable} -I -S {DAEMONS}/hands_over.py"
-DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
+DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns", "container"])
+NAMESPACE_KEYS = {
+    "pidns": "ns_pid = true",
+    "container": "ns_pid = true\nnamespaces = ipc",  # its commands join the pid namespace
+}
+
+
+def begin_section(masters, domain_type):
+    """Return the master's options and the first lines of the daemon `d`."""
+    masters.allow_survivors()
+    options = domain_type_options("pidns" if domain_type in NAMESPACE_KEYS else domain_type)
+    keys = NAMESPACE_KEYS.get(domain_type, "")
+    return f"[uwsgi]\n{options}chdir = {masters.directory}\n[daemon:d]\n{keys}"
 
 
 def configure(masters, domain_type, how, *keys):
-    masters.allow_survivors()
     lines = (
-        f"[uwsgi]\n{domain_type_options(domain_type)}chdir = {masters.directory}",
-        f"[daemon:d]\ncommand = {PROGRAM} {how}\nns_pid = {domain_type == 'pidns'}",
+        begin_section(masters, domain_type),
+        f"command = {PROGRAM} {how}",
         "ready = notify" if how == "notify" else "pidfile = pid",
         "stop_timeout = 10m\nfreq = 10m",
     )
@@ -82,6 +93,8 @@ def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domai
 @pytest.mark.parametrize("how", ["notify", "pidfile"])
 def test_successor_from_reload_command_joins_the_daemon(masters, domain_type, how):
     text = configure(masters, domain_type, how, f"reload_command = {PROGRAM} {how} $MAINPID")
+    if how == "notify" and domain_type == "container":
+        text += "notify_access = all\n"  # the command's orphans go to the namespace's init
     master, first = begin(masters, text)
     ask(masters, "reload", "d")
     second = master.wait_moved("d")
@@ -110,7 +123,7 @@ def test_plain_successor_dies_with_the_master(masters, domain_type):
     wait_gone(pid)
 
 
-@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim", "container"])
 def test_predecessor_may_exit_before_the_pidfile_is_written(masters, domain_type):
     (masters.directory / "late").touch()
     reload = f"reload_command = {PROGRAM} pidfile $MAINPID"
