@@ -92,6 +92,9 @@ class CommandHandler:
     def signal(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Send a signal to the main process of each selected daemon."""
         names = yield from self._context.resolve(request.names)
+        for name in names if request.reset_delay else ():
+            if isinstance(self._supervisor.states[name], Up):
+                self._master.runs.signaller.reset_delay(name)
         yield from self._send_signals(names, "signal", lambda _: request.signal)
         yield success_response(names=names)
 

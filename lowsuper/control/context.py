@@ -55,11 +55,27 @@ if TYPE_CHECKING:
         def wait_for_reload(self, name: str, on_finished: Callable[[str], None]) -> bool:
             """Add a callback to a daemon's running command; return False if there is none."""
 
+    class FaultInjector(Protocol):
+        """Supports the faults that tests request; see `master.signaller`."""
+
+        def suspend(self, name: str) -> bool:
+            """Send SIGSTOP to a daemon's processes; return whether all had already stopped."""
+
+        def resume(self, name: str) -> None:
+            """Undo `suspend`."""
+
+        def reset_delay(self, name: str) -> None:
+            """Reset a running daemon's restart delay to its initial value."""
+
     class DaemonControl(Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
 
         def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""
+
+        @property
+        def signaller(self) -> FaultInjector:
+            """The component that suspends daemons."""
 
         @property
         def has_envfiles(self) -> bool:

@@ -11,6 +11,7 @@ from lowsuper.control.commands import CommandHandler
 from lowsuper.control.context import RequestContext
 from lowsuper.control.disable import DisableHandler
 from lowsuper.control.follow import EventStream
+from lowsuper.control.pause import PauseHandler
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
 from lowsuper.control.waiting import WaitingClients
@@ -53,6 +54,7 @@ class RequestHandler:
         self._reloads = ReloadHandler(context, workers, commands)
         objects = {"queries": self._queries, "commands": commands, "reloads": self._reloads}
         objects["disabled"] = DisableHandler(context, workers)
+        objects["pauses"] = self._pauses = PauseHandler(context, loop)
         self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {}
         for verb in REQUESTS.values():
             owner, _, method = verb.handler.partition(".")
@@ -73,6 +75,7 @@ class RequestHandler:
 
     def on_state_change(self, name: str, state: State) -> None:
         """Invalidate a daemon's cached status and notify clients of its new state."""
+        self._pauses.on_state_change(name, state)
         self._queries.invalidate(name)
         self._waiters.on_state_change(name)
         if self._events.has_subscribers:
@@ -80,6 +83,7 @@ class RequestHandler:
 
     def on_daemon_removed(self, name: str) -> None:
         """Discard a removed daemon's cached status and wake the clients waiting for it."""
+        self._pauses.on_state_change(name, None)
         self._queries.invalidate(name.partition("~")[0])  # inherits the exit of an old instance
         self._queries.invalidate(name)
         self._waiters.on_state_change(name)

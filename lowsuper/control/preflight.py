@@ -18,8 +18,9 @@ from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
+from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
-from lowsuper.probes.address_conflicts import query_sockets, search_holders
+from lowsuper.probes.address_conflicts import query_sockets
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -90,6 +90,7 @@ class ControlRequest(Record):
     wait: bool = False
     watch: bool = False  # report shutdown progress without requesting a shutdown
     rolling: bool = False  # restart one daemon at a time
+    reset_delay: bool = False  # an exit after the signal must not lengthen the restart delay
     stderr: bool = False  # read the `log_stderr` file
     raw: bool = False  # send output as it arrives, instead of as whole lines
     input: str = ""  # for a daemon's standard input
@@ -135,6 +136,7 @@ def parse_request(line: bytes) -> ControlRequest:
         wait=_parse_bool(fields, "wait"),
         watch=_parse_bool(fields, "watch"),
         rolling=_parse_bool(fields, "rolling"),
+        reset_delay=_parse_bool(fields, "reset_delay"),
         stderr=_parse_bool(fields, "stderr"),
         raw=_parse_bool(fields, "raw"),
         input=_parse_string(fields, "input"),

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
 
     ResponseJob = Iterator[bytes | int]
-    """A generator of response chunks, which may also yield `PARK`, `LATER` or `FORWARD`."""
+    """A generator of response chunks, which may also yield `PARK` or another directive."""
 
     class RequestDispatcher(Protocol):
         """The interface through which the server dispatches requests."""
@@ -77,11 +77,12 @@ else:
     from _collections import deque  # `collections` is slow to import
 
 
-PARK, LATER, FORWARD = 0, 1, 2
+PARK, LATER, FORWARD, HOLD = 0, 1, 2, 3
 """Values that a job can yield instead of a chunk.
 
 `PARK` suspends the job until `wake` is called. `LATER` suspends it until the supervisor has
-processed all queued events. `FORWARD` passes the connection to another process.
+processed all queued events. `FORWARD` passes the connection to another process. `HOLD` is like
+`PARK`, but any input, end of file or a re-exec then closes the connection.
 """
 
 MAX_CONNECTIONS = 256
@@ -103,6 +104,7 @@ class ClientConnection:
         "data",
         "fd",
         "is_closing",
+        "is_held",
         "is_parked",
         "is_queued",
         "is_subscribed",
@@ -130,6 +132,7 @@ class ClientConnection:
         self.since: Ns = 0  # when the current request started
         self.pending: dict[str, RunId] | None = None  # the daemons that `wait` still waits for
         self.is_parked = False  # the job is suspended until `wake` is called
+        self.is_held = False  # the job has yielded HOLD
         self.is_woken = False  # `wake` was called while the job was not suspended
         self.is_queued = False  # the job is in the run queue or deferred
         self.is_subscribed = False  # the job streams events
@@ -256,15 +259,15 @@ class ControlServer:
     def save_state(self, *, force: bool = False) -> list[SavedClient] | None:
         """Return the clients and their pending requests, or None if a response is incomplete.
 
-        After the re-exec, the master repeats each pending request. A client that follows a log is
-        disconnected. With `force`, so is a client that has received only part of a response.
+        After the re-exec, the master repeats each pending request. A client that follows a log or
+        is held is disconnected. With `force`, so is one that has received only part of a response.
         """
         clients: list[SavedClient] = []
         for connection in self._connections.values():
             saved = _save_client(connection)
             if saved is not None:
                 clients.append(saved)
-            elif not force and not _follows_log(connection):
+            elif not (force or connection.is_held or _follows_log(connection)):
                 return None
         return clients
 
@@ -350,6 +353,9 @@ class ControlServer:
             self.drop(connection)
 
     def _read(self, connection: ClientConnection) -> None:
+        if connection.is_held:
+            self.drop(connection)
+            return
         if connection.job is not None or connection.is_closing:
             self._watch(connection, connection.mask & ~READ)  # until the response is complete
             return
@@ -412,12 +418,19 @@ class ControlServer:
             connection.out.append(error_response(RequestError(FAILED, str(error))))
             self._finish_job(connection)
             return
+        self._handle_chunk(connection, chunk)
+
+    def _handle_chunk(self, connection: ClientConnection, chunk: bytes | int) -> None:
         if isinstance(chunk, bytes):
             if chunk:
                 connection.out.append(chunk)
             if self._write(connection) and not connection.out:
                 self.enqueue(connection)
         elif chunk == PARK:
+            connection.park()
+        elif chunk == HOLD:
+            connection.is_held = True
+            self._watch(connection, connection.mask | READ)
             connection.park()
         elif chunk == LATER:
             connection.is_queued = True

@@ -73,6 +73,8 @@ class DependenciesReady(Record):
 class ResetFailures(Record):
     """Reset the daemon's failure counters and clear its failed state."""
 
+    delay_only: bool = False  # a running daemon keeps its count for `max_restarts`
+
 
 class DeliverSignal(Record):
     """Send a signal to the daemon's main process at a client's request."""

@@ -102,6 +102,7 @@ DAEMON_VERBS = (
     Verb("signal", "act.signal", "send a signal to daemons",
          ONE_OR_MORE, ("signal", "all"), "SIGNAL NAME...",
          handler="commands.signal", required=("names", "signal"), uses_files=True),
+    Verb("pause", handler="pauses.pause", access=OWNER, required=("names",)),
     Verb("reset-failed", "act.reset", "clear the failure state of daemons", ANY, ("all",),
          handler="commands.change_state", required=("names",)),
     Verb("adopt", "act.adopt", "adopt a running process as a smart (pidfile) daemon",

@@ -3,15 +3,23 @@
 Each port is held by a socket that is bound but never listens. Another socket with SO_REUSEADDR,
 such as those of `linux.listener`, can still listen on it, but the kernel does not assign it as an
 ephemeral port. See inet_csk_get_port() in Linux.
+
+A daemon that binds its own socket may not set SO_REUSEADDR, so its port stays unbound. Such a port
+lies above the default ephemeral range, and an abstract socket hides it from other masters.
 """
 
 from __future__ import annotations
 
-from errno import EINVAL
+import os
+from errno import EADDRINUSE, EINVAL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
+
+UNBOUND = "unbound"  # in place of an address: the port is free on all addresses
+UNBOUND_PORTS = range(61000, 65536)
+MAX_ATTEMPTS = 200
 
 _reserved: dict[tuple[str, str], int] = {}  # the sockets stay open until this process exits
 
@@ -21,13 +29,15 @@ def reserve_port(key: str, host: str, port: int = 0) -> int:
 
     Args:
         key: Identifies the user of the port.
-        host: A local address, or "" for all addresses.
+        host: A local address, "" for all addresses, or UNBOUND.
         port: A port that a forked worker has reserved and still holds, or 0 for any.
 
     Raises:
         KernelError: No port can be bound on this address.
     """
-    if (key, host) not in _reserved:
+    if (key, host) not in _reserved and host == UNBOUND:
+        _reserved[key, host] = port or _reserve_unbound()
+    elif (key, host) not in _reserved:
         family = _socket.AF_INET6 if host.startswith("[") else _socket.AF_INET
         sock = _socket.socket(family, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
         try:
@@ -40,6 +50,36 @@ def reserve_port(key: str, host: str, port: int = 0) -> int:
             raise KernelError("bind", errno, f"{host}:{port}") from None
         move_high(sock.detach())
     return _reserved[key, host]
+
+
+def _reserve_unbound() -> int:
+    for _ in range(MAX_ATTEMPTS):
+        port = UNBOUND_PORTS[int.from_bytes(os.urandom(4)) % len(UNBOUND_PORTS)]
+        reservation = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+        try:
+            reservation.bind(f"\0lowsuper/port/{port}".encode())
+            _try_port(port)
+        except OSError as error:
+            reservation.close()
+            if error.errno != EADDRINUSE:
+                raise
+        else:
+            move_high(reservation.detach())
+            return port
+    raise KernelError("bind", EADDRINUSE, f"ports {UNBOUND_PORTS[0]} to {UNBOUND_PORTS[-1]}")
+
+
+def _try_port(port: int) -> None:
+    """Raise OSError if a TCP port is in use on any address."""
+    try:
+        sock = _socket.socket(_socket.AF_INET6, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+        sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 0)
+    except OSError:  # IPv6 is disabled
+        sock = _socket.socket(_socket.AF_INET, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+    try:
+        sock.bind(("", port))
+    finally:
+        sock.close()
 
 
 def list_ports() -> list[tuple[str, str, int]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
-from lowsuper.core.events import ControlCommand, Terminate
+from lowsuper.core.events import ControlCommand, ResetFailures, Terminate
 from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
     from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.signals import Suspension
 
 
 TRANSIENT_ERRORS = (EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM)
@@ -26,6 +27,7 @@ class RunSignaller:
 
     def __init__(self, context: MasterContext, table: RunTable) -> None:
         self._context, self._loop, self._table = context, context.loop, table
+        self._suspensions: dict[str, Suspension] = {}
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
@@ -46,6 +48,47 @@ class RunSignaller:
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""
         self._apply_with_retry(name, run, "kill", lambda daemon_run: daemon_run.kill())
+
+    def suspend(self, name: str) -> bool:
+        """Send SIGSTOP to a running daemon's processes; return whether all had already stopped.
+
+        Its health checks and watchdog are suspended too.
+        """
+        from lowsuper.process.signals import Suspension, list_descendants  # rarely needed
+
+        daemon_run = self._table.current[name]
+
+        def list_members() -> list[int]:
+            members, main = daemon_run.members(), daemon_run.known_pid
+            # An adopted daemon may have no kill domain.
+            return [main, *(members or list_descendants(main))] if main else members
+
+        if self._context.monitor is not None:
+            self._context.monitor.set_suspended(name, is_suspended=True)
+        return self._suspensions.setdefault(name, Suspension()).extend(list_members)
+
+    def resume(self, name: str, last_error: str = "") -> None:
+        """Undo `suspend`, retrying after transient errors."""
+        if self._context.monitor is not None:
+            self._context.monitor.set_suspended(name, is_suspended=False)
+        try:
+            if name in self._suspensions:
+                self._suspensions[name].resume()
+        except OSError as error:
+            reason = str(error)
+            if reason != last_error:
+                self._context.log_line(f"{name}: cannot resume the daemon: {reason}")
+            if error.errno in TRANSIENT_ERRORS:
+                at = self._loop.now() + RETRY_DELAY
+                self._loop.set_timer(
+                    ("retry", "resume", name), at, lambda: self.resume(name, reason)
+                )
+                return
+        self._suspensions.pop(name, None)
+
+    def reset_delay(self, name: str) -> None:
+        """Reset a running daemon's restart delay to its initial value."""
+        self._context.post_daemon(name, ResetFailures(delay_only=True))
 
     def _apply_with_retry(
         self,

@@ -497,7 +497,7 @@ class SmartDaemonRun:
         elif self._exited and not self._exit_posted:
             pass  # the pending exit event signals the remaining processes; avoid doing it twice
         elif self._exit_posted and self.commands:
-            signal_members(self._members, signal, self._recipients if group else None)
+            signal_members(self.members, signal, self._recipients if group else None)
         elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
             self._launch.signal_remaining(signal, self._recipients if group else None)
@@ -513,7 +513,7 @@ class SmartDaemonRun:
         elif self._launch is not None:
             self._launch.wake()
 
-    def _members(self) -> list[int]:
+    def members(self) -> list[int]:
         """Return the pids of all visible processes of the run."""
         launch = None if self._launch is None or self._launch.over else self._launch
         domains = (launch, self._domain, *self.commands)
@@ -527,14 +527,14 @@ class SmartDaemonRun:
         """
         if leads_group(self._pidfd):
             try:
-                pids = self._members()
+                pids = self.members()
                 self._recipients = record_recipients(signal, self.pid, pids) if pids else None
             except OSError:
                 self._recipients = None  # signalling twice is better than not at all
             signal_non_child(self._pidfd, signal)
             return
         try:
-            peers = find_group_peers(self.pid, self._members() or list_descendants(self.pid))
+            peers = find_group_peers(self.pid, self.members() or list_descendants(self.pid))
         except OSError:
             peers = {}  # they are signalled as remaining processes
         if has_exited(self._pidfd):  # the pid may have been reused

@@ -15,11 +15,14 @@ import stat
 from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT
 from time import monotonic_ns
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import procfs, sockdiag
+from lowsuper.linux.holders import describe_process, link_target, read_link, search_holders
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket
-from lowsuper.process.namespaces import current_directory, host_path, resolve
+from lowsuper.probes.runner import ADDRESS_HELD
+from lowsuper.process.namespaces import NamespaceView, current_directory, host_path, resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,12 +33,10 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import ProbeSpec
     from lowsuper.linux.sockdiag import BoundSocket
-    from lowsuper.process.namespaces import NamespaceView
     from lowsuper.process.plan import SpawnPlan
     from lowsuper.sdnotify.peers import TrackedRun
 
 SCAN_BUDGET: Ns = SECOND // 500  # time spent scanning /proc per loop iteration
-STRIDE = 64  # descriptors scanned between clock checks
 MAX_HOLDERS = 8  # holders examined to find the oldest
 _UNSUPPORTED_ERRNOS = (EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT)
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # connect(2) maps these to loopback
@@ -134,7 +135,7 @@ class AddressConflicts:
         if leaf is not None and any(bound.cgroup_id == leaf.id for bound in bounds):
             return ""
         cached_inodes, link, description = self._cached
-        if cached_inodes == inodes and _read_link(link) in map(_link_target, inodes):
+        if cached_inodes == inodes and read_link(link) in map(link_target, inodes):
             return description
         return self._scan(bounds, inodes)
 
@@ -179,8 +180,7 @@ class AddressConflicts:
             main = _read_process(self._run.known_pid)
             if main is None or main.id.start <= start:
                 return ""
-        comm = "".join(char if char.isprintable() else "?" for char in oldest.comm)
-        description = f"pid {oldest.id.pid} ({comm})"
+        description = describe_process(oldest.id.pid, oldest.comm)
         self._cached = inodes, link, description
         return description
 
@@ -202,6 +202,28 @@ def record_listeners(conflicts: AddressConflicts, spec: DaemonSpec, ready: Probe
         conflicts.record_baseline(
             lambda: [each for address in addresses for each in conflicts.list_tcp(*address)]
         )
+
+
+def find_holder(spec: DaemonSpec, conflicts: AddressConflicts) -> str:
+    """Describe the conflict on the readiness address of a run that has ended, or return ""."""
+    ready = spec.ready
+    if ready is None or spec.netns is not None:
+        return ""
+    conflicts.view = NamespaceView(spec, 0)
+    with suppress(OSError):
+        if ready.kind == "unix":
+            path = ready.target
+            if not path.startswith("@"):
+                path = host_path(spec, resolve(spec, current_directory(), path))
+            while (holder := conflicts.find_unix(path)) is None:
+                pass
+            return holder and f"{ready.target}{ADDRESS_HELD}{holder}"
+        for host, port in split_target(ready.target):
+            while (holder := conflicts.find_tcp(host, port)) is None:
+                pass
+            if holder:
+                return f"{f'[{host}]' if ':' in host else host}:{port}{ADDRESS_HELD}{holder}"
+    return ""
 
 
 def query_sockets(
@@ -238,39 +260,3 @@ def _read_process(pid: int) -> ProcessInfo | None:
         return None
     os.close(opened[0])
     return opened[1]
-
-
-def search_holders(inodes: Iterable[int], first: int) -> Iterator[tuple[int, str]]:
-    """Yield (pid, /proc link) for each process that has one of the socket inodes open.
-
-    The scan starts with the pid `first`. It periodically yields (0, "") so that the caller can
-    pause.
-    """
-    names = frozenset(map(_link_target, inodes))
-    scanned = 0
-    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
-    for pid in (first, *(pid for pid in pids if pid != first)):
-        try:
-            fds = os.listdir(f"/proc/{pid}/fd")
-        except OSError:
-            continue  # the process has exited or is inaccessible
-        for fd in fds:
-            scanned += 1
-            if not scanned % STRIDE:
-                yield 0, ""
-            link = f"/proc/{pid}/fd/{fd}"
-            if _read_link(link) in names:
-                yield pid, link
-                break
-        scanned += 1
-
-
-def _link_target(inode: int) -> str:
-    return f"socket:[{inode}]"
-
-
-def _read_link(link: str) -> str:
-    try:
-        return os.readlink(link)
-    except OSError:
-        return ""

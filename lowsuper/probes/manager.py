@@ -9,7 +9,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HealthCheckResult, NotReady, Ready
 from lowsuper.linux import native
 from lowsuper.linux.inotify import FileWatcher, file_signature
-from lowsuper.probes.address_conflicts import AddressConflicts, record_listeners
+from lowsuper.probes.address_conflicts import AddressConflicts, find_holder, record_listeners
 from lowsuper.probes.command import ExecProbe, build_probe_plan
 from lowsuper.probes.http import HttpWorker
 from lowsuper.probes.runner import (
@@ -72,6 +72,9 @@ class ProbeManager:
             str, FileSignature
         ] = {}  # marks of smart daemons, from before a re-exec
         self._logged_conflicts: dict[str, str] = {}  # the last logged address conflict per daemon
+        self._unprobed: dict[str, tuple[DaemonSpec, AddressConflicts]] = {}  # runs not ready yet
+        self._suspended: set[str] = set()
+        self._overlapped: set[str] = set()  # the current health check has overlapped a suspension
         self._reported: dict[str, Ns] = {}
         self.log_probes: LogProbes | None = None
 
@@ -124,6 +127,8 @@ class ProbeManager:
             file_state, conflicts = self._pending_baselines.pop(spec.name, (None, None))
         if conflicts is not None:
             conflicts.attach_run(daemon_run, adopted=adopted)
+            if not spec.listen:
+                self._unprobed[spec.name] = spec, conflicts
         self._baselines[spec.name] = daemon_run, (file_state, conflicts)
 
     def list_pipes(self) -> dict[str, SavedPipe]:
@@ -221,15 +226,24 @@ class ProbeManager:
 
         def post(name: str, event: DaemonEvent) -> None:
             finish(failed=isinstance(event, HealthCheckResult) and bool(event.detail))
-            self._post(name, event)
+            if name in self._overlapped:
+                postpone()
+            else:
+                self._post(name, event)
+
+        def postpone() -> None:
+            later = self._loop.now() + (spec.health_every or TIMEOUT)
+            self.check(spec, run, later, find_target, observer)
 
         def start() -> None:
-            if observer is None or observer.begin_check(spec.name):
+            self._overlapped.discard(spec.name)
+            if spec.name in self._suspended:
+                postpone()
+            elif observer is None or observer.begin_check(spec.name):
                 # An address conflict is irrelevant here: the daemon is unhealthy either way.
                 self._start_probe(prober, spec, health, (None, None), find_target)
             else:
-                later = self._loop.now() + (spec.health_every or TIMEOUT)
-                self.check(spec, run, later, find_target, observer)
+                postpone()
 
         prober = ProbeRunner(
             self._loop,
@@ -243,6 +257,14 @@ class ProbeManager:
         self._checks[spec.name] = prober
         finish()  # the previous check may have been cancelled
         prober.wait(at - self._loop.now(), start)
+
+    def set_suspended(self, name: str, *, is_suspended: bool) -> None:
+        """Postpone a daemon's health checks and ignore the one in progress, or resume them."""
+        if is_suspended:
+            self._suspended.add(name)
+            self._overlapped.add(name)
+        else:
+            self._suspended.discard(name)
 
     def _start_probe(
         self,
@@ -337,10 +359,25 @@ class ProbeManager:
         finding = event.detail if isinstance(event, NotReady) else ""
         if isinstance(event, Ready):
             self._logged_conflicts.pop(name, None)
-        elif ADDRESS_HELD in finding and self._logged_conflicts.get(name) != finding:
+            self._unprobed.pop(name, None)
+        elif ADDRESS_HELD in finding:
+            self._log_conflict(name, finding)
+        self._post(name, event)
+
+    def _log_conflict(self, name: str, finding: str) -> None:
+        if self._logged_conflicts.get(name) != finding:
             self._logged_conflicts[name] = finding
             self._context.log_line(f"{name}: {finding}")
-        self._post(name, event)
+
+    def explain_exit(self, name: str) -> None:
+        """Look for an address conflict if a run has ended before its probe could find one."""
+        unprobed = self._unprobed.pop(name, None)
+        if unprobed and name not in self._logged_conflicts and (finding := find_holder(*unprobed)):
+            self._log_conflict(name, finding)
+
+    def last_conflict(self, name: str) -> str:
+        """Return the last address conflict since the daemon was ready, or ""."""
+        return self._logged_conflicts.get(name, "")
 
     def cancel(self, name: str) -> None:
         """Cancel a daemon's readiness probe."""

@@ -5,7 +5,7 @@ This module is only imported when a daemon uses one of them.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Starting
+from lowsuper.core.daemon import Backoff, Finished, Starting, Stopping
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.probes.manager import ProbeManager
 from lowsuper.probes.runner import LaunchContext
@@ -160,7 +160,14 @@ class ReadinessMonitor:
                 relays.stop_capture(name)
         if not is_ready:
             self.probes.cancel_check(name)
+        if isinstance(state, Stopping | Backoff | Finished):
+            self.probes.explain_exit(name)
         self.notifications.set_readiness(name, ready=is_ready)
+
+    def set_suspended(self, name: str, *, is_suspended: bool) -> None:
+        """Excuse a daemon from health checks and its watchdog while its processes are stopped."""
+        self.probes.set_suspended(name, is_suspended=is_suspended)
+        self.notifications.set_suspended(name, is_suspended=is_suspended)
 
     def extended_deadline(self, name: str, run: RunId) -> Ns:
         """Return the time to which a run's start timeout has been extended, or 0."""

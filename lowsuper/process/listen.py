@@ -6,11 +6,13 @@ While a daemon restarts, clients wait in the backlog instead of being refused. S
 from __future__ import annotations
 
 import os
+from errno import EADDRINUSE
 from select import POLLRDHUP, poll
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.values import ListenSocket
+from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.linux.listener import Listener, close_each, is_displaced, prebind
 
 TYPE_CHECKING = False
@@ -94,12 +96,23 @@ class ListenSockets:
         for each in daemon.listen:
             endpoint = each.endpoint
             if endpoint not in self._listeners:
-                listener = Listener(OPTION, endpoint, self._mode, owner, backlog=BACKLOG)
+                listener = self._open(endpoint, owner)
                 os.set_blocking(listener.fd, True)  # daemons expect a blocking socket
                 self._listeners[endpoint] = listener
             if daemon.pidfile is not None:
                 self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
+
+    def _open(self, endpoint: Endpoint, owner: tuple[int, int]) -> Listener:
+        """Open a socket. The error for a busy port names the process that holds it."""
+        try:
+            return Listener(OPTION, endpoint, self._mode, owner, backlog=BACKLOG)
+        except KernelError as error:
+            is_busy = error.errno == EADDRINUSE and endpoint.port
+            if is_busy and (holder := describe_tcp_holder(endpoint.host, endpoint.port)):
+                advice = f"{error.advice}: {holder}"
+                raise KernelError(OPTION, EADDRINUSE, endpoint.text, advice) from None
+            raise
 
     def repair(self, daemon: DaemonSpec, before_close: Callable[[int], None]) -> None:
         """Repair the daemon's unusable sockets, or close them so that `find` opens new ones.

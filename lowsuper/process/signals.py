@@ -12,7 +12,7 @@ from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import SIGABRT
+from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGSTOP
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 from lowsuper.linux.procfs import is_descendant
@@ -86,6 +86,36 @@ def signal_snapshots(snapshots: dict[int, ProcessSnapshot], signal: int) -> None
         return [pid for pid, now in current if now and now.start == snapshots[pid].start]
 
     signal_members(list_unchanged, signal, None)
+
+
+class Suspension:
+    """The processes that were sent SIGSTOP. They can be resumed after their run is released."""
+
+    def __init__(self) -> None:
+        self._snapshots: dict[int, ProcessSnapshot] = {}
+
+    def extend(self, list_members: Callable[[], Iterable[int]]) -> bool:
+        """Send SIGSTOP to the members; return whether all of them had already stopped.
+
+        Repeat the call until it returns True, because a running process can fork.
+        """
+        is_complete = all(map(_has_stopped, self._snapshots))
+        found = {pid: snapshot for pid in list_members() if pid and (snapshot := _snapshot(pid))}
+        is_complete = is_complete and found.keys() <= self._snapshots.keys()
+        self._snapshots |= found
+        signal_members(lambda: found.keys() & list_members(), SIGSTOP, None)
+        return is_complete
+
+    def resume(self) -> None:
+        """Send SIGCONT to the processes that still exist."""
+        signal_snapshots(self._snapshots, SIGCONT)
+
+
+def _has_stopped(pid: int) -> bool:
+    try:
+        return proc.stat(pid).state in "TtZX"
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 def _snapshot(pid: int) -> ProcessSnapshot | None:

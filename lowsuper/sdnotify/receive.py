@@ -106,6 +106,7 @@ class NotifyServer:
         self._stall_quiet_until: Ns = 0
         self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
         self._saved_peers: dict[str, SavedPeer] = {}  # saved before a re-exec
+        self._suspended: set[str] = set()  # daemons that cannot send pings
         self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
 
     # Re-exec: see `master.reexec`.
@@ -119,7 +120,10 @@ class NotifyServer:
                 key: InheritedFd(sock.fileno()) for key, sock in self._sockets.bound.items()
             },
             "deadlines": {
-                peer.name: (peer.last_ping if peer.watchdog_armed else 0, peer.extended_deadline)
+                peer.name: (
+                    self._last_ping(peer) if peer.watchdog_armed else 0,
+                    peer.extended_deadline,
+                )
                 for peer in peers
             },
             "peers": {
@@ -279,6 +283,18 @@ class NotifyServer:
 
     # Watchdogs.
 
+    def set_suspended(self, name: str, *, is_suspended: bool) -> None:
+        """Hold a daemon's watchdog, or restart its interval."""
+        if (peer := self._peers.get(name)) is not None:
+            peer.last_ping = self._last_ping(peer)
+        if is_suspended:
+            self._suspended.add(name)
+        else:
+            self._suspended.discard(name)
+
+    def _last_ping(self, peer: NotifyPeer) -> Ns:
+        return self._loop.now() if peer.name in self._suspended else peer.last_ping
+
     def _ping_watchdog(self, peer: NotifyPeer) -> None:
         peer.last_ping, peer.needs_first_ping = self._loop.now(), False
         if not peer.interval:
@@ -301,7 +317,7 @@ class NotifyServer:
             self._on_readable(sock)
         if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
             return
-        now, due = self._loop.now(), max(peer.last_ping, self._stalled_at) + peer.interval
+        now, due = self._loop.now(), max(self._last_ping(peer), self._stalled_at) + peer.interval
         if peer.access_all:  # the unidentified sender may have been one of its processes
             due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_GRACE:

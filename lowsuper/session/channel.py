@@ -83,9 +83,7 @@ class RunnerChannel:
         self._logs_to_stderr = True  # the master's log shares the command's standard error
         self._stop_reported = False
         self._failed: set[str] = set()
-        self._address_conflicts: dict[
-            str, tuple[Ns, str]
-        ] = {}  # by daemon: first seen, and the probe's result
+        self._address_conflicts: dict[str, Ns] = {}  # when each daemon's was first seen
         self._shutdown: OrderedShutdown | None = None
         self._exports: tuple[str, ...] = ()  # variables for the command's environment
         self._selection: tuple[EnvChange, ...] = ()  # variables that select this master
@@ -332,8 +330,7 @@ class RunnerChannel:
         if ADDRESS_HELD not in probe_result:
             return False
         now = self._master.loop.now()
-        since, _ = self._address_conflicts.get(name, (now, ""))
-        self._address_conflicts[name] = since, probe_result
+        since = self._address_conflicts.setdefault(name, now)
         if now - since >= ADDRESS_CONFLICT_TIMEOUT:
             return True
         at = Ns(since + ADDRESS_CONFLICT_TIMEOUT)
@@ -371,8 +368,10 @@ class RunnerChannel:
             failure = describe.failure_text(history.failure)
             if failure is not None:
                 report.append(f"failure: {failure}")
-        if name in self._address_conflicts and self._address_conflicts[name][1] not in report[0]:
-            report.append(f"earlier: {self._address_conflicts[name][1]}")
+        monitor = self._master.context.monitor
+        conflict = "" if monitor is None else monitor.probes.last_conflict(name)
+        if conflict not in report[0]:
+            report.append(f"earlier: {conflict}")
         report.append(f"command: {spec.command.text}")
         self._master.logs.flush_relays(name)
         try:

@@ -1,10 +1,11 @@
-"""Automatic port allocation (`listen = 127.0.0.1:0`) and the `%(port:NAME)` placeholder.
+"""Automatic port allocation: `listen = 127.0.0.1:0` with `%(port:NAME)`, and `%(free-port:NAME)`.
 
 Ports are allocated while the configuration is read, so later stages see only real port numbers.
 """
 
 from __future__ import annotations
 
+from lowsuper.config.read.expand import find_references
 from lowsuper.config.read.requests import FindPort, RequestFailure
 from lowsuper.core.base.record import Record
 
@@ -12,7 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.read.requests import RequestGenerator
 
-PREFIX = "port:"
+PREFIX, FREE_PREFIX = "port:", "free-port:"
 RUN_DEFAULTS = {"run-address": "127.0.0.1", "run-dir": "/tmp"}  # noqa: S108  # as written in files
 """Default values of the placeholders that `lowsuper run` sets for each invocation."""
 DEFAULT = "default:"
@@ -45,11 +46,23 @@ def find_port(daemon: str, number: int, value: str) -> RequestGenerator[Resolved
     return ResolvedPort(f"{host}:{port}{blank}{name}", port, failure)
 
 
+def find_free_ports(value: str, ports: dict[str, str]) -> RequestGenerator[RequestFailure | None]:
+    """Add a port to `ports` for each `%(free-port:NAME)` in a value, unless that fails."""
+    for begin, end in find_references(value, "%"):
+        for name in value[begin + 2 : end - 1].split(" "):
+            if name.startswith(FREE_PREFIX) and name not in ports:
+                response = yield FindPort(name, None)
+                if isinstance(response, RequestFailure):
+                    return response
+                ports[name] = str(response)
+    return None
+
+
 def look_up(name: str, ports: dict[str, str]) -> str | None:
     """Return the value of a built-in placeholder, or None if there is no such placeholder.
 
-    `ports` maps daemon and socket names to ports.
+    `ports` maps daemon and socket names, and the placeholders of free ports, to ports.
     """
-    return (
-        ports.get(name.removeprefix(PREFIX)) if name.startswith(PREFIX) else RUN_DEFAULTS.get(name)
-    )
+    if name.startswith((PREFIX, FREE_PREFIX)):
+        return ports.get(name.removeprefix(PREFIX))
+    return RUN_DEFAULTS.get(name)

@@ -326,12 +326,12 @@ def _list_glob(pattern: str) -> tuple[str, ...]:
     return tuple(marked) or (pattern,)
 
 
-def _find_port(key: str, host: str) -> str | RequestFailure:
+def _find_port(key: str, host: str | None) -> str | RequestFailure:
     """Reserve a free port for the lifetime of this process."""
-    from lowsuper.linux.ports import reserve_port
+    from lowsuper.linux.ports import UNBOUND, reserve_port
 
     try:
-        return str(reserve_port(key, host))
+        return str(reserve_port(key, UNBOUND if host is None else host))
     except OSError as error:
         return RequestFailure(_describe_error(error), "use a local address, such as 127.0.0.1:0")
 

@@ -60,6 +60,8 @@ def split_section(reference: str) -> tuple[str, str]:
     scheme, _ = expand.split_scheme(reference)
     head, slash, tail = reference.rpartition("/") if scheme else ("", "", reference)
     path, colon, section = tail.rpartition(":")
+    if "/" in section and section.endswith(".ini"):
+        return reference, ""  # the colon is in the name of a directory
     return (head + slash + path, section) if colon else (reference, "")
 
 
@@ -590,13 +592,18 @@ class ConfigReader:
     def _find_ports(
         self, port_by_name: dict[str, str], look_up: expand.LookUp
     ) -> RequestGenerator[None]:
-        """Index `listen` ports by daemon and socket name, allocating a free port for port 0."""
+        """Index `listen` ports by daemon and socket name, and allocate the free ports."""
         counts: dict[str, int] = {}
         for index, option in enumerate(self._options):
-            if option.name != "listen" or not option.daemon:
+            is_socket = option.name == "listen" and option.daemon
+            if not is_socket and "free-port:" not in option.value:
                 continue
             from lowsuper.config.daemon import ports
 
+            if failure := (yield from ports.find_free_ports(option.value, port_by_name)):
+                self._error(option.origin, failure.reason)
+            if not is_socket:
+                continue
             number = counts[option.daemon] = counts.get(option.daemon, 0) + 1
             value = self._expand_references(option, "%", look_up)
             port = yield from ports.find_port(option.daemon, number, value)

@@ -65,7 +65,7 @@ class FindPort(Record):
     """Request for a free TCP port. The response is a decimal string or `RequestFailure`."""
 
     key: str  # requests with the same key get the same port
-    host: str  # a local address, or "" for all addresses
+    host: str | None  # a local address, "" for all, or None if the daemon binds the port itself
 
 
 class FileContents(Record):

@@ -13,6 +13,7 @@ else:
 SIGABRT: int = _signal.SIGABRT
 SIGCHLD: int = _signal.SIGCHLD
 SIGCONT: int = _signal.SIGCONT
+SIGSTOP: int = _signal.SIGSTOP
 SIGHUP: int = _signal.SIGHUP
 SIGINT: int = _signal.SIGINT
 SIGKILL: int = _signal.SIGKILL

@@ -102,8 +102,9 @@ def handle_command(
             return stop_run(spec, state, reason, DOWN, now)
         case Restart(reason=reason):
             return stop_run(spec, state, reason, RESTART, now)
-        case ResetFailures():
-            return state.replace(spawns=0, restart_times=()), ()
+        case ResetFailures(delay_only=delay_only):
+            kept = state.restart_times if delay_only else ()
+            return state.replace(spawns=0, restart_times=kept), ()
         case DeliverSignal(signal=signal, reason=reason):
             if not state.pid or (isinstance(state, AwaitingPidfile) and state.exited):
                 return state, ()

@@ -14,9 +14,9 @@ import pytest
 
 from lowsuper.core.events import Ready
 from lowsuper.linux import sockdiag
+from lowsuper.linux.holders import search_holders
 from lowsuper.linux.loop import EventLoop
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
-from lowsuper.probes.address_conflicts import search_holders
 from lowsuper.probes.runner import ProbeRunner
 from lowsuper.probes.sockets import TcpProbe
 from tests.integration.probes.test_ready_probes import begin, expect_ready, expect_unready
