@@ -29,6 +29,8 @@ SCOPES = ("session", "module", "class", "function")
 ON_CRASH = "lowsuper_on_crash"  # the name of a setting, an option and a marker
 CRASH_ACTIONS = ("warn", "fail", "ignore")
 CRASH_HELP = f"action if a daemon crashes during a passing test: {', '.join(CRASH_ACTIONS)}"
+ISOLATE, KEEP_FAILED = "lowsuper_isolate", "lowsuper_keep_failed"
+KEEP_HELP = "keep the run directory of the services fixture after a failure"
 VAGRANT, SSH_CONFIG = "--lowsuper-vagrant", "--lowsuper-ssh-config"
 MACHINE_PLUGIN = "lowsuper-machine"
 LINES = 20
@@ -38,6 +40,7 @@ _parser: pytest.Parser
 _remote_masters: list[Launched] = []
 _services: list[Launched] = []  # the active values of the `services` fixture
 _monitors: dict[Launched, CrashMonitor] = {}
+_expected: dict[Launched, list[str]] = {}  # the daemons to restore after the current test
 _crashes: list[str] = []  # not reported yet
 _excused: set[str] = set()  # the ID of the current test, if it has failed
 
@@ -54,8 +57,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini(SCOPE, f"scope of the services fixture: {', '.join(SCOPES)}", default="session")
     parser.addini(TIMEOUT, TIMEOUT_HELP, default="60")
     parser.addini(ON_CRASH, CRASH_HELP, default="warn")
+    parser.addini(ISOLATE, "restore the daemons after each test", type="bool", default=False)
+    parser.addini(KEEP_FAILED, KEEP_HELP, type="bool", default=False)
     group = parser.getgroup("lowsuper")
     group.addoption("--lowsuper-on-crash", choices=CRASH_ACTIONS, help=CRASH_HELP)
+    group.addoption("--lowsuper-keep-failed", action="store_true", help=KEEP_HELP)
     group.addoption(
         VAGRANT,
         nargs="?",
@@ -103,10 +109,51 @@ def pytest_configure(config: pytest.Config) -> None:
     except (TypeError, pytest.UsageError):
         # In native TOML tables, pytest 9 requires the value to have the registered type.
         _parser.addini(TIMEOUT, TIMEOUT_HELP, type="float", default=60)
+    if config.getini(ISOLATE):
+        config.pluginmanager.register(IsolationPlugin(), ISOLATE)
     if any(config.getoption(option, None) is not None for option in (VAGRANT, SSH_CONFIG)):
         from lowsuper.pytest_remote.plugin import MachinePlugin
 
         config.pluginmanager.register(MachinePlugin(config, _remote_masters), MACHINE_PLUGIN)
+
+
+class IsolationPlugin:
+    """Provides the fixture behind `lowsuper_isolate`."""
+
+    def __init__(self) -> None:
+        """Import the implementation now, since tests may patch what an import needs."""
+        from lowsuper.client.isolation import list_expected, restore
+
+        self.list_expected, self._restore = list_expected, restore
+
+    @pytest.fixture(autouse=True)
+    def lowsuper_isolation(self, pytestconfig: pytest.Config) -> Iterator[None]:
+        """After a test and its fixtures, restore the daemons that were running before them."""
+        _update_monitors()
+        _expected.clear()
+        _expected.update({master: self.list_expected(master) for master in _monitors})
+        yield
+        _collect_crashes()
+        for master, monitor in _monitors.items():
+            if not monitor.has_master_exited():
+                try:
+                    self._restore(
+                        master, monitor, _expected.get(master, []), _read_timeout(pytestconfig)
+                    )
+                except lowsuper.ClientError as error:
+                    text = f"cannot restore the daemons: {error}"
+                    raise pytest.fail.Exception(text, pytrace=False) from None
+
+
+def _read_timeout(config: pytest.Config) -> float:
+    try:
+        return float(config.getini(TIMEOUT))
+    except ValueError:
+        raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: must be a number") from None
+
+
+def _keeps_failed(config: pytest.Config) -> bool:
+    return bool(config.getoption(KEEP_FAILED, False) or config.getini(KEEP_FAILED))
 
 
 def _choose_scope(fixture_name: str, config: pytest.Config) -> Any:  # noqa: ANN401  # a private type
@@ -126,17 +173,19 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
         path = Path(getattr(request, "path", None) or request.node.fspath)  # pytest 6 has no path
         above = (each for each in path.parents if (each / config.getini(FILE)).is_file())
         directory = next(above, directory)
-    try:
-        timeout = float(config.getini(TIMEOUT))
-    except ValueError:
-        raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: must be a number") from None
+    options = {"timeout": _read_timeout(config)}
+    if _keeps_failed(config):
+        options["keep_failed"] = True
     launcher: Any = config.pluginmanager.get_plugin(MACHINE_PLUGIN) or lowsuper
     try:
-        with launcher.launch(directory / config.getini(FILE), timeout=timeout) as master:
+        with launcher.launch(directory / config.getini(FILE), **options) as master:
             _report_startup_warnings(master)
             _update_monitors()
             _monitors[master].add_earlier_crashes()
             _services.append(master)
+            # The test may have requested this fixture dynamically, after the isolation fixture.
+            if isolation := config.pluginmanager.get_plugin(ISOLATE):
+                _expected[master] = isolation.list_expected(master)
             yield master
             _services.remove(master)
             _collect_crashes()
@@ -168,6 +217,8 @@ def pytest_fixture_setup() -> Generator[None, Any, None]:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Validate the crash marker, and detect a master that did not survive an earlier test."""
     _excused.clear()
+    for master in _list_masters():
+        master.mark_output()
     if _crash_action(item) not in CRASH_ACTIONS:
         choices = ", ".join(CRASH_ACTIONS)
         pytest.fail(f"the {ON_CRASH} marker requires one argument: {choices}", pytrace=False)
@@ -193,7 +244,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     if report.failed:
         # JUnit XML omits custom report sections, but includes the sections of a traceback.
         has_junit = item.config.getoption("xmlpath", None)
-        for title, text in _describe_daemons():
+        for title, text in (*_describe_daemons(), *_keep_directories(item.config)):
             if has_junit and hasattr(report.longrepr, "addsection"):
                 report.longrepr.addsection(title, text)
             elif has_junit and isinstance(report.longrepr, str):
@@ -214,6 +265,14 @@ def _describe_daemons() -> Iterator[tuple[str, str]]:
                 why = connection.why(name)
                 lines = [*(each["line"] for each in why.history), why.failure, why.decision]
                 yield f"lowsuper why {name}", escape_output("\n".join(filter(None, lines)))
+
+
+def _keep_directories(config: pytest.Config) -> Iterator[tuple[str, str]]:
+    """Keep the run directory of the fixture if so configured, and yield a section that says so."""
+    for master in _services if _keeps_failed(config) else ():
+        master.keep_directory = True
+        place = " in the machine" if master in _remote_masters else ""
+        yield "Run directory", f"kept{place}: {master.directory}"
 
 
 def _list_masters() -> list[Launched]:
@@ -239,6 +298,7 @@ def _update_monitors() -> None:
             from lowsuper.client.crashes import CrashMonitor
 
             _monitors[master] = CrashMonitor(master)
+            master.mark_output()
 
 
 def _crash_action(item: pytest.Item) -> object:

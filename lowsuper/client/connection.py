@@ -130,6 +130,14 @@ class ControlConnection:
         last, _, self._buffer = parts.pop().partition(b"\n")
         return b"".join((*parts, last)).decode("utf-8", "surrogateescape")
 
+    def hang_up(self, timeout: float) -> None:
+        """Send end of file and wait for that of the master. Raises ClientError on a timeout."""
+        self._is_last, self._timeout = True, timeout
+        self.socket.settimeout(timeout)
+        self.socket.shutdown(_socket.SHUT_WR)
+        while self.read() is not None:
+            pass
+
     def read_response(self, on_tick: Callable[[], None] | None = None) -> str:
         """Return the next line, calling `on_tick` every second until it arrives.
 

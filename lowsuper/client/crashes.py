@@ -9,6 +9,7 @@ import os
 from signal import (
     SIGABRT,
     SIGBUS,
+    SIGCONT,
     SIGFPE,
     SIGILL,
     SIGINT,
@@ -17,6 +18,7 @@ from signal import (
     SIGSEGV,
     SIGSTOP,
     SIGTERM,
+    SIGTSTP,
 )
 from time import monotonic
 
@@ -63,6 +65,7 @@ class CrashMonitor:
         """Subscribe to the events of a master, if it is running. Its connection is not used."""
         self._master = master
         self._signals: dict[int, set[int]] = {}  # sent at a client's request, by pid
+        self._suspended: set[int] = set()  # by a client's signal
         self._last_failure: dict[str, int] = {}  # the pid, by daemon name
         self._crashes: list[str] = []
         self._events: Client | None = None
@@ -95,6 +98,14 @@ class CrashMonitor:
                 break
         crashes, self._crashes = self._crashes, []
         return crashes
+
+    def is_dying(self, pid: int) -> bool:
+        """Return whether a client's signal had yet to end a process at the last `poll`."""
+        return bool(self._signals.get(pid, set()) & (STOP_SIGNALS | FAULT_SIGNALS))
+
+    def is_suspended(self, pid: int) -> bool:
+        """Return whether a client's signal had suspended a process at the last `poll`."""
+        return pid in self._suspended
 
     def has_master_exited(self) -> bool:
         """Return whether the master had exited by the time of the last `poll`."""
@@ -134,10 +145,17 @@ class CrashMonitor:
             self._subscribe()  # recreating a jail also closes the stream
         return has_read
 
+    def _record_signal(self, pid: int, signal: int) -> None:
+        self._signals.setdefault(pid, set()).add(signal)
+        if signal in (SIGSTOP, SIGTSTP):
+            self._suspended.add(pid)
+        elif signal == SIGCONT:
+            self._suspended.discard(pid)
+
     def _handle(self, event: Fields) -> None:
         match event.get("event"):
             case "DaemonSignalled" | "DaemonEnding":
-                self._signals.setdefault(event["pid"], set()).add(event["signal"])
+                self._record_signal(event["pid"], event["signal"])
             case "DaemonGone":
                 signals = self._signals.pop(event["pid"], set())
                 is_handled = self._last_failure.pop(event["daemon"], None) == event["pid"]

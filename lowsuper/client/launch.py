@@ -19,13 +19,15 @@ from shlex import join
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client
-from lowsuper.core.base.errors import escape_output
+from lowsuper.core.base.errors import escape_output, suppress
 from lowsuper.linux import unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from typing import TypeAlias
+
+    from lowsuper.client.master import Names
 
     Value: TypeAlias = str | int | float | Sequence[str] | Mapping[str, str]
     """The value of a configuration key.
@@ -46,6 +48,9 @@ MASTER_SECTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not defin
 PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
 """Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
 LOG_BYTES = 6000  # amount of the master's log to include in an error
+KEEP_FAILED = "--keep-failed"
+MARK = "--- the test begins here ---"
+MARK_CONTEXT = 200  # lines that are compared to find the position of the mark
 EXCLUDED_VARIABLES = (
     *("LOWSUPER_RUNTIME_DIR", "LOWSUPER_INSTANCE", "LOWSUPER_SOCKET", "LOWSUPER_STATE_DIR"),
     *("LOWSUPER_CONTROL_SOCKET", "NOTIFY_SOCKET"),
@@ -79,6 +84,31 @@ class Launched(Client):
     """The variables that the configuration exports with `run-env = NAME=value`."""
     warnings: Sequence[str] = ()
     """The warnings that the master printed at startup, as for an unknown section."""
+    keep_directory: bool = False
+    """Set this to keep `directory` after the exit."""
+    _marks: Mapping[str, list[str]] = {}  # each daemon's last lines at the time of `mark_output`
+
+    def signal(self, names: Names, signal: str | int) -> None:
+        """Send a signal to daemons. If they exit, their restart delay does not grow."""
+        names = [names] if isinstance(names, str) else list(names)
+        self.request("signal", names=names, signal=signal, reset_delay=True)
+
+    def mark_output(self) -> None:
+        """Make `describe` show where the output from now on begins."""
+        self._marks = marks = {}
+        with suppress(ClientError, OSError), self.open_another() as connection:
+            for name in connection.status():
+                with suppress(ClientError):
+                    marks[name] = connection.logs(name, MARK_CONTEXT)
+
+    def _read_output(self, connection: Client, name: str, lines: int) -> list[str]:
+        if name not in self._marks or not 0 < lines <= MARK_CONTEXT:
+            return connection.logs(name, lines)
+        texts = connection.logs(name, MARK_CONTEXT)
+        old = count_old_lines(self._marks[name], texts)
+        if len(texts) - old > lines:
+            return [MARK, "...", *texts[-lines:]]
+        return [*texts[max(0, len(texts) - lines) : old], MARK, *texts[old:]] if texts else []
 
     def describe(self, lines: int = 20) -> dict[str, str]:
         """Return each daemon's state and up to `lines` lines of output, keyed by name.
@@ -94,7 +124,7 @@ class Launched(Client):
                     status = daemon.exit.status if daemon.exit else ""
                     last = "" if status in daemon.words else f"; last exit: {status}"
                     try:
-                        texts = connection.logs(name, lines)
+                        texts = self._read_output(connection, name, lines)
                     except ClientError as error:
                         texts = [f"({error.message})"]
                     reports[name] = "\n".join([daemon.words + last, *texts])
@@ -103,9 +133,22 @@ class Launched(Client):
         return {name: escape_output(text) for name, text in reports.items()}
 
 
+def count_old_lines(before: list[str], after: list[str]) -> int:
+    """Return how many lines at the start of a log's tail were also in an earlier tail."""
+    for count in range(min(len(before), len(after)), 0, -1):
+        # The last line may have been incomplete.
+        if before[-count:-1] == after[: count - 1] and after[count - 1].startswith(before[-1]):
+            return count - (after[count - 1] != before[-1])
+    return 0
+
+
 @contextmanager
 def launch(
-    configuration: Configuration, *, timeout: float | None = 60.0, options: Sequence[str] = ()
+    configuration: Configuration,
+    *,
+    timeout: float | None = 60.0,
+    options: Sequence[str] = (),
+    keep_failed: bool = False,
 ) -> Iterator[Launched]:
     """Start a private master, and stop it when the `with` block exits.
 
@@ -114,6 +157,7 @@ def launch(
             dictionary such as `{"web": {"command": ["./web", "-p", "80"], "uid": "www-data"}}`.
         timeout: Seconds to wait for all daemons to become ready, or None for no limit.
         options: Additional command-line options, such as `["--kill-domain=shim"]`.
+        keep_failed: Keep the run directory if the daemons cannot be started or stopped.
 
     Yields:
         A client connected to the master, once all daemons are ready.
@@ -124,7 +168,7 @@ def launch(
         ValueError: The dictionary cannot be represented as a configuration file.
     """
     __tracebackhide__ = True  # omit this frame from pytest tracebacks
-    launcher = _LauncherProcess(configuration, timeout, options)
+    launcher = _LauncherProcess(configuration, timeout, [*options, *[KEEP_FAILED] * keep_failed])
     try:
         with launcher.wait_ready() as launcher.master:
             yield launcher.master
@@ -164,7 +208,7 @@ class _LauncherProcess:
         self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         argv = [sys.executable, "-P", "-c", PROGRAM, "run", f"--attached={child_socket.fileno()}"]
         argv += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
-        argv += [*options, "-" if text is not None else path, "--", _find_package()]
+        argv += [*options, "-" if text is not None else path, "--", find_package()]
         try:
             with child_socket:
                 self._process = subprocess.Popen(
@@ -214,13 +258,14 @@ class _LauncherProcess:
                     master.environ, master.warnings = environ, self._read_warnings()
                     return master
         code = self._process.wait()
+        kept = f"\nrun directory kept: {directory}" if os.path.isdir(directory) else ""
         if self.failed:
             text = "\n".join(
                 f"{name} is not ready: {reason}" for name, reason in self.failed.items()
             )
-            raise LaunchError("not-ready", text, self.failed)
+            raise LaunchError("not-ready", text + kept, self.failed)
         kind = "bad-configuration" if code == 78 else "not-ready"
-        raise LaunchError(kind, self.read_log() or f"lowsuper exited with status {code}")
+        raise LaunchError(kind, (self.read_log() or f"lowsuper exited with status {code}") + kept)
 
     def _read_warnings(self) -> list[str]:
         return [
@@ -240,7 +285,11 @@ class _LauncherProcess:
         if os.getpid() != self._pid:
             return ""  # a forked child does not own the subprocess
         _launchers.remove(self)
-        self._socket.close()
+        if self.master is not None and self.master.keep_directory:
+            with suppress(OSError):
+                self._socket.send(b"keep")  # closing the socket with unread input would hide this
+        else:
+            self._socket.close()
         try:
             code = self._process.wait()
             return f"lowsuper exited with status {code}:\n{self.read_log()}" if code else ""
@@ -256,7 +305,7 @@ class _LauncherProcess:
 _launchers: list[_LauncherProcess] = []
 
 
-def _find_package() -> str:
+def find_package() -> str:
     """Return the directory that contains the lowsuper package."""
     return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 

@@ -48,6 +48,8 @@ class Client:
         """
         self.path, self.name = path, name or os.path.basename(path).removesuffix(".sock")
         self._connection, self._deadline = ControlConnection(path, self.name, end), end
+        self.pauses: list[Pause] = []
+        """The pauses of this client that have not ended."""
         self.pid = self._connection.pid
         """The master's pid (with a jail, the outer process), or 0 if it is not visible here."""
 
@@ -91,6 +93,10 @@ class Client:
     def close(self) -> None:
         """Close the connection. Requests that were already sent are not cancelled."""
         self._connection.socket.close()
+
+    def hang_up(self) -> None:
+        """Send end of file, and wait until the master has closed the connection."""
+        self._connection.hang_up(TIMEOUT)
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, for use with `select`."""
@@ -477,6 +483,14 @@ class Client:
         """Send a signal to daemons. The signal is a name or number: "HUP", "SIGHUP" or 1."""
         self.request("signal", names=_list(names), signal=signal)
 
+    def paused(self, names: Names) -> Pause:
+        """Return a context manager that suspends all processes of daemons that are ready.
+
+        Their health checks and watchdogs are suspended too. The daemons also resume if this
+        process exits, if they are stopped, or if the master re-executes.
+        """
+        return Pause(self, _list(names))
+
     def reset_failed(self, names: Names) -> None:
         """Clear the failure state of daemons, so that they are reported as stopped."""
         self.request("reset-failed", names=_list(names))
@@ -602,6 +616,33 @@ class Client:
             start_and_wait(self, do, _list(names), timeout, tell)
         else:
             self.request(do, names=_list(names))
+
+
+class Pause:
+    """The result of `Client.paused`. The pause lasts as long as its separate connection."""
+
+    def __init__(self, master: Client, names: list[str]) -> None:
+        self._master, self._names = master, names
+        self._client: Client
+
+    def __enter__(self) -> None:
+        self._client = self._master.open_another()
+        try:
+            self._client.request("pause", names=self._names)
+        except BaseException:
+            self._client.close()
+            raise
+        self._master.pauses.append(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """Resume the daemons, unless the pause has already ended."""
+        if self in self._master.pauses:
+            self._master.pauses.remove(self)
+            with self._client:
+                self._client.hang_up()
 
 
 def _read_events(connection: Client, events: Iterator[Fields]) -> Iterator[Fields]:

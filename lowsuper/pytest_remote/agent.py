@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, contextmanager, suppress
+from inspect import signature
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, Thread, main_thread
@@ -255,7 +256,7 @@ class Agent:
         self._relays: dict[str, str] = {}
         self._running: tuple[Launched, ListenerTracker] | None = None
         self._is_starting = False
-        self.disconnected = Event()
+        self._disconnected = Event()
 
     def hello(self) -> dict[str, str]:
         """Return the directory for the host's files, and the identities of the namespaces."""
@@ -269,9 +270,11 @@ class Agent:
             else:
                 path.unlink(missing_ok=True)
 
-    def start(self, file: str, cwd: str, timeout: float, environ: dict[str, str]) -> dict[str, Any]:
-        """Launch the copy of a host file and return the attributes of the client."""
-        self.stop()
+    def start(
+        self, file: str, cwd: str, environ: dict[str, str], options: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Pass the copy of a host file to `launch`, and return the attributes of the client."""
+        self.stop(keep=False)
         name = os.path.basename(file)
         if os.geteuid() == 0 and name not in self._suspended:
             self._suspensions.enter_context(suspend_service(name))
@@ -281,10 +284,12 @@ class Agent:
         previous = dict(os.environ)
         os.environ.update(environ)
         tracker = ListenerTracker()
+        known = signature(launch).parameters  # an older release lacks some options
+        options = {key: value for key, value in options.items() if key in known}
         self._is_starting = True
         try:
             self.abort_start()
-            master = self._launch.enter_context(launch(self._root + file, timeout=timeout))
+            master = self._launch.enter_context(launch(self._root + file, **options))
         finally:
             self._is_starting = False
             os.environ.clear()
@@ -293,13 +298,20 @@ class Agent:
         names = ("path", "pid", "address", "directory", "environ", "warnings")
         return {name: getattr(master, name) for name in names if hasattr(master, name)}
 
+    def on_disconnect(self) -> None:
+        """Interrupt the main thread if it is waiting for readiness."""
+        self._disconnected.set()
+        signal.pthread_kill(main_thread().ident or 0, signal.SIGUSR1)
+
     def abort_start(self, *_: object) -> None:
         """Stop waiting for readiness if the host has disconnected."""
-        if self._is_starting and self.disconnected.is_set():
+        if self._is_starting and self._disconnected.is_set():
             raise SystemExit(1)
 
-    def stop(self) -> None:
-        """Stop the launched daemons."""
+    def stop(self, *, keep: bool) -> None:
+        """Stop the launched daemons. `keep` preserves their run directory."""
+        if self._running is not None:
+            self._running[0].keep_directory = keep
         self._running = None
         self._relays.clear()
         self._launch.close()
@@ -322,34 +334,42 @@ class Agent:
         return self._relays[target]
 
 
-def _read_requests(agent: Agent, requests: SimpleQueue[bytes]) -> None:
-    # A daemon thread must not hold the lock of sys.stdin when the interpreter exits.
-    with suppress(OSError), open(0, "rb", closefd=False) as lines:
-        for line in lines:
-            requests.put(line)
-    agent.disconnected.set()
-    requests.put(b"")
-    signal.pthread_kill(main_thread().ident or 0, signal.SIGUSR1)
+def serve(handler: Any) -> None:  # noqa: ANN401  # its methods are called by name
+    """Call the methods that the requests on standard input name, until end of file.
+
+    At end of file, `handler.on_disconnect` is called in another thread.
+    """
+    requests: SimpleQueue[bytes] = SimpleQueue()
+
+    def read_requests() -> None:
+        # A daemon thread must not hold the lock of sys.stdin when the interpreter exits.
+        with suppress(OSError), open(0, "rb", closefd=False) as lines:
+            for line in lines:
+                requests.put(line)
+        requests.put(b"")
+        handler.on_disconnect()
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    Thread(target=read_requests, daemon=True).start()
+    with suppress(ConnectionError), open(1, "wb", closefd=False) as responses:
+        while line := requests.get():
+            number, method, arguments = json.loads(line)
+            response = {"number": number}
+            try:
+                response["result"] = getattr(handler, method)(**arguments)
+            except ClientError as error:
+                response["error"] = error.code, error.message, getattr(error, "daemons", {})
+            responses.write(b"\n" + RESPONSE_PREFIX + json.dumps(response).encode() + b"\n")
+            responses.flush()
 
 
 def main() -> None:
     """Handle requests until the host disconnects."""
     os.umask(0o022)
-    requests: SimpleQueue[bytes] = SimpleQueue()
     with ExitStack() as cleanup:
         agent = Agent(cleanup)
         signal.signal(signal.SIGUSR1, agent.abort_start)
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-        Thread(target=_read_requests, args=(agent, requests), daemon=True).start()
-        while line := requests.get():
-            number, method, arguments = json.loads(line)
-            response = {"number": number}
-            try:
-                response["result"] = getattr(agent, method)(**arguments)
-            except ClientError as error:
-                response["error"] = error.code, error.message, getattr(error, "daemons", {})
-            sys.stdout.buffer.write(b"\n" + RESPONSE_PREFIX + json.dumps(response).encode() + b"\n")
-            sys.stdout.buffer.flush()
+        serve(agent)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -51,12 +50,14 @@ class RemoteClient(Launched):
     def __init__(self, run: RemoteRun) -> None:
         """Connect through the forwarded control socket."""
         attributes = run.attributes
-        super().__init__(run.path, os.path.basename(attributes["path"]).removesuffix(".sock"))
+        super().__init__(run.path, attributes["path"].rpartition("/")[2].removesuffix(".sock"))
         self._run = run
         self.pid = attributes["pid"]  # the socket's peer is ssh
         run.guard.pids.add(self.pid)
         self.address, self.directory = attributes["address"], attributes["directory"]
-        self.environ = json.loads(json.dumps(attributes["environ"]).replace(run.root, ""))
+        self.environ = {
+            key: text.replace(run.root, "") for key, text in attributes["environ"].items()
+        }
         self.warnings = [each.replace(run.root, "") for each in attributes.get("warnings", ())]
 
     def sees(self, instance: object) -> bool:

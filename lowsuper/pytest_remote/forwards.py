@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+from contextlib import ExitStack, contextmanager
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, EAFNOSUPPORT, ECONNREFUSED
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,10 +18,13 @@ from typing import TYPE_CHECKING
 
 from lowsuper.client.launch import LaunchError
 from lowsuper.core.base.errors import suppress
+from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.pytest_remote.agent import Listener
-from lowsuper.pytest_remote.ssh import MachineError
+from lowsuper.pytest_remote.channel import MachineError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from lowsuper.pytest_remote.ssh import Connection
 
 POLL_INTERVAL = 0.2
@@ -149,26 +153,59 @@ class Forwards:
                 is_possible = _prepare_path(Path(listener.address), self._directory)
         except OSError as error:
             kind = EphemeralPortError if listener.port >= FIRST_EPHEMERAL_PORT else MachineError
+            holder = describe_tcp_holder(*listener) if listener.port else ""
+            holder = holder and f", held by {holder}"
             advice = ADVICE.get(error.errno or 0, "")
-            raise kind(f"{problem}: {error.strerror or error} on this host{advice}") from None
-        if is_possible:
-            forwarding = f"{_format(listener)}:{target}"
-            if reason := self._connection.control("forward", forwarding):
-                raise MachineError(f"{problem}: {reason}")
-            self._active[listener] = forwarding
+            raise kind(
+                f"{problem}: {error.strerror or error} on this host{holder}{advice}"
+            ) from None
+        if not is_possible:
+            return
+        try:
+            with self._bind_as(listener) as address:
+                forwarding = f"{address}:{target}"
+                if reason := self._connection.control("forward", forwarding):
+                    raise MachineError(f"{problem}: {reason}")
+                self._active[listener] = forwarding
+        except OSError as error:
+            raise MachineError(f"{problem}: {error.strerror}") from None
+
+    @contextmanager
+    def _bind_as(self, listener: Listener) -> Iterator[str]:
+        """Yield the address for ssh to bind.
+
+        ssh interprets `%`, `:` and `$` in a path. It therefore binds a plain name, through a link
+        to the directory, and the socket is then renamed.
+        """
+        if listener.port:
+            yield _format(listener)
+            return
+        link = Path(self._connection.directory, "parent")
+        link.symlink_to(Path(listener.address).parent)
+        try:
+            path = link / f".lowsuper-{os.urandom(6).hex()}"
+            yield str(path)
+            path.rename(listener.address)
+        finally:
+            link.unlink()
 
     def _remove(self, listener: Listener) -> None:
-        # This fails only if ssh has exited, which also removes the forwarding.
-        self._connection.control("cancel", self._active.pop(listener))
         if not listener.port:
             with suppress(FileNotFoundError):
                 os.unlink(listener.address)
+        if reason := self._connection.control("cancel", self._active[listener]):
+            host = self._connection.host
+            raise MachineError(
+                f"cannot stop forwarding {_format(listener)} to machine {host}: {reason}"
+            )
+        del self._active[listener]
 
     def close(self) -> None:
-        """Remove the forwardings and the run directory on the host."""
+        """Remove the forwardings and the run directory on the host, or raise LaunchError."""
         self._closing.set()
         self._thread.join()
-        for listener in list(self._active):
-            self._remove(listener)
-        if not self._shares_files:
-            shutil.rmtree(self._directory, ignore_errors=True)
+        with ExitStack() as cleanup:  # continues after an error
+            if not self._shares_files:
+                cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
+            for listener in self._active:
+                cleanup.callback(self._remove, listener)

@@ -5,22 +5,28 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import tempfile
-from contextlib import ExitStack, closing, contextmanager
+import sys
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from lowsuper.client.launch import LaunchError, list_launched
-from lowsuper.pytest_remote.machine import Machine
-from lowsuper.pytest_remote.ssh import Connection, MachineError
+from lowsuper.client.connection import ClientError
+from lowsuper.client.launch import LaunchError, find_package, list_launched
+from lowsuper.pytest_remote.channel import Channel, MachineError
+from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from lowsuper.client.launch import Launched
 
+PROGRAM = (
+    "import sys; sys.path.append(sys.argv.pop()); "
+    "from lowsuper.pytest_remote.machine import main; main()"
+)
 WORKER_KEY = "lowsuper_machine"
 
 
@@ -64,9 +70,25 @@ class MachinePlugin:
         """Store the arguments. The client of the active launch is kept in `masters`."""
         self._config, self._masters = config, masters
         self._ssh_config = self._host = self._login_error = ""
-        self._machine: Machine | None = None
-        self._cleanup = ExitStack()
-        config.add_cleanup(self._cleanup.close)
+        self._guard: PidGuard | None = None  # set by the login
+        self._channel = Channel()
+        stdin, stdout = self._channel.child_fds
+        # The new session lets the process clean up after Ctrl-C or SIGKILL for pytest's group.
+        command = [sys.executable, "-P", "-c", PROGRAM, find_package()]
+        self._process = subprocess.Popen(
+            command, stdin=stdin, stdout=stdout, start_new_session=True
+        )
+        self._channel.close_child_fds()
+        config.add_cleanup(self.pytest_sessionfinish)
+
+    def _call(self, method: str, **arguments: object) -> Any:  # noqa: ANN401  # decoded JSON
+        """Call a method of `Machine`."""
+        try:
+            return self._channel.call(method, **arguments)
+        except EOFError:
+            raise MachineError(
+                f"the process that operates machine {self._host} has exited"
+            ) from None
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionstart(self) -> None:
@@ -77,8 +99,8 @@ class MachinePlugin:
             return
         machine, file = config.option.lowsuper_vagrant, config.option.lowsuper_ssh_config
         if file is None:
-            path = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory()), "ssh-config")
-            path.write_bytes(query_vagrant(machine, config.rootpath))
+            text = query_vagrant(machine, config.rootpath).decode("utf-8", "surrogateescape")
+            path = Path(self._call("save_config", text=text))
         else:
             path = config.invocation_params.dir / os.path.expanduser(file)
         self._ssh_config, self._host = str(path), choose_host(path, machine)
@@ -103,41 +125,71 @@ class MachinePlugin:
             )
             pytest.fail(text, pytrace=False)
         try:
-            if self._machine is not None:
-                self._machine.check()
+            if self._masters:
+                self._call("check")
         except LaunchError as error:
             raise pytest.fail.Exception(error.message, pytrace=False) from None
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
         """Disconnect now, because pytest-xdist kills a worker that is slow to exit."""
-        self._cleanup.close()
+        if self._process.returncode is None:
+            self._channel.hang_up()
+            self._channel.close()
+            self._process.wait()
 
     @contextmanager
-    def launch(self, file: Path, *, timeout: float) -> Iterator[Launched]:
+    def launch(self, file: Path, **options: object) -> Iterator[Launched]:
         """Run the daemons of a file in the machine; see `lowsuper.launch`."""
-        with self._log_in().launch(Path(os.path.abspath(file)), timeout=timeout) as master:
+        guard = self._log_in()
+        names = self._config.getini("lowsuper_env")
+        environ = {name: os.environ[name] for name in names if name in os.environ}
+        attributes = self._call(
+            "start", file=os.path.abspath(file), cwd=os.getcwd(), environ=environ, options=options
+        )
+        updates = partial(self._call, "update_files"), partial(self._call, "update_forwards")
+        master = None
+        try:
+            master = self._connect(
+                RemoteRun(attributes["socket"], attributes, attributes["root"], guard, *updates)
+            )
             self._masters.append(master)
-            try:
+            with master:
                 yield master
-            finally:
-                self._masters.remove(master)
+        finally:
+            self._masters.clear()
+            guard.pids.clear()
+            self._call("stop", keep=master is not None and master.keep_directory)
 
-    def _log_in(self) -> Machine:
+    def _connect(self, run: RemoteRun) -> RemoteClient:
+        try:
+            with RemoteClient(run) as client:
+                client.hello()
+            return RemoteClient(run)
+        except LaunchError:
+            raise
+        except ClientError as error:
+            raise MachineError(
+                f"cannot reach the master in machine {self._host}: {error}; "
+                "sshd must have AllowTcpForwarding and AllowStreamLocalForwarding enabled"
+            ) from None
+
+    def _log_in(self) -> PidGuard:
         if self._login_error:
             raise MachineError(self._login_error)  # do not wait for a timeout in every test
-        if self._machine is None:
+        if self._guard is None:
             config = self._config
-            names = config.getini("lowsuper_copy")
-            paths = [Path(os.path.abspath(config.rootpath / name)) for name in names]
-            for path in paths:
-                if not path.exists():
-                    raise MachineError(f"lowsuper_copy: {path} does not exist")
-            connection = Connection(self._ssh_config, self._host)
-            self._cleanup.enter_context(closing(connection))
+            paths = [
+                os.path.abspath(config.rootpath / name) for name in config.getini("lowsuper_copy")
+            ]
             try:
-                self._machine = Machine(connection, paths, config.getini("lowsuper_env"))
-            except MachineError as error:
+                has_own_pids = self._call(
+                    "log_in", config=self._ssh_config, host=self._host, paths=paths
+                )
+            except LaunchError as error:
                 self._login_error = error.message
                 raise
-        return self._machine
+            self._guard = PidGuard()
+            if has_own_pids:
+                sys.addaudithook(self._guard.audit)
+        return self._guard

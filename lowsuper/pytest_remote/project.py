@@ -9,7 +9,7 @@ import tempfile
 from typing import TYPE_CHECKING, NamedTuple
 
 from lowsuper.core.base.errors import suppress
-from lowsuper.pytest_remote.ssh import MachineError
+from lowsuper.pytest_remote.channel import MachineError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 import shutil
-import socket
 import subprocess
-import tempfile
 from pathlib import Path
-from threading import Lock
 from typing import IO, Any, Literal
 
-from lowsuper.client.launch import LaunchError
 from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote import agent
+from lowsuper.pytest_remote.channel import Channel, MachineError
 
 OPTIONS = (
     *("BatchMode=yes", "LogLevel=ERROR", "ConnectTimeout=60"),
@@ -44,14 +40,6 @@ exec(source)
 """
 
 
-class MachineError(LaunchError):
-    """The machine cannot be reached, or its daemons cannot be made available on the host."""
-
-    def __init__(self, message: str) -> None:
-        """Store the message."""
-        super().__init__("machine", message)
-
-
 def _shell(script: str, *arguments: str) -> str:
     return shlex.join(["exec", "sh", "-c", PREAMBLE + script, "sh", *arguments])
 
@@ -59,38 +47,24 @@ def _shell(script: str, *arguments: str) -> str:
 class Connection:
     """An ssh process that runs the agent. Both exit when this process does."""
 
-    def __init__(self, config: str, host: str) -> None:
-        """Start logging in. A failure is reported by the first `call`."""
-        self.host = host
-        self._program = shutil.which("ssh") or ""  # tests may change PATH later
+    def __init__(self, config: str, host: str, directory: str) -> None:
+        """Start logging in, with private files in `directory`. The first `call` reports failure."""
+        self.host, self.directory = host, directory
+        self._program = shutil.which("ssh") or ""
         if not self._program:
             raise MachineError("ssh not found; install the OpenSSH client")
-        # TMPDIR may be too long for a socket path.
-        self._directory = tempfile.TemporaryDirectory(prefix="lowsuper-ssh-", dir="/tmp")
-        self.directory = self._directory.name
-        self._control_path = f"{self.directory}/control"
-        self._log = Path(self.directory, "log")
-        self._lock, self._count, self._has_responded = Lock(), 0, False
+        self._control_path = f"{directory}/control"
+        self._log = Path(directory, "log")
         source = Path(agent.__file__).read_bytes()
         command = [self._program, "-T", "-F", config, "-S", self._control_path]
         command += [f"-o{option}" for option in OPTIONS]
         command += ["--", host, _shell(START_AGENT, LOAD_AGENT.format(size=len(source)))]
-        # Unlike a pipe, a socket can be shut down even if a forked test process has inherited it.
-        self._socket, child = socket.socketpair()
-        self._socket.settimeout(None)  # override socket.setdefaulttimeout()
-        with child, self._log.open("wb") as log:
-            # The new session keeps Ctrl-C from closing the connection before the teardown.
-            self._process = subprocess.Popen(
-                command,
-                stdin=child.fileno(),
-                stdout=subprocess.PIPE,
-                stderr=log,
-                start_new_session=True,
-            )
-        assert self._process.stdout is not None
-        self._responses = self._process.stdout
-        with suppress(ConnectionError):
-            self._socket.sendall(source)
+        self._channel = Channel()
+        stdin, stdout = self._channel.child_fds
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=log)
+        self._channel.close_child_fds()
+        self._channel.send(source)
 
     def call(self, method: str, **arguments: object) -> Any:  # noqa: ANN401  # decoded JSON
         """Call a method of the agent and return its result. This method is thread-safe.
@@ -98,22 +72,11 @@ class Connection:
         Raises:
             LaunchError: The method failed, or the connection is closed.
         """
-        with self._lock, suppress(ConnectionError):
-            self._count += 1
-            self._socket.sendall(json.dumps([self._count, method, arguments]).encode() + b"\n")
-            for line in self._responses:
-                if not line.startswith(agent.RESPONSE_PREFIX) or not line.endswith(b"\n"):
-                    continue
-                self._has_responded = True
-                response = json.loads(line.removeprefix(agent.RESPONSE_PREFIX))
-                if response["number"] != self._count:
-                    continue  # the response to an interrupted call
-                if "error" in response:
-                    raise LaunchError(*response["error"])
-                return response["result"]
+        with suppress(EOFError):
+            return self._channel.call(method, **arguments)
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(1)  # ssh prints the reason just before it exits
-        problem = "lost the connection to" if self._has_responded else "cannot use"
+        problem = "lost the connection to" if self._channel.has_responded else "cannot use"
         reason = self._log.read_text("utf-8", "replace").strip()[-2000:] or "ssh exited"
         raise MachineError(f"{problem} machine {self.host}: {reason}")
 
@@ -134,23 +97,23 @@ class Connection:
             [*command, *arguments],
             stdin=stdin,
             capture_output=True,
-            start_new_session=True,
             check=False,
         )
         if result.returncode == 0:
             return ""
         return result.stderr.decode("utf-8", "replace").strip() or "ssh failed"
 
+    def hang_up(self) -> None:
+        """Make the agent clean up and exit, or abandon the login."""
+        self._channel.hang_up()
+        if not self._channel.has_responded:
+            self._process.kill()
+
     def close(self) -> None:
         """Wait for the agent to clean up, and disconnect."""
         try:
-            with suppress(OSError):
-                self._socket.shutdown(socket.SHUT_WR)
-                if self._has_responded:
-                    self._responses.read()
+            self.hang_up()
+            self._channel.close()
         finally:
             self._process.kill()  # ssh would wait for connections that tests left open
             self._process.wait()
-            self._responses.close()
-            self._socket.close()
-            self._directory.cleanup()

@@ -2,8 +2,9 @@
 
 This works like `run FILE -- COMMAND`, with the program in place of the command. The front process
 sends messages of NUL-separated fields over a socketpair: `own ADDRESS DIRECTORY`, `failed NAME
-REASON` for each daemon that is not ready or has failed, `export NAME VALUE` and `ready SOCKET`. The
-program sends nothing. When it exits or closes its socket, all daemons are stopped.
+REASON` for each daemon that is not ready or has failed, `export NAME VALUE` and `ready SOCKET`.
+When the program exits or closes its socket, all daemons are stopped. The message `keep`
+has the same effect, but preserves the run directory.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
+from lowsuper.core.base.errors import suppress
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal, _socket
@@ -70,6 +72,7 @@ class AttachedRunner(CommandRunner):
             return serve(arguments, channel)
 
         super().__init__([], run_master, timeout=timeout, strict=False, log_directory=None)
+        self._resources = resources
         self._client = _socket.socket(fileno=client_fd)
         self._send("own", resources.address, resources.directory)
 
@@ -86,6 +89,8 @@ class AttachedRunner(CommandRunner):
     def _on_disconnect(self) -> None:
         """Stop the daemons because the client has exited or closed its socket."""
         self._loop.unwatch(self._client.fileno())
+        with suppress(OSError):
+            self._resources.is_kept = self._client.recv(16) == b"keep"
         # The command's exit is ignored until all daemons are ready, so also post SIGTERM.
         self._queue += [SignalReceived(_signal.SIGTERM), CommandExited(0)]
 

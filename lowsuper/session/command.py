@@ -42,6 +42,7 @@ _OPTIONS = (
     OptionSpec("strict"),
     OptionSpec("quiet", "q"),
     OptionSpec("keep-logs", "", "DIR"),
+    OptionSpec("keep-failed"),  # with ATTACHED: keep the run directory if the launch fails
     OptionSpec(ATTACHED.removeprefix("--"), "", "FD"),
 )
 
@@ -49,7 +50,16 @@ _OPTIONS = (
 class RunOptions:
     """The parsed command line of `lowsuper run`."""
 
-    __slots__ = ("arguments", "client_fd", "command", "log_directory", "quiet", "strict", "timeout")
+    __slots__ = (
+        "arguments",
+        "client_fd",
+        "command",
+        "keep_failed",
+        "log_directory",
+        "quiet",
+        "strict",
+        "timeout",
+    )
 
     def __init__(self, argv: Sequence[str]) -> None:
         """Parse the arguments after `run`, which must include `--`.
@@ -63,12 +73,14 @@ class RunOptions:
         self.timeout: Ns | None = None
         self.log_directory: str | None = None
         self.client_fd: int | None = None
-        self.strict = self.quiet = False
+        self.strict = self.quiet = self.keep_failed = False
         for name, value in OptionParser(argv[:split], _OPTIONS).parse_known():
             if name == OPERAND:
                 self.arguments.append(value)
             elif name == "strict":
                 self.strict = True
+            elif name == "keep-failed":
+                self.keep_failed = True
             elif name == "quiet":
                 self.quiet = True
             else:
@@ -112,7 +124,9 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
         return EXIT_USAGE
     resources = RunResources()
     try:
-        return _create_runner(options, resources, serve).run()
+        code = _create_runner(options, resources, serve).run()
+        resources.is_kept |= options.keep_failed and code != 0
+        return code
     finally:
         cleanup_error = resources.remove()
         if cleanup_error:

@@ -8,6 +8,7 @@ belongs to the network namespace, and the kernel releases it when its last holde
 from __future__ import annotations
 
 import os
+from stat import S_IXOTH
 
 from lowsuper.config.daemon.ports import DEFAULT
 from lowsuper.core.base.errors import KernelError
@@ -15,6 +16,8 @@ from lowsuper.linux.primitives import _socket
 
 ADDRESS_PLACEHOLDER, DIRECTORY_PLACEHOLDER = "run-address", "run-dir"
 MAX_ATTEMPTS = 100
+MAX_PARENT_LENGTH = 32  # leaves half of the 107 bytes of a socket path for names in the directory
+DEFAULT_PARENT = "/tmp"  # noqa: S108  # the directory's name is unpredictable
 
 
 class RunResources:
@@ -26,10 +29,8 @@ class RunResources:
         self.directory = ""
         # deferred, since most runs do not use the directory
         self.problem: KernelError | None = None
-        base = os.environ.get("TMPDIR", "")
-        # The directory name below is unpredictable, so /tmp is safe.
-        base = base.rstrip("/") if base.startswith("/") and os.path.isdir(base) else "/tmp"  # noqa: S108
-        path = f"{base}/lowsuper-{os.urandom(6).hex()}"
+        self.is_kept = False  # `remove` leaves the directory
+        path = f"{_choose_parent()}/lowsuper-{os.urandom(6).hex()}"
         try:
             os.mkdir(path, 0o700)
             make_world_writable(path)
@@ -48,7 +49,7 @@ class RunResources:
     def remove(self) -> str:
         """Release the address and remove the directory; return an error message or ""."""
         self._reservation.close()
-        if not self.directory:
+        if not self.directory or self.is_kept:
             return ""
         try:
             os.rmdir(self.directory)
@@ -64,6 +65,28 @@ class RunResources:
             except OSError as error:
                 return f"{error.filename}: {error.strerror}"
         return ""
+
+
+def _choose_parent() -> str:
+    """Return TMPDIR if it suits all daemons or /tmp is not writable, and otherwise /tmp."""
+    parent = os.environ.get("TMPDIR", "").rstrip("/")
+    if not parent.startswith("/") or not os.path.isdir(parent):
+        return DEFAULT_PARENT
+    is_plain = parent.isascii() and all(char.isalnum() or char in "/._-" for char in parent)
+    if is_plain and len(parent) <= MAX_PARENT_LENGTH and _is_public(parent):
+        return parent
+    return DEFAULT_PARENT if os.access(DEFAULT_PARENT, os.W_OK) else parent
+
+
+def _is_public(directory: str) -> bool:
+    """Return whether every user can search a directory and its ancestors."""
+    for start in (directory, os.path.realpath(directory)):
+        path = start
+        while path.strip("/"):
+            if not os.stat(path).st_mode & S_IXOTH:
+                return False
+            path = os.path.dirname(path)
+    return True
 
 
 def make_world_writable(directory: str) -> None:

@@ -74,6 +74,15 @@ def test_suite_passes_in_both_places(project):
     project.run("vagrant ssh -c 'sudo lowsuper wait redis'")
 
 
+def test_unit_gets_a_fresh_run_directory(project):
+    project.configure((ROOT / "tests/example/services.ini").read_text())
+    shutil.copy(ROOT / "tests/example/app.py", project.path)
+    project.run("vagrant provision")
+    for _ in range(2):
+        assert "2 passed" in project.run("pytest --lowsuper-vagrant")
+    assert "PONG" in project.run(PING.format(6379))
+
+
 def test_fixed_port_does_not_conflict_with_the_unit(project):
     project.configure(SERVICES.replace("--bind %(run-address)", "--bind 0.0.0.0"))
     assert "2 passed" in project.run("pytest --lowsuper-vagrant")

@@ -17,18 +17,16 @@ def query(services: Launched, command: bytes) -> bytes:
 
 
 def test_outage(services: Launched) -> None:
-    """Connections are refused while Redis is stopped."""
+    """Connections are refused while Redis is stopped. The plugin starts it again afterwards."""
     services.stop("redis")
     with pytest.raises(ConnectionRefusedError):
         query(services, b"PING")
-    services.start("redis")
-    assert query(services, b"PING") == b"+PONG"
 
 
 def test_crash(services: Launched) -> None:
     """Redis is restarted after a crash, without its data."""
-    assert query(services, b"INCR visits") == b":1"
+    assert query(services, b"INCR crashes") == b":1"
     run = services.status()["redis"].run
     services.signal("redis", "KILL")
     services.wait("redis", past={"redis": run}, timeout=60)
-    assert query(services, b"INCR visits") == b":1"
+    assert query(services, b"INCR crashes") == b":1"

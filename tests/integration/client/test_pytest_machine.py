@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.client.launch import MARK
 from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
 from tests.support.networks import Host
@@ -285,10 +287,103 @@ def test_crash_at_the_final_stop_and_exit_of_the_master(project):
     assert "1 failed, 1 passed" in project.run(tests, "--lowsuper-on-crash=fail", status=1)
 
 
+FAULTY = r"""
+[lowsuper]
+run-env = PORT=%(free-port:web)
+[daemon:web]
+command = sh -c 'echo booted; setsid busybox httpd -f -vv -p %(free-port:web) -h "%d" & wait'
+ready = tcp:127.0.0.1:%(free-port:web)
+[daemon:once]
+command = sleep 1000
+restart = never
+"""
+
+
+@pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
+def test_faults_are_isolated(project, where):
+    project.write("services.ini", FAULTY)
+    tests = """
+        @pytest.fixture(autouse=True)
+        def healthy(services):
+            assert all(each.ready for each in services.status().values())
+            assert fetch(services.address, services.environ["PORT"]) == b"current"
+
+        def test_stop(services):
+            services.stop("web")
+            assert False
+
+        def test_kill(services): services.signal("*", "KILL")
+        def test_stop_signal(services): services.signal("web", "STOP")
+        def test_abandoned_pause(services): services.paused("web").__enter__()
+
+        def test_pause(services):
+            with services.paused("web"):
+                web = socket.create_connection((services.address, services.environ["PORT"]), 0.3)
+                web.sendall(b"GET /page HTTP/1.0\\r\\n\\r\\n")
+                with pytest.raises(TimeoutError):
+                    web.recv(1)
+            with web:
+                web.settimeout(60)
+                assert web.recv(1)
+        """
+    options = "-olowsuper_isolate=true", "--lowsuper-keep-failed"
+    output = project.run(tests, *options, where=where, status=1)
+    kept = re.findall(r"(?m)^kept.*: (/tmp/lowsuper-\w+)$", output)
+    run = project.guest.run if where is None else lambda text: project.network.run("sh", "-c", text)
+    assert "booted" in run(f"cat {kept[0]}/.logs/web.log && rm -r {kept[0]}")
+    assert "1 failed, 4 passed in" in output
+    assert output.index("\nbooted\n") < output.index(MARK) < output.index("response:200")
+
+
+def test_patches_and_special_characters_in_paths(project):
+    project.path = project.path.rename(project.path.with_name("a%2Fb:c"))
+    redis = "command = redis-server --port 0 --unixsocket %%r:s --save ''\nready = unix:%%r:s"
+    project.write("services.ini", f"{WEB}[daemon:redis]\n{redis}\n")
+    tests = """
+        def test_patched(services, monkeypatch):
+            for name in ("subprocess.run", "subprocess.Popen", "socket.socket", "os.unlink"):
+                monkeypatch.setattr(name, None)
+            services.stop("*")
+            services.start("*")
+
+        def test_later(services):
+            assert fetch(services.address) == b"current"
+            with socket.socket(socket.AF_UNIX) as redis:
+                redis.connect("%r:s")
+        """
+    project.run(tests)
+
+
+def test_killed_pytest_leaves_no_directories(project):
+    tests = """
+        def test_slow(services):
+            with lowsuper.Client(services.path) as ssh:
+                words = Path(f"/proc/{ssh.pid}/cmdline").read_text().replace("\\0", " ").split()
+            control = next(each for each in words if each.endswith("/control"))
+            print("directories", services.directory, os.path.dirname(control), flush=True)
+            time.sleep(600)
+        """
+    with project.start(tests, "-s") as process:
+        paths = next(line for line in process.stdout if "directories" in line).split()[-2:]
+        assert all(map(os.path.isdir, paths))
+        os.killpg(process.pid, signal.SIGKILL)
+        process.communicate(timeout=3 * DEADLINE)  # the cleanup holds standard error
+    assert not any(map(os.path.exists, paths))
+
+
+def test_failed_cancellation_is_reported(project):
+    wrapper = f'case "$*" in *"-O cancel"*) exit 1;; esac; exec {find_program("ssh")} "$@"'
+    project.write("ssh", f"#!/bin/sh\n{wrapper}\n")
+    (project.path / "ssh").chmod(0o755)
+    output = project.run("def test_stop(services): services.stop('web')", status=1)
+    assert "cannot stop forwarding" in output
+
+
 def test_busy_local_port(project):
     project.write("services.ini", FIXED)
     output = project.run(f"busy = socket.create_server(('127.0.0.1', 8080))\n{NOTHING}", status=1)
     assert "127.0.0.1:8080" in output
+    assert "held by pid" in output
     assert "1 error" in output
 
 
