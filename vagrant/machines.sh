@@ -163,6 +163,7 @@ mkdir -p "$logs"
 case $command in
 test)
   sh "$root/vagrant/provision.sh" kernel "$old_kernel" linux-image-cloud-amd64
+  sh "$root/vagrant/provision.sh" appliance rauc
   [ $# -gt 0 ] || set -- "$root/tests/vm"
   run_tests kernel-6.12 "$@"
   LOWSUPER_VM_KERNEL=$old_kernel run_tests kernel-6.1 "$@"

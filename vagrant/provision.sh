@@ -20,6 +20,7 @@
 #   kernel DIRECTORY PACKAGE
 #                        Unpack a Debian kernel, for use with LOWSUPER_VM_KERNEL=DIRECTORY.
 #   appliance [ARCH]     Install the prerequisites of appliance.sh, optionally for arm64 or armhf.
+#   appliance rauc       Also install those of the RAUC example.
 #
 # Each command first installs what is missing; a second run installs nothing. The services of newly
 # installed packages are neither started nor enabled, and no PostgreSQL cluster is created.
@@ -128,6 +129,7 @@ dist)
   ;;
 appliance)
   install_packages $build_packages $example_packages $vm_packages $(list_arm_packages "${1:-}")
+  [ "${1:-}" != rauc ] || install_packages $rauc_packages
   install_editable run
   unpack_kernel "$venv/vm" $vm_kernels
   ;;

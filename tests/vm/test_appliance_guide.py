@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import textwrap
 
 from machine import on_demand
 from target import ARCHITECTURES, Target
+from test_boot_faults import CONFIG, build, run
 
 from tests.support.guides import DOCS, Shell
 
@@ -22,6 +24,37 @@ def test_guide(images, tmp_path):
         program = 'python "$LOWSUPER/vagrant/appliance/appliance.py"'
         shell.run(f'appliance() {{ {program} "$@" || {{ sleep 3; false; }}; }}')
         shell.run_guide("appliance.rst", timeout=600)
+
+
+NTP_SERVER = """
+[daemon:server]
+command = chronyd -dx -u root local allow 'cmdport 0' 'pidfile /run/server.pid'
+start = manual
+"""
+
+
+@on_demand
+def test_mdev_and_waiting_for_the_clock(images, tmp_path):
+    section = GUIDE.read_text().partition("\nHot-plugged devices")[2]
+    blocks = re.findall(r"code-block:: \w+\n((?:\n|    .*\n)+)", section)
+    mdev, rules, clock = map(textwrap.dedent, blocks[:3])
+    (tmp_path / "rules").write_text(rules.replace("ttyUSB0", "ttyS1"))
+    clock, count = re.subn(r"pool \S+", "server 127.0.0.1", clock.replace("-t 60", "-t 15"))
+    assert count == 1
+    build(tmp_path, CONFIG + mdev + clock + NTP_SERVER, f"--add={tmp_path}/rules:/etc/mdev.conf")
+    script = """
+    until lowsuper is-active -q modem; do sleep 1; done
+    lowsuper stop modem
+    chown root /dev/ttyS1
+    echo add >/sys/class/tty/ttyS1/uevent
+    until lowsuper is-active -q modem; do sleep 1; done
+    test "$(stat -c %U /dev/ttyS1) $(stat -c %a /dev/null)" = 'nobody 666'
+    lowsuper wait set-clock --exited --timeout 100
+    lowsuper is-active upload && exit 1
+    lowsuper start server
+    lowsuper wait upload --timeout 200
+    """
+    run(tmp_path, script)
 
 
 @on_demand

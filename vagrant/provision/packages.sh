@@ -8,6 +8,8 @@ example_packages='memcached redis-server'
 cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
 vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin e2fsprogs'
 arm_packages='cmake make qemu-system-arm qemu-user'
+rauc_packages='rauc u-boot-qemu u-boot-tools libubootenv-tool squashfs-tools dbus-daemon fdisk
+  openssl'
 # In order of preference. The kernel is unpacked into the virtual environment, not installed.
 vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
 
