@@ -1,4 +1,8 @@
-"""Determine whether an on-demand daemon has accepted a connection during its run."""
+"""Determine whether an on-demand daemon has accepted a connection during its run.
+
+A start that accepts a waiting connection does not count toward the rate limit on starts. If the
+daemon's own probes could have made some of the connections, it must accept all of them.
+"""
 
 from __future__ import annotations
 

@@ -43,7 +43,8 @@ def test_help_has_no_markup_and_fits_a_terminal():
     for each in entry.load_entries():
         for line in each.lines:
             assert len(line) < 80
-            assert not any(markup in line for markup in ("**", "``", "\\ ", "\\("))
+            text = line.replace("/**/", "/").replace(" ** ", " ")  # the wildcard of `watch`
+            assert not any(markup in text for markup in ("**", "``", "\\ ", "\\("))
 
 
 @pytest.mark.parametrize(
