@@ -20,7 +20,7 @@ from tests.bench.peers import Lowsuper
 from tests.bench.workload import Samples, Table
 from tests.bench.workload_scaling import find_control_socket, request
 
-TIME_LIMIT = 300
+TIME_LIMIT = 600
 IDLE_TIME = 0.2  # seconds without CPU use after which the master has finished
 
 

@@ -48,6 +48,7 @@ def test_properties_hold(name, bound):
         ("replicas", (2, 2, 0), ("v2: reload", "v1: apply")),
         ("proxy", (2, 2, 0), ("v2: reload", "v1: apply")),
         ("replicas", (4, 0, 0), ("stop web", "restart --rolling web", "v2: apply", "v1: apply")),
+        ("overlap", (3, 1, 0), ("v2: apply", "v1: apply")),
         ("proxy", (2, 0, 1), ("v2: apply", "restart web")),
     ],
     ids=str,

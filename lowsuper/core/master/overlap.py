@@ -13,7 +13,7 @@ from __future__ import annotations
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order, trials
-from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.conditions import is_healthy, is_serving
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
@@ -42,8 +42,10 @@ def find_replaceable(
     """Return the named `overlap` daemons that are ready and not starting or stopping."""
     if not index_of(spec).has_overlap or START in state.tasks:
         return ()
-    # If an old instance is still serving, the current process has not passed its trial.
-    excluded = find_predecessors(state).union(find_serving_old_instances(state, daemons))
+    # If an old instance is still serving, the current process has not passed its trial. It is
+    # stopped rather than kept as well, unless the old instance is unhealthy.
+    serving = find_serving_old_instances(state, daemons).items()
+    excluded = find_predecessors(state).union(n for n, old in serving if is_healthy(daemons[old]))
     return tuple(
         each.name
         for each in index_of(spec).select(names)

@@ -96,7 +96,7 @@ def judge(
             continue
         daemon, trial = specs[name], before if before.ready_at else Trial(name, max(1, now))
         confirm_at = trial.ready_at + _default_uptime(daemon)
-        if now < confirm_at:
+        if max(now, trial.ready_at) < confirm_at:
             if trial is not before:
                 delayed = (*state.delayed, (f"rolling restart of {name}", confirm_at))
                 state, timer = throttle.set_timer(state.replace(delayed=delayed), now)

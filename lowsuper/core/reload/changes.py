@@ -129,16 +129,12 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         FieldChange("", each, _comparable_value(before, each), _comparable_value(after, each))
         for each in master
     ]
-    old_instances = {
-        each.original.name: each.original.replace(generation=each.generation)
-        for each in started.values()
-        if each.original is not None and not is_scheduled(each)
-    }
+    old_instances = _find_old_instances(started)
     current, wanted = generation_of(before), generation_of(after)
     for name, daemon in configured.items():
         if name not in previous:
             continue
-        for old in filter(None, (old_instances.get(name), started.get(name, daemon))):
+        for old in (*old_instances.get(name, ()), started.get(name, daemon)):
             fields = _changed_fields(old, daemon)
             if is_uncached:
                 fields = tuple(each for each in fields if each not in _IMAGE_FIELDS)
@@ -165,6 +161,16 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         tuple(updated_in_place),
         tuple(dict.fromkeys(filter(None, images))),
     )
+
+
+def _find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[DaemonSpec]]:
+    """Return the specifications that the old instances of each daemon were started with."""
+    found: dict[str, list[DaemonSpec]] = {}
+    for each in started.values():
+        if each.original is not None and not is_scheduled(each):
+            original = each.original.replace(generation=each.generation)
+            found.setdefault(original.name, []).append(original)
+    return found
 
 
 def _comparable_value(spec: MasterSpec, field: str) -> object:

@@ -168,8 +168,8 @@ def check_settled(step: Step) -> None:
     for name in step.daemons:
         if step.releases.get(name, RELOADED) == RELOADED and step.requirements(name) & undecided:
             continue  # startup and reload wait for the first attempt of every replica
-        if status[name].rollout == "skipped" and step.releases.get(name) == NAMED:
-            continue  # it was down, and the rolling restart that was to start it has ended
+        if status[name].rollout in ("queued", "skipped") and step.releases.get(name) == NAMED:
+            continue  # it was down, and a rolling restart that is to start it has not reached it
         has_ended = status[name].state in ("done", "failed")
         should_run = name not in step.stopped and not has_ended
         if should_run and name not in running and step.requirements(name) <= usable:
