@@ -10,7 +10,7 @@ import sys
 from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.config.read.files import RequestExecutor
 from lowsuper.config.read.requests import FileContents, ReadFile
-from lowsuper.convert import compose, procfile, supervisord, systemd, uwsgi
+from lowsuper.convert import compose, procfile, refusals, supervisord, systemd, uwsgi
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.writer import write
 from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known
@@ -136,6 +136,8 @@ def convert_with_losses(
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
+    if kind != "uwsgi":  # its settings are copied, not interpreted
+        refusals.report(config)
     return write(config, absolute_path, kind)
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 
+from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert import compose_command, compose_container, compose_network
 from lowsuper.convert.compose_project import ProjectReader, as_mapping
 from lowsuper.convert.compose_values import NO_EQUIVALENT, ServiceValues, format_value, locate
@@ -110,6 +112,7 @@ class _Project:
         self.read_optional = read_optional
         self.uses_images = images
         self.host_names = ""  # of all services, separated by spaces
+        self.service_names: set[str] = set()
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
@@ -159,6 +162,7 @@ class _Project:
         return config
 
     def _collect_names(self, services: dict[str, Mapping]) -> None:
+        self.service_names.update(services)
         if self.uses_images:
             names = (compose_network.list_names(*each) for each in services.items())
             self.host_names = " ".join(dict.fromkeys(name for each in names for name in each))
@@ -254,6 +258,8 @@ class _Service:
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")
+        if entrypoint == [""]:
+            entrypoint = []
         text = compose_command.convert_command(self._values, [entrypoint, command])
         if self._has_image:
             if entrypoint is not None:
@@ -333,8 +339,17 @@ class _Service:
             raise ValueError(f"invalid replica count {count}")
         self._count = max(int(count), 1)
         if not int(count) or self._get("profiles"):
-            self._daemon.note(f"Start this daemon with lowsuper start {self.name}.")
+            names = " ".join(self._list_names())
+            self._daemon.note(f"Start this service with lowsuper start {names}.")
             self._daemon.set("start", "manual")
+
+    def _list_names(self) -> list[str]:
+        """Return the names of the replicas, which differ from those of all other services."""
+        if self._count == 1:
+            return [self.name]
+        names = (f"{self.name}-{number}" for number in itertools.count(1))
+        unused = (name for name in names if name not in self._project.service_names)
+        return list(itertools.islice(unused, self._count))
 
     def _convert_restart(self) -> bool:
         """Convert the restart policy; return whether the daemon is ever restarted."""
@@ -356,6 +371,7 @@ class _Service:
         restart = _RESTART_POLICIES[policy]
         if self.name in self._project.oneshots:
             self._daemon.set("type", "oneshot")
+            self._daemon.set("restart", "never")
             if restart != "never":
                 values.report(
                     "restart", policy, "not applied to a service that must run to completion"
@@ -403,8 +419,12 @@ class _Service:
         if self._daemon.get("ready"):
             self._project.probed.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
-        for _ in range(self._count):
-            daemon = self._project.config.add_daemon(self.name, size)
+        if self._count > 1:
+            self._daemon.set("groups", sanitize_name(self.name))
+            if self._has_image:
+                compose_container.report_shared_volumes(self._values, self._get("volumes"))
+        for name in self._list_names():
+            daemon = self._project.config.add_daemon(name, size)
             daemon.lines += dict.fromkeys(self._daemon.lines)
             daemon.disabled_reason = self._daemon.disabled_reason
             self._replicas.append(daemon)

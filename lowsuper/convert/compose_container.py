@@ -156,6 +156,14 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
         values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
 
 
+def report_shared_volumes(values: ServiceValues, volumes: Value) -> None:
+    """Report the anonymous volumes of a service with replicas."""
+    for entry in as_list(volumes):
+        source, target, _, _ = _parse_volume(values, entry)
+        if not source and (not isinstance(entry, dict) or entry.get("type") == "volume"):
+            values.report("volumes", target, "all replicas share this anonymous volume")
+
+
 def _has_nocopy(entry: Value) -> bool:
     if isinstance(entry, dict):
         return as_mapping(entry.get("volume")).get("nocopy") == "true"

@@ -9,6 +9,7 @@ cannot occur in the input. Its first character selects the output syntax. `\0$NA
 from __future__ import annotations
 
 import os
+import pwd
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
@@ -19,6 +20,7 @@ MAX_DAEMONS = 1_000
 _MAX_OUTPUT_SIZE = 1 << 22
 _LINE_SIZE = 48  # counted for each input line, in addition to its text
 UNDETERMINED_USER = "<choose-a-user>"
+LIFECYCLE_KEYS = ("pre_start", "post_stop", "stop_command", "reload_command")
 NEW_LOG_REASON = "a new file gets mode 0640; create it beforehand if other users must read it"
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
@@ -62,8 +64,12 @@ class DaemonSection:
 
     def get(self, key: str) -> str:
         """Return the last value of a key, or ""."""
-        settings = (line for line in reversed(self.lines) if isinstance(line, Setting))
-        return next((line.value for line in settings if line.key == key), "")
+        settings = self.find(key)
+        return settings[-1].value if settings else ""
+
+    def find(self, *keys: str) -> list[Setting]:
+        """Return all settings that have one of the keys."""
+        return [line for line in self.lines if isinstance(line, Setting) and line.key in keys]
 
     def comment_on(self, key: str, value: str | None, reason: str) -> None:
         """Report a loss: explain why a setting was dropped or changed."""
@@ -77,6 +83,11 @@ class DaemonSection:
         """Report that the user is unknown, and prevent a start until someone chooses one."""
         self.comment_on(key, value, f"{reason}; replace {UNDETERMINED_USER} with a user name")
         self.set("uid", UNDETERMINED_USER)
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the daemon is a scheduled job."""
+        return bool(self.find("at", "every"))
 
     @property
     def starts_automatically(self) -> bool:
@@ -157,6 +168,20 @@ def setting_comment(key: str, value: str | None, reason: str, location: str = ""
 def is_new_log(path: str) -> bool:
     """Return whether lowsuper would create a log file, with a mode that excludes other users."""
     return not path.startswith(("/dev/", "/proc/")) and not os.path.exists(path)
+
+
+def find_user(user: str) -> pwd.struct_passwd | None:
+    """Return the passwd entry for a name or numeric ID on this host."""
+    try:
+        return pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
+    except (KeyError, ValueError, OverflowError):
+        return None
+
+
+def user_name(user: str) -> str:
+    """Replace a numeric ID by its name, without which lowsuper sets no supplementary groups."""
+    entry = find_user(user) if user.isdecimal() else None
+    return entry.pw_name if entry else user
 
 
 def variable_marker(kind: str, name: str) -> str:

@@ -64,6 +64,7 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
         if name == "release":
             daemon.note("Runs once, before the other daemons start.")
             daemon.set("type", "oneshot")
+            daemon.set("restart", "never")
         else:
             daemon.set("stdin", "pipe")
     for daemon in config.daemons:

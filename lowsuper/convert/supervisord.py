@@ -17,6 +17,7 @@ from lowsuper.convert.model import (
     ConvertError,
     display_text,
     is_new_log,
+    user_name,
     variable_marker,
 )
 from lowsuper.convert.quoting import join_templates, keep_or_join, split, template
@@ -38,6 +39,7 @@ _MAX_RETRIES = 10
 _STABLE_UPTIME = 3
 """Uptime in seconds after which lowsuper restarts a daemon without a delay."""
 _DEFAULT_PRIORITY = 999
+_UNLIMITED_LOG_SIZE = "1000000G"
 _USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """lowsuper changes these variables along with the user, whereas supervisord does not."""
 _INIT_SCRIPT = re.compile(r"([\w/]*/)?((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?) +(re)?start")
@@ -69,6 +71,7 @@ _NOTES = {
     "childlogdir": "output without a log file is kept in memory (log = ring)",
     "nocleanup": "lowsuper creates no temporary log files",
     "identifier": "use instance = NAME to name the master",
+    "pidfile": "a running supervisord still uses this file; set pidfile if other tools read it",
     "silent": "lowsuper logs to standard error",
 }
 """Keys that affect only supervisord itself, and therefore do not count as losses."""
@@ -176,6 +179,7 @@ class _SupervisordConverter:
         if self._socket_mode is not None:
             self._config.set("chmod-socket", f"{self._socket_mode:03o}")
         self._convert_priorities()
+        self._report_groups()
 
     def _open(self, title: str) -> Section:
         section = self._parser.section(title, self._config)
@@ -227,13 +231,13 @@ class _SupervisordConverter:
             self._names[f"ENV_{name}"] = text
             if name in _USER_VARIABLES:
                 self._user_variables[name] = text
-        options = {"user": "uid", "pidfile": "pidfile", "directory": "chdir", "umask": "umask"}
+        options = {"user": "uid", "directory": "chdir", "umask": "umask"}
         for key, option in options.items():
             value = section.text(key)
             if value and nodaemon and key in ("directory", "umask"):
                 config.add_comment(f"{key}: has no effect in supervisord with nodaemon = true")
             elif key in section.entries:
-                config.set(option, _expand_home(value))
+                config.set(option, user_name(value) if key == "user" else _expand_home(value))
         if section.entries and not nodaemon and "umask" not in section.entries:
             config.set("umask", "022")
         if (limit := section.number("minfds", 0)) > 1024:
@@ -316,7 +320,8 @@ class _SupervisordConverter:
         keys = {"user": "uid", "directory": "chdir", "umask": "umask", "stopsignal": "stopsignal"}
         for key, new_key in keys.items():
             if key in section.entries:
-                daemon.set(new_key, section.text(key))
+                value = section.text(key)
+                daemon.set(new_key, user_name(value) if key == "user" else value)
         if "socket" not in section.entries:
             daemon.set("stdin", "pipe")
         daemon.set("ignore_sigpipe", "true")
@@ -344,6 +349,17 @@ class _SupervisordConverter:
                 "all sockets share one mode; using only the permissions that they have in common",
             )
         self._socket_mode = mode if self._socket_mode is None else mode & self._socket_mode
+
+    def _report_groups(self) -> None:
+        """Report the groups whose names do not select all of their members."""
+        for daemon in self._config.daemons:
+            group, self._config.location = daemon.get("groups"), daemon.location
+            if group != daemon.name and group in self._config.used_names:
+                reason = f"the name selects only the daemon {group}; rename the group"
+                daemon.comment_on("groups", group, reason)
+            elif group and daemon.get("start"):
+                reason = f"lowsuper start {group} skips this daemon; start it by its own name"
+                daemon.comment_on("autostart", "false", reason)
 
     def _convert_priorities(self) -> None:
         """Order each daemon `after` the daemons with the next lower priority number."""
@@ -389,7 +405,7 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
             "sleep keeps the server from being stopped; run it in the foreground to supervise it"
         )
         section.report("command", reason)
-        text = f"""/bin/sh -c '"$@" && exec sleep infinity' sh {text}"""
+        text = f"""/bin/sh -c '"$@" && exec /bin/sleep infinity' sh {text}"""
         words = split(text)
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
@@ -438,11 +454,12 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
 
 
 def _convert_retries(daemon: DaemonSection, section: Section, retries: int, startsecs: int) -> None:
-    """Convert `startretries` to a restart limit that only repeated early exits can reach.
+    """Convert `startretries` to a restart limit that only frequent early exits can reach.
 
     supervisord waits 1, 2, 3, ... seconds after an exit within `startsecs`, and otherwise restarts
     immediately. The converted daemon has a delay of at most one second, and one retry for each
-    second that supervisord would wait.
+    second that supervisord would wait. It resets its count after a run that lasts `startsecs`, so
+    the interval is too short to reach the limit if every second run does.
     """
     if startsecs and retries > _MAX_RETRIES:
         reason = "treated as unlimited, with backoff; use max_restarts = N/TIME to set a limit"
@@ -451,8 +468,10 @@ def _convert_retries(daemon: DaemonSection, section: Section, retries: int, star
     daemon.set("max_throttle", "1s")
     if startsecs:
         count = max(1, retries * (retries + 1) // 2)
-        max_cycle_seconds = startsecs if startsecs >= _STABLE_UPTIME else startsecs + 1
-        daemon.set("max_restarts", f"{count}/{count * max_cycle_seconds}s")
+        stable_cycle = startsecs if startsecs >= _STABLE_UPTIME else startsecs + 1
+        early_exits = count // 2  # each is followed by a delay of one second
+        interval = early_exits + (count - early_exits) * stable_cycle
+        daemon.set("max_restarts", f"{count}/{interval}s")
         if retries not in (count, _DEFAULT_RETRIES):
             section.report(
                 "startretries", f"converted to a retry limit of {count}, with a delay of one second"
@@ -506,3 +525,11 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
     if size != "0":
         daemon.set("log_maxsize", size)
         daemon.set("log_backups", str(backups))
+    elif (rotation or error_rotation) and all(map(_can_rotate, (output, errors))):
+        daemon.note("The size limit makes the output a pipe, so >/dev/stdout cannot erase the log.")
+        daemon.set("log_maxsize", _UNLIMITED_LOG_SIZE)
+
+
+def _can_rotate(log: str) -> bool:
+    """Return whether a `log` value does not name a device or FIFO."""
+    return "/" not in log or is_new_log(log) or os.path.isfile(log)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_conditions, systemd_exec
+from lowsuper.convert import systemd_conditions, systemd_exec, systemd_restart
 from lowsuper.convert.model import (
     ConvertedConfig,
     ConvertError,
@@ -14,11 +14,11 @@ from lowsuper.convert.model import (
     variable_marker,
 )
 from lowsuper.convert.quoting import join, join_templates
-from lowsuper.convert.systemd_syntax import convert_time, split_words, unquote
+from lowsuper.convert.systemd_restart import ANY_CODE, read_statuses, read_timeout
+from lowsuper.convert.systemd_syntax import split_words, unquote
 from lowsuper.convert.systemd_triggers import Triggers, triggered_service
-from lowsuper.convert.systemd_unit import INSTANCE, Unit, find_unit
+from lowsuper.convert.systemd_unit import INSTANCE, Unit, find_unit, resolve_link
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import signal_numbers
 from lowsuper.core.spec.command import parse_command
 
 TYPE_CHECKING = False
@@ -29,17 +29,10 @@ _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")
 _MAIN_PID = variable_marker("~", "MAINPID")
 _TYPES = ("simple", "exec", "idle", "forking", "oneshot", "dbus", "notify", "notify-reload")
-_POLICIES = {
-    **dict.fromkeys(("no", "on-success"), "never"),
-    **dict.fromkeys(("on-failure", "on-abnormal", "on-abort", "on-watchdog"), "on-failure"),
-    "always": "always",
-}
-_LSB_CODES = "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED"
-_EXIT_NAMES = (*_LSB_CODES.split(), "NOTCONFIGURED", "NOTRUNNING")
-_MIN_RESTART_DELAY, _NO_TIMEOUT = "10ms", "365d"
-_CLEAN_SIGNALS = ("SIGHUP", "SIGINT", "SIGPIPE", "SIGTERM")
-_HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec sleep infinity; esac; exit $s'
+_HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esac; exit $s'
 """Runs a start command, reports readiness if its exit code matches, and stays until the stop."""
+_SET_LISTEN_PID = 'LISTEN_PID=$$ exec "$@"'
+"""Passes the sockets of the holding shell to its child; see sd_listen_fds(3)."""
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
@@ -70,7 +63,8 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
     Raises:
         ConvertError: The unit is invalid or does not define a service.
     """
-    directory, name = os.path.split(path)
+    text, path, name = resolve_link(text, path, read)
+    directory = os.path.dirname(path)
     config = ConvertedConfig()
     config.at(1, path)
     named = None
@@ -91,8 +85,7 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
     service = Unit(daemon, name, text, path, read)
     try:
         triggers = Triggers(service, directory, named, read)
-        _convert_service(service, is_scheduled=bool(triggers.timers))
-        triggers.apply()
+        _convert_service(service, triggers)
         if not daemon.get("listen"):
             service.raw("NonBlocking")  # applies only to passed sockets
         if service.raw("Type") != "oneshot":
@@ -103,30 +96,36 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
     return config
 
 
-def _convert_service(unit: Unit, *, is_scheduled: bool) -> None:
+def _convert_service(unit: Unit, triggers: Triggers) -> None:
     if not any(each.section == "Service" for each in unit.settings):
         raise ConvertError("missing [Service] section; only services can be converted")
     if description := unit.text("Description"):
         unit.daemon.note(description)
     kind = unit.choice("Type", "dbus" if unit.raw("BusName") else "simple", _TYPES)
-    is_held = _needs_holder(unit, kind) and not is_scheduled and not unit.raw("RootDirectory")
+    is_held = _needs_holder(unit, kind) and not triggers.timers and not unit.raw("RootDirectory")
     commands = _collect_commands(unit, kind, is_held=is_held)
     ignores_failure = "-" in commands["command"][0].prefixes
-    success = ["0-255"] if ignores_failure else _read_statuses(unit, "SuccessExitStatus")
+    success = [ANY_CODE] if ignores_failure else read_statuses(unit, "SuccessExitStatus")
     if is_held:
-        _hold(unit, kind, commands, success)
+        _hold(unit, kind, commands, success, has_sockets=bool(triggers.sockets))
     systemd_conditions.apply(unit)
     bypass = _convert_commands(unit, commands)
     _convert_type(unit, kind, is_held=is_held)
     _convert_notifications(unit, kind)
-    if kind not in ("oneshot", "forking") or unit.daemon.get("pidfile"):
-        success += _CLEAN_SIGNALS
-    _convert_restart(unit, success, ignores_failure=ignores_failure)
-    _convert_timeouts(
-        unit, kind, has_commands=bool(commands["pre_start"] or commands["reload_command"])
-    )
     _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
+    triggers.apply()
+    systemd_restart.apply(unit, kind, success)
+    if any(each.key == "ExecStart" for each in commands["pre_start"]):
+        _report_earlier_commands(unit)
+
+
+def _report_earlier_commands(unit: Unit) -> None:
+    """Report the settings that do not apply to ExecStart commands that became `pre_start`."""
+    if unit.raw("SuccessExitStatus"):
+        unit.report("SuccessExitStatus", "applies only to the last command")
+    if any(line.key.startswith("cgroup_") for line in unit.daemon.lines):
+        unit.report("ExecStart", "only the last command runs within the cgroup limits")
 
 
 def _convert_post_start(unit: Unit) -> None:
@@ -153,7 +152,7 @@ def _convert_post_start(unit: Unit) -> None:
     job.set("restart", "never")
     job.set("requires", daemon.name)
     if "-" in commands[-1].prefixes:
-        job.set("success_codes", "0-255")
+        job.set("success_codes", ANY_CODE)
 
 
 # Commands.
@@ -182,11 +181,11 @@ def _parse_command(unit: Unit, key: str, words: list[str]) -> _Command:
         arguments = [marked for word in arguments for marked in _mark_variables(word)]
     if not program or ("@" in prefixes and not arguments):
         raise ConvertError(f"{key}: missing program name")
-    argv = [unit.expand(program), *arguments]
+    argv = [unit.find_program(unit.expand(program)), *arguments]
     if "@" in prefixes and argv[0] == argv[1]:
         del argv[1]
     elif "@" in prefixes:
-        argv[:2] = ["bash", "-c", 'exec -a "$0" "$@"', argv[1], argv[0]]
+        argv[:2] = [unit.find_program("bash"), "-c", 'exec -a "$0" "$@"', argv[1], argv[0]]
     if "|" in prefixes:
         unit.daemon.comment_on(key, None, "prefix | ignored; the user's shell is not used")
     return _Command(key, prefixes, tuple(argv), unit.daemon.config.location)
@@ -254,18 +253,27 @@ def _needs_holder(unit: Unit, kind: str) -> bool:
     return kind == "oneshot" and unit.flag("RemainAfterExit")
 
 
-def _hold(unit: Unit, kind: str, commands: dict[str, list[_Command]], success: list[str]) -> None:
+def _hold(
+    unit: Unit,
+    kind: str,
+    commands: dict[str, list[_Command]],
+    success: list[str],
+    *,
+    has_sockets: bool,
+) -> None:
     """Keep the daemon running after its start command, so that its servers are not stopped."""
     unit.daemon.note("sleep keeps the daemon, and any server that the command starts, running.")
-    codes = "*" if "0-255" in success else "|".join(["0", *filter(str.isdecimal, success)])
+    codes = "*" if ANY_CODE in success else "|".join(["0", *filter(str.isdecimal, success)])
     [main] = commands["command"]
-    words = ("/bin/sh", "-c", _HOLD.format(codes), "sh", *main.words)
+    wrapper = ("/bin/sh", "-c", _SET_LISTEN_PID, "sh") if has_sockets else ()
+    words = ("/bin/sh", "-c", _HOLD.format(codes), "sh", *wrapper, *main.words)
     commands["command"] = [main.replace(words=words)]
     if kind == "forking" and not unit.flag("RemainAfterExit"):
         unit.report("Type", "an exit of the server is not detected; add PIDFile= to the unit")
-    if any("MAINPID" in word for each in commands["reload_command"] for word in each.words):
-        unit.report("ExecReload", "ignored because the main process is unknown")
-        commands["reload_command"] = []
+    for key, name in (("reload_command", "ExecReload"), ("stop_command", "ExecStop")):
+        if any("MAINPID" in word for each in commands[key] for word in each.words):
+            unit.report(name, "ignored because the main process is unknown")
+            commands[key] = []
 
 
 def _needs_template(command: _Command) -> bool:
@@ -302,7 +310,9 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
 def _convert_type(unit: Unit, kind: str, *, is_held: bool) -> None:
     daemon, pidfile = unit.daemon, unit.text("PIDFile")
     if pidfile and kind == "forking":
-        daemon.set("pidfile", os.path.join("/run", pidfile))
+        daemon.set("pidfile", path := os.path.join("/run", pidfile))
+        if not unit.raw("RootDirectory"):  # systemd removes the file when the service ends
+            daemon.set("post_stop", "-" + join(["/bin/rm", "-f", path]))
     elif pidfile:
         daemon.note(f"PIDFile = {pidfile}: not needed for a program in the foreground")
     elif kind == "forking" and not is_held:
@@ -328,71 +338,8 @@ def _convert_notifications(unit: Unit, kind: str) -> None:
         daemon.set("notify_access", "all" if access == "all" else "main")
     if access == "exec":
         unit.report("NotifyAccess", "only the main process can send notifications")
-
-
-def _read_statuses(unit: Unit, key: str) -> list[str]:
-    """Return a list of exit codes and signal names."""
-    statuses: list[str] = []
-    for word in unit.words(key):
-        code = str(
-            _EXIT_NAMES.index(word) if word in _EXIT_NAMES else getattr(os, f"EX_{word}", word)
-        )
-        if code.isdecimal():
-            statuses.append(code)
-        elif (name := word.removeprefix("SIG")) in signal_numbers():
-            statuses.append(f"SIG{name}")
-        else:
-            unit.daemon.comment_on(key, word, "unknown exit status")
-    return statuses
-
-
-def _convert_restart(unit: Unit, success: list[str], *, ignores_failure: bool) -> None:
-    daemon, policy = unit.daemon, unit.choice("Restart", "no", _POLICIES)
-    restart = _POLICIES[policy]
-    if ignores_failure and restart == "on-failure":
-        restart = "never"
-    daemon.set("restart", restart)
-    if policy in ("on-success", "on-abort", "on-watchdog"):
-        unit.report("Restart", f"using {restart}, the closest equivalent")
-    if success:
-        daemon.set("success_codes", " ".join(dict.fromkeys(success)))
-    final = _read_statuses(unit, "RestartPreventExitStatus")
-    if policy in ("on-abnormal", "on-abort", "on-watchdog"):
-        final.append("1-255")
-    if final and restart != "never":
-        daemon.set("no_restart_codes", " ".join(final))
-    delay = convert_time(unit.raw("RestartSec") or "100ms") or _NO_TIMEOUT
-    window = convert_time(unit.raw("StartLimitIntervalSec") or "10s") or _NO_TIMEOUT
-    starts = unit.raw("StartLimitBurst") or "5"
-    if not re.fullmatch("[0-9]{1,10}", starts):
-        raise ConvertError(f"StartLimitBurst={starts}: expected a number")
-    if restart != "never":
-        daemon.set("backoff", _MIN_RESTART_DELAY if delay == "0" else delay)
-        if window != "0" and int(starts):
-            # systemd also counts the first start, but only until the interval has passed.
-            daemon.set("max_restarts", f"{max(1, int(starts) - 1)}/{window}")
-            if int(starts) == 1:
-                unit.report("StartLimitBurst", "the first start is not counted toward the limit")
-
-
-def _read_timeout(unit: Unit, key: str, default: str) -> str:
-    """Return a timeout, or "" if it is disabled (`infinity` or 0)."""
-    time = convert_time(unit.raw(key) or default)
-    return "" if time == "0" else time
-
-
-def _convert_timeouts(unit: Unit, kind: str, *, has_commands: bool) -> None:
-    start = _read_timeout(unit, "TimeoutStartSec", "infinity" if kind == "oneshot" else "90s")
-    waits = kind in ("oneshot", "forking", "notify", "notify-reload")
-    if unit.daemon.get("pidfile") or (waits and start) or (has_commands and start != "90s"):
-        unit.daemon.set("start_timeout", start or _NO_TIMEOUT)
-    stop = _read_timeout(unit, "TimeoutStopSec", "90s")
-    if unit.choice("SendSIGKILL", "true", ("true", "false")) == "false":
-        stop = ""
-        unit.report("SendSIGKILL", "a stop waits until all processes have exited")
-    unit.daemon.set("stop_timeout", stop or _NO_TIMEOUT)
-    if kind != "oneshot" and (watchdog := _read_timeout(unit, "WatchdogSec", "0")):
-        unit.daemon.set("watchdog", watchdog)
+    if kind != "oneshot" and (watchdog := read_timeout(unit, "WatchdogSec", "0")):
+        daemon.set("watchdog", watchdog)
 
 
 def _convert_kill(unit: Unit, *, is_held: bool) -> None:

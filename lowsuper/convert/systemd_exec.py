@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
-import pwd
 import re
 
 from lowsuper.convert import systemd_limits
-from lowsuper.convert.model import NEW_LOG_REASON, UNDETERMINED_USER, ConvertError, is_new_log
+from lowsuper.convert.model import (
+    NEW_LOG_REASON,
+    UNDETERMINED_USER,
+    ConvertError,
+    find_user,
+    is_new_log,
+    user_name,
+)
 from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path, template
 from lowsuper.convert.systemd_syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
@@ -38,6 +44,7 @@ _SECCOMP_KEYS = (
     *("RestrictAddressFamilies", "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID"),
     *("SystemCallArchitectures", "SystemCallFilter", "SystemCallLog"),
 )
+_PRIVILEGED = re.compile(r"(^| ; )[-@:]*[+!]")
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 
 
@@ -50,12 +57,11 @@ def apply(unit: Unit, bypass: str) -> None:
     if unit.choice("IgnoreSIGPIPE", "true", ("true", "false")) == "true":
         daemon.set("ignore_sigpipe", "true")
     directories = {key: _convert_directories(unit, key, user) for key in _DIRECTORIES}
-    _convert_environment(unit, directories)
+    _convert_environment(unit, user, directories)
     _convert_credentials(unit)
     _convert_streams(unit)
     systemd_limits.apply(unit)
     if bypass != "+":
-        del directories["ConfigurationDirectory"]
         _convert_sandbox(unit, [path for paths in directories.values() for path in paths])
         is_root = bool(bypass) or user in ("", "root", "0")
         if not is_root and not daemon.get("no_new_privs") and _implies_no_new_privileges(unit):
@@ -69,26 +75,19 @@ def _implies_no_new_privileges(unit: Unit) -> bool:
     return any(value and BOOLEANS.get(value.lower()) != "false" for value in values.values())
 
 
-def _find_home(user: str) -> str | None:
-    try:
-        return (pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)).pw_dir
-    except (KeyError, ValueError):
-        return None
-
-
 def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
     """Set the user and group; return the user, or "" if the unit has none."""
     daemon = unit.daemon
     if (group := unit.text("Group")) and not is_bypassed:
         daemon.set("gid", group)
-    user = unit.text("User")
+    user = user_name(unit.text("User"))
     if unit.is_user_unit:
         daemon.require_user("User", None, "a user unit runs as the owner of its service manager")
     elif INSTANCE in user:
         daemon.require_user(
             "User", unit.raw("User"), "the user name depends on the template instance"
         )
-    elif unit.flag("DynamicUser") and (user in ("root", "0") or _find_home(user) is None):
+    elif unit.flag("DynamicUser") and (user in ("root", "0") or find_user(user) is None):
         daemon.require_user("DynamicUser", "yes", "dynamic users are not supported")
     else:
         if user and not is_bypassed:
@@ -101,7 +100,7 @@ def _convert_working_directory(unit: Unit, user: str) -> None:
     value = unit.text("WorkingDirectory") or ("~" if unit.is_user_unit else "/")
     directory = value.removeprefix("-")
     if directory == "~":
-        directory = _find_home(user or "root") or "~"
+        directory = entry.pw_dir if (entry := find_user(user or "root")) else "~"
     if not directory.startswith("/"):
         unit.report("WorkingDirectory", "cannot resolve the directory; use an absolute path")
     elif value.startswith("-") and not os.path.isdir(directory):
@@ -130,11 +129,35 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
     owner = () if key == "ConfigurationDirectory" else (user or "root", group)
     for path in paths:
         unit.daemon.config.set("hook-as-root", mkdirs_hook(path, mode, *filter(None, owner)))
+        if owner:
+            _report_existing_data(unit, key, path, owner[0])
     if key == "RuntimeDirectory" and (
         unit.choice(f"{key}Preserve", "false", ("true", "false", "restart")) != "true"
     ):
         unit.report(key, "the directory is not removed when the daemon stops")
     return paths
+
+
+def _report_existing_data(unit: Unit, key: str, path: str, user: str) -> None:
+    """Report a directory whose contents systemd would make accessible to the user."""
+    entry, real_path = find_user(user), os.path.realpath(path)
+    if real_path.startswith(f"{_DIRECTORIES[key]}/private/"):
+        unit.report(key, f"{real_path} is inaccessible; move it to {path} and change its owner")
+    elif os.path.isdir(path) and (entry is None or os.stat(path).st_uid != entry.pw_uid):
+        unit.report(key, f"the files in {path} keep their owner; run chown -R {user} on it")
+
+
+def _read_user_variables(unit: Unit, user: str) -> dict[str, str]:
+    """Return the variables of `User=` if a command needs them but runs as root."""
+    commands = (each.value for each in unit.settings if each.key.startswith("Exec"))
+    is_privileged = any(map(_PRIVILEGED.search, commands)) or unit.flag("PermissionsStartOnly")
+    if user in ("", UNDETERMINED_USER) or not is_privileged:
+        return {}
+    variables = {"USER": user, "LOGNAME": user}
+    if entry := find_user(user):
+        return variables | {"HOME": entry.pw_dir}
+    unit.report("User", "no such user; commands that run as root do not get its HOME")
+    return variables
 
 
 def _read_environment(unit: Unit) -> dict[str, str]:
@@ -151,7 +174,7 @@ def _read_environment(unit: Unit) -> dict[str, str]:
     return variables
 
 
-def _convert_environment(unit: Unit, directories: dict[str, list[str]]) -> None:
+def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]]) -> None:
     daemon = unit.daemon
     daemon.set("clean_env", "true")
     daemon.set("env_default", "LANG=${LANG:-C.UTF-8}")
@@ -162,7 +185,7 @@ def _convert_environment(unit: Unit, directories: dict[str, list[str]]) -> None:
         for key, paths in directories.items()
         if paths
     }
-    variables |= _read_environment(unit)
+    variables |= _read_user_variables(unit, user) | _read_environment(unit)
     has_files = bool(unit.raw("EnvironmentFile"))
     unset = set(unit.words("UnsetEnvironment"))
     if unset and (has_files or unset - variables.keys()):
@@ -254,7 +277,10 @@ def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
             "RootImage: disk images are not supported; mount the image and set the root key"
         )
     is_read_only = is_dynamic or unit.raw("ProtectSystem") == "strict" or unit.raw("ReadOnlyPaths")
-    _convert_mounts(unit, writable if is_read_only or unit.raw("RootDirectory") else [])
+    if not is_read_only and not unit.raw("RootDirectory"):
+        protects_etc = unit.raw("ProtectSystem") == "full"
+        writable = [path for path in writable if protects_etc and path.startswith("/etc/")]
+    _convert_mounts(unit, writable)
 
 
 def _convert_mounts(unit: Unit, writable: list[str]) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import grp
 import os
 import re
 from functools import reduce
 from operator import and_
 
-from lowsuper.convert.model import ConvertError
+from lowsuper.convert.model import ConvertError, find_user, user_name
 from lowsuper.convert.quoting import mkdirs_hook
 
 TYPE_CHECKING = False
@@ -75,17 +76,27 @@ def _convert_addresses(unit: Unit) -> list[str]:
     return addresses
 
 
+def _find_group(group: str, user: str) -> str:
+    """Return the ID of a group, by default the user's primary group, or its name if unknown."""
+    if not group:
+        return str(entry.pw_gid) if (entry := find_user(user)) else user
+    try:
+        return str(grp.getgrnam(group).gr_gid)
+    except (KeyError, ValueError):
+        return group
+
+
 def _convert_mode(unit: Unit) -> int:
     text = unit.raw("SocketMode") or "666"
     if not re.fullmatch("0*[0-7]{1,3}", text):
         raise ConvertError(f"SocketMode={text}: expected an octal mode")
     mode, daemon = int(text, 8), unit.daemon
     user = daemon.get("uid") or "root"
-    if (owner := unit.text("SocketUser") or "root") != user and mode >> 6 & ~mode & 0o6:
+    if (owner := user_name(unit.text("SocketUser")) or "root") != user and mode >> 6 & ~mode & 0o6:
         key = "SocketUser" if unit.raw("SocketUser") else "SocketMode"
         unit.report(key, f"the socket file is owned by the daemon's user instead of {owner}")
-    group = unit.text("SocketGroup") or owner
-    if group != (daemon.get("gid") or user) and mode >> 3 & ~mode & 0o7:
+    group = _find_group(unit.text("SocketGroup"), owner)
+    if group != _find_group(daemon.get("gid"), user) and mode >> 3 & ~mode & 0o7:
         key = "SocketGroup" if unit.raw("SocketGroup") else "SocketMode"
         unit.report(key, "the socket belongs to the daemon's group, so group access is removed")
         mode &= 0o707 | mode << 3

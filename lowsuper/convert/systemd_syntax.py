@@ -99,8 +99,10 @@ def _unescape(text: str) -> str:
     return chr(code) if text[0] in "uU" else bytes([code]).decode("utf-8", "surrogateescape")
 
 
-def convert_time(text: str) -> str:
+def convert_time(text: str, factor: int = 1, divisor: int = 1) -> str:
     """Convert a time span to a lowsuper duration; return "0" for zero and "" for `infinity`.
+
+    The time is multiplied by `factor` and divided by `divisor`.
 
     Raises:
         ConvertError: The time span is invalid.
@@ -114,6 +116,7 @@ def convert_time(text: str) -> str:
             raise ConvertError(f"invalid time span: {text}")
         total += int(Decimal(part[1]) * _MICROSECONDS[part[2]])
         position = part.end()
+    total = total * factor // divisor
     units = ("d", "h", "m", "s", "ms", "us")
     unit = next(each for each in units if not total % _MICROSECONDS[each])
     return f"{total // _MICROSECONDS[unit]}{unit}" if total else "0"

@@ -58,6 +58,7 @@ class Triggers:
         for unit in self._units:
             unit.companions = service.companions
         self.timers = [each for each in self._units if each.name.endswith(".timer")]
+        self.sockets = [each for each in self._units if each not in self.timers]
 
     def _mention(self, unit: Unit, *, is_known: bool) -> None:
         self._has_unused_timer |= unit.name.endswith(".timer")
@@ -79,7 +80,11 @@ class Triggers:
         for timer in self.timers[1:]:
             daemon.config.at(1, timer.path)
             daemon.comment_on(timer.name, None, "only one timer is converted")
-        systemd_socket.apply([each for each in self._units if each not in self.timers])
+        systemd_socket.apply(self.sockets)
+        if daemon.get("listen") and (
+            daemon.get("type") or (daemon.get("pidfile") and not self._is_enabled)
+        ):
+            self._service.report("Type", "the daemon starts with lowsuper, not on a connection")
         if self._is_enabled or self.timers or daemon.get("pidfile"):
             return
         if daemon.get("listen") and not daemon.get("type"):

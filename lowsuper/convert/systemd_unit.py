@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
+import shutil
 
 from lowsuper.convert.model import ConvertError, variable_marker
 from lowsuper.convert.systemd_syntax import BOOLEANS, read_lines, split_words, unquote
@@ -22,6 +23,7 @@ _SYSTEM_PATH = (
     *("/run/systemd/system", "/run/systemd/generator", "/usr/local/lib/systemd/system"),
     *("/lib/systemd/system", "/usr/lib/systemd/system"),
 )
+_PROGRAM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SPECIFIER = re.compile("%([%A-Za-z0-9])")
 _SYSTEM_SPECIFIERS = {
     "t": "/run",
@@ -105,13 +107,38 @@ def find_unit(directory: str, name: str, read: Callable[[str], str]) -> tuple[st
     return "", ""
 
 
+def resolve_link(text: str, path: str, read: Callable[[str], str]) -> tuple[str, str, str]:
+    """Return the content, path and name of the unit that an alias or a .wants link refers to."""
+    directory, name = os.path.split(path)
+    is_wanted = directory.endswith((".wants", ".requires"))
+    target = os.path.basename(os.path.realpath(path)) if os.path.islink(path) else name
+    real_name = name if target == _template_name(name) else target
+    if is_wanted or real_name != name:
+        parent = os.path.dirname(directory) if is_wanted else directory
+        content, file = find_unit(parent, real_name, read)
+        if content:
+            return content, file, real_name
+        return text, os.path.join(parent, name), name
+    return text, path, name
+
+
+def _find_aliases(parents: Collection[str], name: str) -> list[str]:
+    """Return the other names of a unit, whose drop-ins also apply to it."""
+    return [
+        os.path.basename(link)
+        for parent in parents
+        for link in sorted(glob.glob(f"{glob.escape(parent)}/*{os.path.splitext(name)[1]}"))
+        if "@" not in name and os.path.islink(link) and os.path.basename(os.readlink(link)) == name
+    ]
+
+
 def _find_drop_ins(directory: str, name: str) -> list[str]:
     """Return the paths of a unit's drop-in files, in the order in which they apply."""
     kind = name.rpartition(".")[2]
     dashes = re.finditer("-", name.partition("@")[0])
     prefixes = [f"{name[: dash.end()]}.{kind}" for dash in dashes]
-    names = [name, _template_name(name), *reversed(prefixes)]
     parents = _search_path(directory)
+    names = [name, _template_name(name), *reversed(prefixes), *_find_aliases(parents, name)]
     places = [os.path.join(parent, f"{each}.d") for parent in parents for each in names]
     files: dict[str, str] = {}
     for place in (*places, *(os.path.join(parent, f"{kind}.d") for parent in parents)):
@@ -193,7 +220,10 @@ class Unit:
         self._by_key: dict[str, list[UnitSetting]] = {}
         self._unread = dict.fromkeys(self.settings)
         for each in self.settings:
-            if each.section == self._section or (
+            if (each.section, each.key) == ("Service", "StartLimitIntervalSec"):
+                daemon.note(f"{each.key}: ignored, as systemd reads it only in [Unit]")
+                self._unread.pop(each, None)
+            elif each.section == self._section or (
                 each.section == "Unit" and each.key.startswith(_UNIT_KEYS)
             ):
                 for key in _ALIASES.get(each.key, (each.key,)):
@@ -257,6 +287,15 @@ class Unit:
             self.daemon.config.count_size(1000)  # bounds the number of reports and file reads
         self.daemon.config.count_size(len(value))
         return value
+
+    def find_program(self, name: str) -> str:
+        """Resolve a program name if the unit may set PATH, which systemd does not search."""
+        sets_path = "EnvironmentFile" in self._by_key or any(
+            re.search(r"\bPATH=", each.value) for each in self._by_key.get("Environment", ())
+        )
+        if "/" in name or "\0" in name or not sets_path or "RootDirectory" in self._by_key:
+            return name
+        return shutil.which(name, path=_PROGRAM_PATH) or name
 
     def related(self, keys: Collection[str]) -> list[str]:
         """Return the names of the units that are listed in some dependency keys."""

@@ -8,6 +8,7 @@ from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.expand import find_references
 from lowsuper.convert.model import (
+    LIFECYCLE_KEYS,
     REFERENCE,
     UNDETERMINED_USER,
     Comment,
@@ -25,8 +26,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _WHITESPACE = " \t\r"
-_LIFECYCLE_KEYS = ("pre_start", "post_stop", "stop_command", "reload_command")
-_COMMAND_KEYS = ("command", "ready", "health", *_LIFECYCLE_KEYS)  # may be run by a shell
+_COMMAND_KEYS = ("command", "ready", "health", *LIFECYCLE_KEYS)  # may be run by a shell
 _USER_KEYS = ("uid", "gid")
 
 

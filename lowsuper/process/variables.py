@@ -31,17 +31,20 @@ _DOTENV_ENTRY = re.compile(
 _DOTENV_ESCAPES = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True)) | {"$": "$$"}
 
 
-def parse_dotenv(text: str, path: str, inherited: Mapping[str, str] | None) -> dict[str, str]:
+def parse_dotenv(
+    text: str, path: str, inherited: Mapping[str, str] | None, earlier: Sequence[EnvChange] = ()
+) -> dict[str, str]:
     """Parse a .env file as Compose does; in references, `inherited` takes precedence.
 
-    If `inherited` is None, references are only checked for their syntax.
+    The file's own variables override those of `earlier` files. If `inherited` is None, references
+    are only checked for their syntax.
 
     Raises:
         KernelError: EINVAL, with the line number but never the line's contents.
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     values: dict[str, str] = {}
-    visible = dict(inherited or {})
+    visible = {each.name: each.value or "" for each in earlier} | dict(inherited or {})
     variables = None if inherited is None else visible
     position = total = 0
     while position < len(text):
@@ -95,12 +98,16 @@ def parse_honcho(text: str, path: str) -> dict[str, str]:
 
 
 def parse_foreign(
-    data: bytes, path: str, syntax: str, variables: Mapping[str, str] | None
+    data: bytes,
+    path: str,
+    syntax: str,
+    variables: Mapping[str, str] | None,
+    earlier: Sequence[EnvChange] = (),
 ) -> list[EnvChange]:
     """Parse an `envfile` in the syntax of another program, or raise KernelError."""
     text, path = data.decode("utf-8", "surrogateescape"), path.removeprefix("-")
     if syntax == "compose":
-        values = parse_dotenv(text, path, variables)
+        values = parse_dotenv(text, path, variables, earlier)
     else:
         values = parse_honcho(text, path) if syntax == "honcho" else systemd_envfile.parse(text)
     return [EnvChange(name, value) for name, value in values.items()]
@@ -112,8 +119,10 @@ def read_dotenvs(spec: DaemonSpec, variables: Mapping[str, str], uid: int) -> li
         return envfile.read_envfiles(spec, uid)
     changes: list[EnvChange] = []
     for path in spec.envfile:
-        visible = {each.name: each.value or "" for each in (*changes, *spec.env)} | dict(variables)
-        changes += parse_foreign(envfile.read_bytes(path, uid), path, spec.envfile_syntax, visible)
+        visible = {each.name: each.value or "" for each in spec.env} | dict(variables)
+        changes += parse_foreign(
+            envfile.read_bytes(path, uid), path, spec.envfile_syntax, visible, changes
+        )
     return changes
 
 

@@ -142,7 +142,7 @@ def test_program_without_autostart_is_manual():
 @pytest.mark.parametrize(
     ("keys", "limit", "longest"),
     [
-        ("", (6, 12), 1),  # supervisord's total backoff: 1, 2 and 3 seconds
+        ("", (6, 9), 1),  # supervisord's total backoff: 1, 2 and 3 seconds
         ("startretries=1\nstartsecs=10\n", (1, 10), 1),
         ("startretries=0\n", (1, 2), 1),
         ("startsecs=0\n", None, 1),  # no exit counts as premature

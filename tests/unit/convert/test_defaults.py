@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import pwd
 import resource
+import subprocess
 
 import pytest
 
-from lowsuper.convert import systemd, systemd_unit
+from lowsuper.convert import systemd, systemd_exec, systemd_unit
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.hook import MakeDirectories, WriteFile
+from lowsuper.process.variables import read_dotenvs
 from tests.support.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
@@ -164,3 +167,179 @@ def test_missing_mount_points_are_created(tmp_path):
         WriteFile(f"{tmp_path}/b/file", "", append=True),
         MakeDirectories(f"{tmp_path}/c"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "start", "restart"),
+    [
+        ("", "on-demand", "on-failure"),
+        ("Restart=on-abnormal", "on-demand", "on-failure"),
+        ("Restart=on-failure\n[Install]\nWantedBy=a.target", "auto", "always"),
+    ],
+)
+def test_service_with_a_socket_is_started_again_after_any_exit(convert, lines, start, restart):
+    [daemon], losses = convert({"a.socket": SOCKET, "a.service": SERVICE + lines})
+    assert (daemon.start, daemon.restart, losses) == (start, restart, [])
+    assert not daemon.no_restart_codes
+    assert (daemon.max_restarts is None) == (start == "auto")
+
+
+@pytest.mark.parametrize(
+    ("lines", "limit"),
+    [
+        ("", (4, 8)),
+        ("StartLimitIntervalSec=0", (4, 8)),  # not read in [Service]
+        ("[Unit]\nStartLimitIntervalSec=1min\nStartLimitBurst=3", (2, 40)),
+    ],
+)
+def test_start_limit_is_reached_at_the_same_rate(convert, lines, limit):
+    [daemon], _ = convert({"a.service": f"{SERVICE}Restart=always\n{lines}"})
+    assert daemon.max_restarts == (limit[0], limit[1] * 10**9)
+
+
+def test_failed_migration_is_not_repeated(convert):
+    [release], _ = convert({"Procfile": "release: a"})
+    assert release.restart == "never"
+    pytest.importorskip("yaml")
+    waits = "depends_on: {a: {condition: service_completed_successfully}}"
+    [job, _], _ = convert({"a.yml": f"services: {{a: {{command: a}}, b: {{command: b, {waits}}}}}"})
+    assert job.restart == "never"
+
+
+def test_forking_command_owns_the_sockets_of_its_holder(convert):
+    command = "/bin/sh -c 'echo $$LISTEN_PID $$$$; exit 1'"
+    service = f"[Service]\nType=forking\nExecStart={command}"
+    [daemon], _ = convert({"a.socket": SOCKET, "a.service": service})
+    result = subprocess.run(daemon.command.argv, capture_output=True, timeout=60, check=False)
+    listen_pid, pid = result.stdout.split()
+    assert listen_pid == pid
+
+
+@pytest.mark.parametrize(
+    ("trigger", "lines", "key"),
+    [
+        ("service", "Type=forking\nRemainAfterExit=yes\nExecStop=/bin/kill $MAINPID", "ExecStop"),
+        ("service", "Type=oneshot\nExecStart=/bin/b\nSuccessExitStatus=3", "SuccessExitStatus"),
+        ("service", "Type=oneshot\nExecStart=/bin/b\nMemoryMax=1G", "ExecStart"),
+        ("service", "Restart=on-abnormal\nExecStartPre=/bin/b", "Restart"),
+        ("service", "ExecStart=\nExecStart=-/a\nRestart=on-failure\nExecStartPre=/b", "Restart"),
+        ("service", "ExecStopPost=/bin/b\n[Unit]\nConditionPathExists=/", "ConditionPathExists"),
+        ("service", "Type=forking\nPIDFile=/tmp/a\nPrivateTmp=yes", "pidfile"),
+        ("service", "RootDirectory=/a\nLoadCredential=a:/b", "credential"),
+        ("service", "User=1999999999", "uid"),
+        ("socket", "Type=oneshot", "Type"),
+        ("socket", "Type=forking\nPIDFile=a", "Type"),
+        ("timer", "Restart=always", "Restart"),
+    ],
+)
+def test_combination_without_an_equivalent_is_reported(tmp_path, trigger, lines, key):
+    (tmp_path / f"a.{trigger}").write_text(SOCKET if trigger == "socket" else TIMER)
+    (tmp_path / "a.service").write_text(SERVICE + lines)
+    _, losses = convert_with_losses(str(tmp_path / f"a.{trigger}"))
+    assert [each.split()[1] for each in losses] == [key]
+
+
+def test_privileged_command_gets_the_variables_of_the_user(convert):
+    user = pwd.getpwnam("nobody")
+    [daemon], _ = convert({"a.service": f"{SERVICE}User={user.pw_uid}\nExecStartPre=+/bin/b"})
+    assert daemon.user == "nobody"
+    assert {("USER", "nobody"), ("HOME", user.pw_dir)} < {(e.name, e.value) for e in daemon.env}
+
+
+def test_programs_are_not_looked_up_in_the_path_of_the_unit(convert):
+    unit = "[Unit]\nAssertPathExists=/\n[Service]\nEnvironment=PATH=/a\nExecStart=sleep 1"
+    [daemon], _ = convert({"a.service": unit})
+    assert daemon.command.argv[0].endswith("/bin/sleep")
+    assert daemon.pre_start[0].startswith("+/")
+
+
+@pytest.mark.parametrize("link", ["b.target.wants/a.service", "alias.service"])
+def test_drop_ins_apply_under_every_name_of_a_unit(convert, tmp_path, link):
+    (tmp_path / "b.target.wants").mkdir()
+    for each in ("b.target.wants/a.service", "alias.service"):
+        (tmp_path / each).symlink_to(tmp_path / "a.service")
+    files = {
+        "a.service.d/a.conf": "[Service]\nUser=b",
+        "alias.service.d/b.conf": "[Service]\nGroup=c",
+    }
+    [daemon], _ = convert({link: SERVICE, **files})
+    assert (daemon.name, daemon.user, daemon.group) == ("a", "b", "c")
+
+
+def test_configuration_directory_stays_writable(tmp_path):
+    (tmp_path / "a.service").write_text(SERVICE + "ConfigurationDirectory=a\nProtectSystem=full")
+    assert "\nmounts = /etc/a:/etc/a\n" in convert_with_losses(str(tmp_path / "a.service"))[0]
+
+
+def test_inaccessible_state_is_reported(convert, tmp_path, monkeypatch):
+    monkeypatch.setitem(systemd_exec._DIRECTORIES, "StateDirectory", str(tmp_path))
+    (tmp_path / "private").mkdir()
+    (tmp_path / "owned").mkdir()
+    (tmp_path / "dynamic").symlink_to("private/dynamic")
+    _, losses = convert({"a.service": SERVICE + "User=b\nStateDirectory=new owned dynamic"})
+    assert len(losses) == 2
+
+
+def test_socket_group_is_compared_with_the_primary_group(convert):
+    socket = "[Socket]\nListenStream=/run/a\nSocketMode=660\nSocketUser=nobody\nSocketGroup="
+    service = SERVICE + "User=nobody"
+    gid = pwd.getpwnam("nobody").pw_gid
+    assert not convert({"a.socket": f"{socket}{gid}", "a.service": service})[1]
+    assert convert({"a.socket": f"{socket}0", "a.service": service})[1]
+
+
+def test_pidfile_is_removed_when_the_service_ends(convert):
+    [daemon], _ = convert({"a.service": SERVICE + "Type=forking\nPIDFile=a.pid"})
+    assert daemon.post_stop == ("-/bin/rm -f /run/a.pid",)
+
+
+def test_start_timeout_limits_each_command_but_not_a_scheduled_run(convert):
+    service = SERVICE + "ExecStartPre=/bin/b\nExecStartPre=/bin/c\nTimeoutStartSec=2"
+    assert convert({"a.service": service})[0][0].start_timeout == 4 * 10**9
+    assert convert({"a.timer": TIMER})[0][0].start_timeout is None
+
+
+def test_environment_file_that_the_master_would_reject_is_reported(convert, tmp_path):
+    (tmp_path / "env").touch(0o600)
+    files = {"a.service": f"{SERVICE}EnvironmentFile={tmp_path}/env"}
+    assert not convert(files)[1]
+    (tmp_path / "env").chmod(0o666)
+    assert len(convert(files)[1]) == 1
+
+
+def test_supervisord_log_without_rotation_is_not_written_directly(convert):
+    program = "[program:a]\ncommand=a\nstdout_logfile=/a/log\nstdout_logfile_maxbytes=0"
+    [daemon], _ = convert({"a.conf": program})
+    assert daemon.log_maxsize > 1 << 40
+
+
+def test_pidfile_of_supervisord_is_not_taken_over(tmp_path):
+    (tmp_path / "a.conf").write_text("[supervisord]\npidfile=/run/a\n[program:a]\ncommand=a")
+    assert load_text(convert_with_losses(str(tmp_path / "a.conf"))[0]).pidfile is None
+
+
+@pytest.mark.parametrize(("group", "autostart"), [("a", "true"), ("g", "false")])
+def test_group_that_does_not_select_a_member_is_reported(convert, group, autostart):
+    programs = f"[program:a]\ncommand=a\n[program:b]\ncommand=b\nautostart={autostart}\n"
+    _, losses = convert({"a.conf": f"{programs}[group:{group}]\nprograms=a,b"})
+    assert len(losses) == 1
+
+
+def test_replicas_form_a_group_and_take_no_name_of_a_service(convert):
+    pytest.importorskip("yaml")
+    text = 'services: {w: {command: a, scale: 2}, w-2: {entrypoint: [""], command: b}}'
+    daemons, _ = convert({"a.yml": text})
+    assert [(each.name, each.groups, each.command.argv) for each in daemons] == [
+        ("w-1", ("w",), ("a",)),
+        ("w-3", ("w",), ("a",)),
+        ("w-2", (), ("b",)),
+    ]
+
+
+def test_later_environment_file_refers_to_its_own_variables(convert, tmp_path):
+    pytest.importorskip("yaml")
+    for name in ("a", "b"):
+        (tmp_path / name).touch(0o600)
+    text = "services: {a: {command: a, env_file: [a, b]}}"
+    [daemon], _ = convert({"a.yml": text, "a": "DB=dev\nX=x", "b": "DB=prod\nURL=$X/$DB"})
+    assert read_dotenvs(daemon, {}, os.geteuid())[-1].value == "x/prod"
