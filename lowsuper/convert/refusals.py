@@ -43,9 +43,7 @@ def _check_files(daemon: DaemonSection) -> Iterator[tuple[Setting, str]]:
     options = (each for each in daemon.config.master if isinstance(each, Setting))
     master = _find_uid(next((each.value for each in options if each.key == "uid"), ""))
     uid = _find_uid(daemon.get("uid"))
-    is_privileged = any(
-        each.value.startswith(("+", "-+")) for each in daemon.find(*LIFECYCLE_KEYS)
-    )
+    is_privileged = any(each.value.startswith(("+", "-+")) for each in daemon.find(*LIFECYCLE_KEYS))
     for line in daemon.find("envfile", "expand_file", "credential", "log", "log_stderr"):
         is_credential = line.key == "credential"
         path = line.value.partition(":")[2] if is_credential else line.value.removeprefix("-")
