@@ -13,7 +13,7 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
-from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.model import MANUAL, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
@@ -200,10 +200,19 @@ class RequestContext:
         return remaining
 
     def exclude_triggered(self, names: list[str], request: ControlRequest) -> list[str]:
-        """Drop the daemons that wait for a trigger, unless the request names them exactly."""
+        """Drop the daemons that wait for a trigger, unless the request names them exactly.
+
+        `start` also keeps the members of a named group that consists only of manual daemons.
+        """
         specs, states = self.supervisor.specs, self.supervisor.states
+        manual_groups = set(request.names if request.command == "start" else ())
+        manual_groups.difference_update(
+            group for name in names if specs[name].start != MANUAL for group in specs[name].groups
+        )
 
         def runs(name: str) -> bool:
+            if not manual_groups.isdisjoint(specs[name].groups):
+                return True
             is_active = not (is_scheduled(specs[name]) or is_inactive(states[name]))
             return starts_with_master(specs[name]) or (is_active and request.command != "start")
 

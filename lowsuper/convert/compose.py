@@ -73,6 +73,7 @@ _DEPENDENCY_REASONS = {  # by condition, and whether the other service has a rea
     ("service_healthy", False): "the service has no health check here; set its ready key",
 }
 _DOCKERFILE_USER = re.compile(r"^[ \t]*USER[ \t]+(\S+)", re.IGNORECASE | re.MULTILINE)
+_DOCKER_BACKOFF = "100ms..1m"
 _ROOT = ("0", "root")
 
 
@@ -228,7 +229,8 @@ class _Service:
         self._convert_user()
         self._convert_directory()
         self._convert_start()
-        is_restarted = self._convert_restart()
+        if is_restarted := self._convert_restart():
+            daemon.set("backoff", _DOCKER_BACKOFF)
         daemon.set("stop_group", "false")
         daemon.set("umask", "022")
         if not self._has_image:
@@ -339,8 +341,7 @@ class _Service:
             raise ValueError(f"invalid replica count {count}")
         self._count = max(int(count), 1)
         if not int(count) or self._get("profiles"):
-            names = " ".join(self._list_names())
-            self._daemon.note(f"Start this service with lowsuper start {names}.")
+            self._daemon.note(f"Start this service with lowsuper start {self.name}.")
             self._daemon.set("start", "manual")
 
     def _list_names(self) -> list[str]:

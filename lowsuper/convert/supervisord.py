@@ -352,12 +352,13 @@ class _SupervisordConverter:
 
     def _report_groups(self) -> None:
         """Report the groups whose names do not select all of their members."""
+        automatic = {each.get("groups") for each in self._config.daemons if not each.get("start")}
         for daemon in self._config.daemons:
             group, self._config.location = daemon.get("groups"), daemon.location
             if group != daemon.name and group in self._config.used_names:
                 reason = f"the name selects only the daemon {group}; rename the group"
                 daemon.comment_on("groups", group, reason)
-            elif group and daemon.get("start"):
+            elif group and group in automatic and daemon.get("start"):
                 reason = f"lowsuper start {group} skips this daemon; start it by its own name"
                 daemon.comment_on("autostart", "false", reason)
 

@@ -80,8 +80,11 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
         named.daemon = daemon
     if name.endswith("@.service"):
         daemon.comment_on(name, None, f"template unit; replace {INSTANCE} with the instance name")
-    if (active := find_unit(directory, name, read))[0] not in ("", text) and active[1] != path:
-        daemon.disabled_reason = f"systemd uses {active[1]} instead; convert that file"
+    active_text, active_path = find_unit(directory, name, read)
+    if active_path and not active_text:
+        daemon.comment_on(name, None, f"masked by {active_path}, but the daemon is started")
+    elif active_text not in ("", text) and active_path != path:
+        daemon.disabled_reason = f"systemd uses {active_path} instead; convert that file"
     service = Unit(daemon, name, text, path, read)
     try:
         triggers = Triggers(service, directory, named, read)

@@ -86,9 +86,10 @@ def _convert_policy(unit: Unit, policy: str, *, ignores_failure: bool) -> None:
     elif policy == "on-abnormal" and unit.raw("ExecStartPre"):
         unit.report("Restart", "the daemon is also restarted if ExecStartPre fails")
     if ignores_failure and restart == "on-failure":
-        restart = "never"
-        if unit.raw("ExecStartPre"):
-            unit.report("Restart", "the daemon is not restarted if ExecStartPre fails")
+        if unit.daemon.get("pre_start"):  # whose failure must still cause a restart
+            unit.report("Restart", "the daemon is also restarted if a signal kills its command")
+        else:
+            restart = "never"
     _set_restart(unit, restart)
     final = read_statuses(unit, "RestartPreventExitStatus")
     if policy in ("on-abnormal", "on-abort", "on-watchdog"):

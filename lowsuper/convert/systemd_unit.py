@@ -97,13 +97,13 @@ def _template_name(name: str) -> str:
 
 
 def find_unit(directory: str, name: str, read: Callable[[str], str]) -> tuple[str, str]:
-    """Return the content and path of a unit or its template; "" if missing or masked."""
+    """Return the content and path of a unit or its template; a masked one has only a path."""
     for file in (name, _template_name(name)):
         for parent in _search_path(directory):
             if text := read(path := os.path.join(parent, file)):
                 return text, path
             if os.path.realpath(path) == os.devnull:
-                return "", ""
+                return "", path
     return "", ""
 
 

@@ -156,6 +156,17 @@ def test_manual_daemon_starts_only_on_request_and_survives_a_reload(masters):
     assert master.stop() == 0
 
 
+def test_group_starts_manual_daemons_only_if_it_has_no_others(masters):
+    master = masters.start(
+        "[daemon:chore]\ncommand = sleep 1000\nstart = manual\ngroups = chores mixed\n"
+        "[daemon:web]\ncommand = sleep 1000\ngroups = mixed\n"
+    )
+    with Client(socket_of(masters)) as client:
+        assert client.done("start", "mixed")["names"] == ["web"]
+        assert client.done("start", "chores")["names"] == ["chore"]
+    master.wait_started("chore")
+
+
 def test_latch_records_an_accepted_connection_and_releases_the_socket():
     latches = ReadabilityLatches()
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -313,6 +313,24 @@ def test_supervisord_log_without_rotation_is_not_written_directly(convert):
     assert daemon.log_maxsize > 1 << 40
 
 
+def test_masked_service_is_reported(convert, tmp_path, monkeypatch):
+    monkeypatch.setattr(systemd_unit, "_SYSTEM_PATH", (f"{tmp_path}/etc", f"{tmp_path}/lib"))
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/a.service").symlink_to(os.devnull)
+    assert len(convert({"lib/a.service": SERVICE})[1]) == 1
+
+
+def test_ignored_failure_of_the_last_command_does_not_prevent_retries(convert):
+    lines = "Type=oneshot\nRestart=on-failure\nExecStartPost=-/bin/b"
+    assert convert({"a.service": SERVICE + lines})[0][0].restart == "on-failure"
+
+
+def test_compose_service_has_the_restart_delay_of_docker(convert):
+    pytest.importorskip("yaml")
+    [daemon], _ = convert({"a.yml": "services: {a: {command: a, restart: always}}"})
+    assert daemon.backoff == (10**8, 60 * 10**9)
+
+
 def test_pidfile_of_supervisord_is_not_taken_over(tmp_path):
     (tmp_path / "a.conf").write_text("[supervisord]\npidfile=/run/a\n[program:a]\ncommand=a")
     assert load_text(convert_with_losses(str(tmp_path / "a.conf"))[0]).pidfile is None
