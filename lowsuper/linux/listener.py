@@ -50,7 +50,11 @@ IN_ATTRIB, IN_MOVE_SELF = 0x4, 0x800
 
 
 class Listener:
-    """A listening socket and, for a UNIX socket, its file."""
+    """A listening socket and, for a UNIX socket, its file.
+
+    A new socket is blocking, as daemons expect. Its flags and options belong to the open file
+    description, which daemons share, so the master must not change them after it has passed it on.
+    """
 
     __slots__ = ("_dir_fd", "_file_id", "_key", "_name", "fd", "path", "socket")
 
@@ -95,7 +99,6 @@ class Listener:
         except OSError as error:
             raise KernelError(option, error.errno or 0, endpoint.text) from None
         try:
-            self.socket.setblocking(False)
             if self.path:
                 self._bind_file(mode, owner, guarded=guarded)
             elif endpoint.kind == "abstract":
@@ -438,6 +441,7 @@ class ConnectionAcceptor:
     # Clients.
 
     def _start_accepting(self) -> None:
+        self._listener.socket.setblocking(False)  # no daemon shares this socket
         self._loop.watch(self._listener.fd, 1, self._on_clients)
 
     def _stop_accepting(self) -> None:

@@ -5,7 +5,6 @@ While a daemon restarts, clients wait in the backlog instead of being refused. S
 
 from __future__ import annotations
 
-import os
 from errno import EADDRINUSE
 from select import POLLRDHUP, poll
 
@@ -96,9 +95,7 @@ class ListenSockets:
         for each in daemon.listen:
             endpoint = each.endpoint
             if endpoint not in self._listeners:
-                listener = self._open(endpoint, owner)
-                os.set_blocking(listener.fd, True)  # daemons expect a blocking socket
-                self._listeners[endpoint] = listener
+                self._listeners[endpoint] = self._open(endpoint, owner)
             if daemon.pidfile is not None:
                 self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)

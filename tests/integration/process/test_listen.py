@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import stat
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -93,6 +95,34 @@ def test_connections_wait_during_a_restart(masters):
     master.wait_event("ReloadCompleted")
     assert path.stat().st_ino == inode
     assert int(read_response(str(path))) not in (first, second)
+
+
+def flags_of(pid: int) -> dict[str, int]:
+    """Return the file status flags of a process, by descriptor."""
+    files = Path(f"/proc/{pid}/fdinfo").iterdir()
+    return {x.name: int(re.search(r"flags:\s*(\d+)", x.read_text())[1], 8) for x in files}
+
+
+@pytest.mark.parametrize("keys", [(), ("start = on-demand", "log_timestamps = true")], ids=str)
+def test_master_leaves_the_flags_of_shared_descriptors_alone(masters, keys):
+    (masters.directory / "flags.py").write_text(
+        "import os, signal\n"
+        "was_blocking = os.get_blocking(3)\n"
+        "for fd in (0, 3, 4):\n    os.set_blocking(fd, False)\n"
+        "print('flags', was_blocking, os.getpid(), flush=True)\nsignal.pause()\n"
+    )
+    rows = (f"command = {PYTHON} {{T}}/flags.py", "listen = {T}/web.sock", "stdin = pipe", *keys)
+    text = "\n".join(("[daemon:web]", *rows, f"listen = 127.0.0.1:{free_port()}\n"))
+    master = masters.start(text)
+    with Client(socket_of(masters)) as client:
+        client.done("start", "web")
+        pid = int(master.wait_output(r"flags True (\d+)")[1])
+        before = flags_of(pid)
+        client.done("reexec")
+        masters.write(f"{text}[daemon:other]\ncommand = sleep 1000\nlisten = {{T}}/web.sock\n")
+        client.done("apply")
+        client.wait("ready", "other")
+    assert flags_of(pid) == before
 
 
 def test_reload_opens_and_closes(masters):
