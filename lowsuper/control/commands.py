@@ -7,6 +7,7 @@ from os import getpid
 from lowsuper.control import describe
 from lowsuper.control.adopt import adopt
 from lowsuper.control.execute import execute, image_env
+from lowsuper.control.permissions import read_user
 from lowsuper.control.protocol import (
     BAD_REQUEST,
     FAILED,
@@ -140,13 +141,14 @@ class CommandHandler:
     def attach(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Write to a daemon's input pipe, as far as that is possible without blocking."""
         spec = yield from self._context.resolve_one(request)
-        self._master.runs.get_commands().require_access(spec, connection.peer.uid)
         if spec.stdin != STDIN_PIPE:
             raise RequestError(NOT_POSSIBLE, f"{spec.name} accepts no input; set stdin = pipe")
         state = self._supervisor.states[spec.name]
         if not isinstance(state, Up | AwaitingPidfile | Stopping):
             text = f"{spec.name} is not running: {describe.describe(state)}"
             raise RequestError(NOT_POSSIBLE, text)
+        client = read_user(connection.socket, connection.peer)
+        self._master.runs.get_commands().require_access(spec, client)
         try:
             data = request.input.encode("utf-8", "surrogateescape")
             written = self._master.write_input(spec.name, data)

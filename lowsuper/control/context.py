@@ -33,21 +33,22 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
     from lowsuper.process.exec_session import ExecSession
+    from lowsuper.process.plan import UserIdentity
 
     class DaemonCommands(Protocol):
         """Runs commands for clients; see `master.commands`. Callbacks receive an error, or ""."""
 
-        def require_access(self, spec: DaemonSpec, uid: int) -> None:
-            """Raise RequestError unless the user `uid` may act as a daemon."""
+        def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
+            """Raise RequestError unless a client may act as a daemon."""
 
         def execute(
             self,
             spec: DaemonSpec,
             request: ControlRequest,
-            uid: int,
+            client: UserIdentity,
             on_outcome: Callable[[], None],
         ) -> ExecSession:
-            """Start a command for the user `uid` in a running daemon's context."""
+            """Start a command for a client in a running daemon's context."""
 
         def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
             """Start a daemon's command."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.control import describe
+from lowsuper.control.permissions import read_user
 from lowsuper.control.protocol import (
     FAILED,
     NOT_POSSIBLE,
@@ -37,7 +38,8 @@ def execute(
     names = yield from context.resolve((request.name,))
     spec = _choose(request.name, names, context.supervisor)
     commands = context.master.runs.get_commands()
-    session = commands.execute(spec, request, connection.peer.uid, connection.wake)
+    client = read_user(connection.socket, connection.peer)
+    session = commands.execute(spec, request, client, connection.wake)
     try:
         while session.is_pending:
             yield PARK

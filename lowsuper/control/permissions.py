@@ -15,13 +15,13 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.values import ConfigOrigin
 from lowsuper.linux import unix
 from lowsuper.linux.native import read_peer_groups
+from lowsuper.process.plan import UserIdentity
 from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.primitives import _socket
-    from lowsuper.process.plan import UserIdentity
 
 _GID = Struct("I")
 
@@ -111,8 +111,15 @@ def identify(connected: _socket.socket, permissions: ControlPermissions) -> Clie
         OSError: The client has disconnected.
     """
     pid, uid, gid = unix.peer_credentials(connected)
-    groups = {gid}
-    if uid not in permissions.owners:
-        data = read_peer_groups(connected.fileno())
-        groups.update(each[0] for each in _GID.iter_unpack(data))
-    return ClientIdentity(pid, uid, permissions.allowed_commands(uid, frozenset(groups)))
+    groups = () if uid in permissions.owners else _read_groups(connected)
+    return ClientIdentity(pid, uid, permissions.allowed_commands(uid, frozenset((gid, *groups))))
+
+
+def read_user(connected: _socket.socket, peer: ClientIdentity) -> UserIdentity:
+    """Return the user and groups that a client had when it connected."""
+    _, _, gid = unix.peer_credentials(connected)
+    return UserIdentity(peer.uid, gid, _read_groups(connected) if peer.uid else ())
+
+
+def _read_groups(connected: _socket.socket) -> tuple[int, ...]:
+    return tuple(each[0] for each in _GID.iter_unpack(read_peer_groups(connected.fileno())))

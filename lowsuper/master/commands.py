@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from lowsuper.control.protocol import NOT_PERMITTED, NOT_POSSIBLE, RequestError
+from lowsuper.control.protocol import NOT_POSSIBLE, RequestError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
@@ -30,6 +30,7 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.linux.pidfd import has_exited
+from lowsuper.master import access
 from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandResult
     from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.plan import UserIdentity
 
 STOP_GRACE_PERIOD = 2 * SECOND  # how long alerts may delay a requested shutdown
 RETRY_DELAY = SECOND  # for an alert that lacks a slot, descriptors or memory
@@ -162,22 +164,28 @@ class LifecycleCommands:
                 except OSError as error:  # the shim keeps its previous deadline
                     self._context.log_line(f"{name}: cannot renew the legion deadline: {error}")
 
-    def require_access(self, spec: DaemonSpec, uid: int) -> None:
-        """Raise RequestError unless the user `uid` may act as a daemon, with `exec` or `attach`."""
-        # `control-owner` must not gain the privileges of another user.
-        if uid not in (0, os.geteuid(), self._context.users.uid_of(spec)):
-            raise RequestError(NOT_PERMITTED, f"{spec.name} does not run as uid {uid}; run as root")
+    def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
+        """Raise RequestError unless a client may act as a daemon; see `master.access`."""
+        daemon_run = self._table.current.get(spec.name)
+        pid = 0 if daemon_run is None or _has_lost_main(daemon_run) else daemon_run.known_pid
+        access.require_access(
+            self._context.spec, client, spec.name, pid, lambda: self._preparer.plan_of(spec)
+        )
 
     def execute(
-        self, spec: DaemonSpec, request: ControlRequest, uid: int, on_outcome: Callable[[], None]
+        self,
+        spec: DaemonSpec,
+        request: ControlRequest,
+        client: UserIdentity,
+        on_outcome: Callable[[], None],
     ) -> ExecSession:
-        """Start the command of `lowsuper exec` for the user `uid`. The caller closes the session.
+        """Start the command of `lowsuper exec` for a client. The caller closes the session.
 
         Raises:
             RequestError: The user is not permitted, or the daemon has no main process.
             OSError: No process was started.
         """
-        self.require_access(spec, uid)
+        self.require_access(spec, client)
         daemon_run = self._table.current.get(spec.name)
         if daemon_run is None or _has_lost_main(daemon_run):
             raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")
@@ -189,7 +197,7 @@ class LifecycleCommands:
         except BaseException:
             session.close()
             raise
-        self._context.log_line(f"{spec.name}: running a command for uid {uid}")
+        self._context.log_line(f"{spec.name}: running a command for uid {client.uid}")
         return session
 
     # Alerts.

@@ -223,30 +223,79 @@ def test_mounts_of_a_daemons_own_user_namespace_are_not_joined(masters, tmp_path
     assert shell(masters, "test -e /mnt/x || test -w /usr || echo rebuilt") == "rebuilt\n"
 
 
-@needs_root
-@pytest.mark.parametrize(
-    ("rule", "uid", "is_allowed"),
-    [
-        ("control-allow = 4321 all", 4321, False),
-        ("control-owner = 4321", 0, False),
-        ("control-owner = 4321", 4321, True),
-    ],
-)
-@pytest.mark.parametrize("verb", ["exec", "attach"])
-def test_other_users_gain_nothing(masters, rule, uid, is_allowed, verb):
-    masters.start(f"{DAEMON}stdin = pipe\nuid = {uid}\ngid = {uid}\n[uwsgi]\n{rule}")
-    script = """import os, socket
+OWNER = "[uwsgi]\ncontrol-owner = 4321\n"
+AS_OWNER = "uid = 4321\ngid = 4321\n"
+SWITCH_USER = "setpriv --reuid 4321 --regid 4321 --clear-groups"
+
+
+def permitted_verbs(masters) -> list[str]:
+    """Return which of exec and attach are permitted to uid 4321, a member of gid 77."""
+    script = """import json, os, socket
 os.chdir(os.environ["LOWSUPER_RUNTIME_DIR"])
 path = f"/proc/self/fd/{os.open('test.sock', os.O_PATH)}"
+os.setgroups([77])
+os.setegid(4321)
 os.seteuid(4321)
-client = socket.socket(socket.AF_UNIX)
-client.connect(path)
-client.send(b'{"do": "exec", "name": "web", "argv": ["true"]}\\n')
-print(client.recv(999).decode())""".replace('"exec"', f'"{verb}"')
-    response = subprocess.check_output(
+for verb in ("exec", "attach"):
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(path)
+    client.send(json.dumps({"do": verb, "name": "web", "argv": ["true"]}).encode() + b"\\n")
+    response = client.recv(999)
+    if b'"ok":true' in response:
+        print(verb)
+    else:
+        assert b"not-permitted" in response, response"""
+    return subprocess.check_output(
         [sys.executable, "-c", script], env=environment(masters), text=True, timeout=DEADLINE
-    )
-    assert ('"ok":true' if is_allowed else "not-permitted") in response
+    ).split()
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("keys", "is_allowed"),
+    [
+        (f"{AS_OWNER}[uwsgi]\ncontrol-allow = 4321 all", False),
+        (OWNER, False),
+        (AS_OWNER + OWNER, True),
+        (f"uid = 4321\ngid = 77\n{OWNER}", True),
+        (f"uid = 4321\ngid = 0\n{OWNER}", False),
+        (f"{AS_OWNER}caps = dac_override\n{OWNER}", False),
+    ],
+)
+def test_other_users_gain_nothing(masters, keys, is_allowed):
+    masters.start(f"{DAEMON}stdin = pipe\n{keys}")
+    assert permitted_verbs(masters) == ["exec", "attach"] * is_allowed
+
+
+@needs_root
+def test_owner_is_refused_if_only_the_daemon_itself_drops_root(masters):
+    command = f"{SWITCH_USER} sh -c 'echo up; exec sleep 1000'"
+    master = masters.start(f"{OWNER}[daemon:web]\ncommand = {command}\nstdin = pipe")
+    master.wait_output("up$")
+    assert permitted_verbs(masters) == []
+
+
+@needs_root
+def test_owner_is_refused_while_the_daemon_runs_as_its_earlier_user(masters):
+    masters.allow_survivors()
+    text = f"{OWNER}{DAEMON}stdin = pipe\npidfile = {{T}}/pid\ndaemonize = true\nlog = null\n"
+    masters.start(text)
+    assert lowsuper(masters, "wait", "web").returncode == 0
+    masters.write(text + AS_OWNER)
+    for verb in ("reload", "reexec"):
+        assert lowsuper(masters, verb).returncode == 0
+        assert permitted_verbs(masters) == []
+    assert lowsuper(masters, "stop", "web").returncode == 0
+
+
+@needs_root
+@pytest.mark.parametrize("has_users", [False, True])
+def test_owner_is_not_the_user_with_the_same_number_in_a_user_namespace(masters, has_users):
+    root = make_root(masters.directory / "root")
+    (root / "proc").mkdir()
+    jail = f"namespace = {root}\nnamespace-user = {has_users}\n"
+    masters.start(f"{OWNER}{jail}{DAEMON}stdin = pipe\n{AS_OWNER}")
+    assert permitted_verbs(masters) == ([] if has_users else ["exec", "attach"])
 
 
 def test_file_named_exec_is_a_configuration(masters):
