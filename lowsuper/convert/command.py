@@ -7,12 +7,12 @@ import os
 import re
 import sys
 
-from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.config.read.files import RequestExecutor
 from lowsuper.config.read.requests import FileContents, ReadFile
 from lowsuper.convert import compose, procfile, refusals, supervisord, systemd, uwsgi
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.writer import write
+from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
 

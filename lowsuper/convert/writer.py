@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.expand import find_references
 from lowsuper.convert.model import (
@@ -18,6 +17,7 @@ from lowsuper.convert.model import (
 )
 from lowsuper.convert.quoting import escape_placeholders, template
 from lowsuper.convert.severity import rank
+from lowsuper.core.base.errors import escape_unprintable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux import native, proc
+from lowsuper.linux import native, pathpolicy, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -103,9 +103,12 @@ def parse_events(events: bytes) -> Iterator[tuple[int, int, bytes]]:
 def file_signature(path: str) -> FileSignature:
     """Return the stat fields that reveal changes to a touch file, or None on error."""
     try:
-        status = os.stat(path)
+        return _signature_of(os.stat(path))
     except OSError:
         return None
+
+
+def _signature_of(status: os.stat_result) -> FileSignature:
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
@@ -154,6 +157,7 @@ class WatchedFile:
         "last_called",
         "mask",
         "path",
+        "refusal",
         "signature",
         "watches",
     )  # fmt: skip
@@ -170,12 +174,13 @@ class WatchedFile:
         self.burst = 0  # callbacks still allowed without a delay
         self.is_due = False  # a delayed callback is pending
         self.has_existed = False
+        self.refusal = ""  # why the path policy refuses a touch file, which then counts as missing
         self.watches: Watches = {}
 
     def refresh(self) -> bool:
         """Refresh the stored signature and return whether the file may have changed."""
         if self.kind == TOUCH:
-            signature = file_signature(self.path)
+            signature = self._read_touch_signature()
             changed = signature != self.signature
         else:
             signature = pidfile_signature(self.path)
@@ -184,11 +189,24 @@ class WatchedFile:
         self.signature = signature
         return changed
 
+    def _read_touch_signature(self) -> FileSignature:
+        try:
+            status = pathpolicy.stat(self.path)
+        except pathpolicy.PathRefusedError as error:
+            self.refusal = str(pathpolicy.wrap("watch", self.path, error))
+            return None
+        except OSError as error:
+            # The policy needs descriptors. Without them, its previous result applies.
+            is_allowed = error.errno in RESOURCE_ERRORS and not self.refusal
+            return file_signature(self.path) if is_allowed else None
+        self.refusal = ""
+        return _signature_of(status)
+
     def is_being_created(self) -> bool:
         """Return whether a new touch file is still empty and presumably about to be written."""
         if self.kind != TOUCH or os.path.islink(self.path):
             return False
-        signature = file_signature(self.path)
+        signature = self._read_touch_signature()
         return signature is not None and signature[2] == 0
 
 
@@ -241,6 +259,7 @@ class FileWatcher:
                 entry = self._insert(absolute_path(path), callback, kind, mask)
                 problems.append(self._arm(entry, routes))
                 entry.refresh()
+                problems.append(entry.refusal)
                 signature, is_due = before.get((kind, entry.path), (entry.signature, False))
                 if is_due or signature != entry.signature:
                     missed.append(callback)  # the event was lost with the old watch

@@ -29,6 +29,7 @@ _USES: dict[PathUse, int] = {
     "replace": _ENTRY,
     "create": lib.LOWSUPER_PATH_CREATE,
     "inspect": lib.LOWSUPER_PATH_NOFOLLOW,
+    "stat": 0,
     "input": _READ | _STRICT,
     "log": _WRITE | _STRICT,
     "rotated-log": _ENTRY | _STRICT,
@@ -167,6 +168,15 @@ def open_path(path: str, use: PathUse, flags: int, mode: int = 0) -> int:
     refusal = ffi.new("struct lowsuper_refusal *")
     fd = lib.lowsuper_path_open(_encode(path), _USES[use], flags, mode, refusal)
     return _check(fd, path, refusal)
+
+
+def stat(path: str) -> os.stat_result:
+    """Return the status of a file as `os.stat` does."""
+    fd = open_path(path, "stat", os.O_PATH)
+    try:
+        return os.fstat(fd)
+    finally:
+        os.close(fd)
 
 
 def open_parent(path: str, use: PathUse) -> tuple[int, str]:

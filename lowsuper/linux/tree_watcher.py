@@ -197,7 +197,7 @@ class TreeWatcher:
         if tree.callback is None:
             return
         try:
-            status = os.stat(tree.root)
+            status = pathpolicy.stat(tree.root)
             if S_ISDIR(status.st_mode):
                 fd = pathpolicy.open_path(tree.root, "read", OPEN_FLAGS)
                 status = os.fstat(fd)

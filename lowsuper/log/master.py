@@ -13,7 +13,7 @@ import time
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import escape_controls
+from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.primitives import _socket
 
@@ -47,7 +47,7 @@ class NonBlockingWriter:
 
     def __init__(self, fd: int = 2, format_line: Callable[[str], str] | None = None) -> None:
         """Write to `fd`, which the caller owns. `format_line` formats reports of lost lines."""
-        self._format_line = format_line or (lambda line: PREFIX + escape_controls(line))
+        self._format_line = format_line or _format_text
         self._loop: EventLoop | None = None
         self._waiting = False
         self._is_blocked = False  # the reader was not ready at the last write
@@ -226,6 +226,11 @@ def open_log(path: str, use: PathUse = "master-log") -> int:
 PREFIX = "lowsuper: "
 
 
+def _format_text(message: str) -> str:
+    """Return a message as exactly one line, whatever untrusted text it quotes. Tabs are kept."""
+    return PREFIX + "\t".join(map(escape_unprintable, message.split("\t")))
+
+
 class MasterLog:
     """Formats the master's log messages as text or JSON and writes them."""
 
@@ -293,9 +298,9 @@ class MasterLog:
                 }
             )
         elif self.date_format is not None:
-            line = f"{time.strftime(self.date_format)} - {PREFIX}{escape_controls(line)}"
+            line = f"{time.strftime(self.date_format)} - {_format_text(line)}"
         else:
-            line = PREFIX + escape_controls(line)
+            line = _format_text(line)
         return line
 
     def hold(self, *, is_held: bool) -> None:

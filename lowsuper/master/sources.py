@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.errors import escape_controls
 from lowsuper.core.events import DaemonFileTouched
 from lowsuper.core.spec.patterns import select
 from lowsuper.linux.inotify import absolute_path
@@ -42,4 +41,4 @@ class SourceWatcher:
         self._trees.replace(callbacks, since)
 
     def _callback(self, names: tuple[str, ...]) -> Callable[[str], None]:
-        return lambda path: self._post(DaemonFileTouched(escape_controls(path), names))
+        return lambda path: self._post(DaemonFileTouched(path, names))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config import secrets
-from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError, escape_unprintable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,11 +58,6 @@ def format_problem(problem: ConfigProblem) -> str:
         parts.append(escape_and_truncate(origin.key + equals + origin.value))
     reason = f"{problem.reason}; {problem.advice}" if problem.advice else problem.reason
     return ": ".join([*parts, escape_unprintable(reason)])
-
-
-def escape_unprintable(text: str) -> str:
-    """Escape newlines and other unprintable characters."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def describe_problem(problem: ConfigProblem) -> dict[str, object]:

@@ -115,6 +115,13 @@ def assert_never(value: Never) -> Never:
     raise AssertionError(f"not handled: {value!r}")
 
 
+def escape_unprintable(text: str) -> str:
+    """Escape newlines and other unprintable characters."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
 def escape_controls(message: str) -> str:
     """Escape the characters of a message that could control a terminal; keep tabs and newlines."""
     if message.isprintable():

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         "replace",  # rename or mount over the file that the path leads to
         "create",  # create the file or directory unless it exists
         "inspect",  # look at the name without following a link there, and reveal no contents
+        "stat",  # look at the status of the file that the path leads to
         "input",  # read a file for a daemon; see csrc/common/logfile.c
         "log",  # append a daemon's output, likewise
         "rotated-log",
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
             "mount",  # a source, whose use depends on the kind of mount, and a target
             "hook",  # each action declares its own `path_use`
             "private",  # no other user may control any part; see `linux.safepath`
-            "watch",  # tested or watched, but never opened
+            "watch",  # never opened; a file whose changes cause an action is used as "stat"
             "trusted",  # a program, a cgroup, or a name in a directory that is checked already
         ]
     )

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from time import monotonic
+
+import pytest
 
 from lowsuper.client import Client
 from tests.support import control
-from tests.support.masters import DEADLINE
+from tests.support.masters import DEADLINE, needs_root
 
 SETTLE = "[uwsgi]\ntouch-settle = 50ms\n"
 
@@ -79,3 +82,33 @@ if os.environ.get("LOWSUPER_REEXEC", "").startswith("resume"):
     with connect(masters) as client:
         client.reexec()
         client.wait("app", past={"app": 1}, timeout=DEADLINE)
+
+
+def test_file_name_cannot_add_a_line_to_the_log(masters):
+    (masters.directory / "src").mkdir()
+    master = masters.start(SETTLE + daemon("app", "watch = src"))
+    master.wait_idle()
+    (masters.directory / "src" / "a\nlowsuper: forged\u2028").touch()
+    master.wait_line(r"src/a\\nlowsuper: forged\\u2028")
+
+
+@needs_root
+@pytest.mark.parametrize("key", ["watch", "touch"])
+def test_link_of_a_user_reveals_no_change_in_a_private_directory(masters, key):
+    masters.directory.chmod(0o755)
+    (masters.directory / "user").mkdir()
+    for name, mode in (("private", 0o700), ("public", 0o755)):
+        edit(masters, f"{name}/file")
+        (masters.directory / name).chmod(mode)
+        (masters.directory / "user" / name).symlink_to(f"../{name}")
+        os.lchown(masters.directory / "user" / name, 4321, 4321)
+    daemons = (daemon(name, f"{key} = user/{name}/file") for name in ("private", "public"))
+    master = masters.start(SETTLE + "".join(daemons))
+    master.wait_idle()
+    with connect(masters) as client:
+        edit(masters, "private/file", "changed")
+        edit(masters, "public/file", "changed")
+        client.wait("public", past={"public": 1}, timeout=DEADLINE)
+        master.wait_idle()
+        assert client.status()["private"].run == 1
+    assert master.has_line("user/private .*uid 4321")
