@@ -1,5 +1,5 @@
 #!/bin/sh
-# Set up lowsuper from this checkout on Debian 12 or later, or Ubuntu 24.04. Run as root:
+# Set up lowsuper from this checkout on Debian 12. Run as root:
 #
 #   sh vagrant/provision.sh COMMAND [ARGUMENT...]
 #

@@ -19,36 +19,35 @@ def _list(verbs: Sequence[Verb]) -> str:
 
 USAGE = f"""\
 usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
-       lowsuper [run] --OPTION [VALUE]...
-       lowsuper run [FILE.ini] [--timeout TIME] [--strict] [--quiet] [--keep-logs DIR] -- COMMAND...
-       lowsuper check FILE.ini [--json] [--exec]
        lowsuper SUBCOMMAND [NAME]... [-n INSTANCE] [--OPTION]...
-       lowsuper enter [--user NAME] FILE|NAME|PID [-- COMMAND...]
-       lowsuper doctor [FILE.ini] [--json]
-       lowsuper boot [FILE.ini]
-       lowsuper image pull|list|prune [REFERENCE]...
-       lowsuper convert FILE
-       lowsuper example [NAME]
        lowsuper help [KEY|OPTION|SUBCOMMAND]
        lowsuper --version | --help
 
 A process supervisor: starts, restarts and stops the daemons of a uWSGI-style configuration.
 
-  run      supervise the daemons in the foreground (default); with COMMAND, run it once
-           they are ready, then stop them and exit with its status
-  check    validate a configuration without starting anything
-  enter    run a shell or a command in a jail
-  doctor   test which features this host supports, and suggest fixes
-  boot     bring up and supervise a whole system (started by lowsuper-init)
-  image    fetch, list and delete OCI images
-  convert  convert a uWSGI, supervisord, Compose or systemd file, or a Procfile
-  example  list the example configurations, or print one
+Everyday commands:
+  lowsuper FILE.ini                 supervise the daemons in the foreground
+  lowsuper check FILE.ini           validate a configuration without starting anything
+  lowsuper status [-w]              show the daemons; -w updates the table continuously
+  lowsuper why NAME                 explain why a daemon is in its current state
+  lowsuper logs [-f] NAME           show a daemon's output
+  lowsuper start|stop|restart NAME  control a daemon
+  lowsuper diff|apply               show or apply the changes in the file
 
 Subcommands for a running supervisor (the master); see lowsuper SUBCOMMAND --help:
   {_list(QUERY_VERBS)}
   {_list(DAEMON_VERBS)}
   {_list(MASTER_VERBS)}
   {_list(SYSTEM_VERBS)} (only if lowsuper-init is PID 1)
+
+Other commands, each of which has --help:
+  lowsuper run FILE.ini -- COMMAND  run a command once the daemons are ready, then stop them
+  lowsuper example [NAME]           list the example configurations, or print one
+  lowsuper convert FILE             convert the configuration of another supervisor
+  lowsuper doctor [FILE.ini]        test which features this host supports, and suggest fixes
+  lowsuper image pull|list|prune    fetch, list and delete OCI images
+  lowsuper enter FILE|NAME|PID      run a shell or a command in a jail
+  lowsuper boot [FILE.ini]          bring up a whole system (started by lowsuper-init)
 
 Every configuration option can also be given on the command line:
   lowsuper --attach-daemon "memcached -p 11311 -u nobody"
