@@ -15,9 +15,10 @@ from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, Worker
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Stopping
-from lowsuper.core.master import ENDED, STOPPING, is_inactive, may_revert
+from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.hooks import find_hooks
+from lowsuper.core.master.index import index_of
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
@@ -78,11 +79,22 @@ class ReloadHandler:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
         names = [*differences.added, *differences.removed, *differences.restarted]
+        runs = dict.fromkeys(self._find_on_trial(differences), 0) | dict(result.runs)
         envfiles = yield from self._find_changed_envfiles(connection)
         description = describe_changes(
             differences, {x: envfiles[x] for x in envfiles if x not in names}
         )
-        yield success_response(changes=description, names=names, runs=dict(result.runs))
+        yield success_response(changes=description, names=names, runs=runs)
+
+    def _find_on_trial(self, differences: changes.ConfigDiff) -> list[str]:
+        """Return the daemons that decide the result of an apply although they need no restart."""
+        master, index = self._supervisor.master, index_of(self._supervisor.spec)
+        owners = (
+            name for name, old in master.deployment.old_instances if old in differences.removed
+        )
+        groups = {index.siblings(name) for name in (*owners, *differences.updated_in_place)}
+        names = index.in_file_order(name for group in groups for name in group)
+        return [name for name in names if find_pending(master, name).rollout]
 
     def diff(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make."""
@@ -118,12 +130,14 @@ class ReloadHandler:
             return
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
+        staying = {old for _, old in master.deployment.old_instances} & {*differences.returning}
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
             if each.name in (*differences.added, *differences.restarted)
             and each.name not in master.manually_stopped
             and each.name not in blocked
+            and each.name not in staying
             and each.legion in (None, *master.lord_of)
             and (starts_with_master(each) or _is_rolled(each, states))
         )

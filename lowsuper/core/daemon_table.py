@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+_LAUNCH_FIELDS = ("command", "env", "envfile", "user", "group", "chdir", "limits")
 _SHARED_RESOURCES = ("listen", "root")
 _NAMED_RESOURCES = (
     *_SHARED_RESOURCES,
@@ -70,8 +71,26 @@ class DaemonTable:
 
     def move(self, name: str) -> None:
         """Switch a daemon to the current configuration, if that has it."""
+        if (spec := self.configured.get(name)) is not None:
+            launched = self.specs[name].original
+            self._replace_spec(name, spec if launched is None else spec.replace(original=launched))
+
+    def keep_launch(self, name: str) -> None:
+        """Remember how a smart daemon was launched, if adopting it would hide a difference."""
+        spec, configured = self.specs[name], self.configured.get(name)
+        launched = spec.original or spec.replace(
+            generation=spec.generation or generation_of(self.master_spec)
+        )
+        if configured is not None:
+            fields = {each: getattr(launched, each) for each in _LAUNCH_FIELDS}
+            is_same = configured.replace(**fields) == configured
+            is_same &= launched.generation == generation_of(self.master_spec)
+            self.specs[name] = spec.replace(original=None if is_same else launched)
+
+    def forget_launch(self, name: str) -> None:
+        """Undo `keep_launch`, because the process has ended."""
         if name in self.configured:
-            self._replace_spec(name, self.configured[name])
+            self.specs[name] = self.specs[name].replace(original=None)
 
     def refresh(self, name: str) -> bool:
         """Move a daemon if that needs no restart; return whether its health check has changed."""
@@ -89,7 +108,12 @@ class DaemonTable:
         spec, state = self.specs[name], self.states[name]
         # The old instance is never restarted or health-checked.
         self.specs[alias] = spec.replace(
-            name=alias, restart="never", on_give_up="stop", health=None, groups=(), original=spec
+            name=alias,
+            restart="never",
+            on_give_up="stop",
+            health=None,
+            groups=(),
+            original=spec.replace(generation=None),
         )
         self.states[alias], self.states[name] = state, Down(state.run)
 

@@ -473,6 +473,9 @@ class ConfigApplied(Record):
     successions: Successions = ()  # see `core.reload.succession`
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
     new_dependencies: tuple[tuple[str, str], ...] = ()  # (changed daemon, added dependency)
+    dropped_requirements: tuple[tuple[str, str], ...] = ()  # (changed daemon, what it required)
+    replacements: Successions = ()  # see `core.reload.succession.find_replacements`
+    returning: tuple[str, ...] = ()  # added daemons whose process from before is unchanged
 
 
 class ConfigRestored(Record):

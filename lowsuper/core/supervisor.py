@@ -257,6 +257,10 @@ class Supervisor:
                     self._followups.append((name, failure))
         if spec.on_failure or self.spec.on_failure:
             self._check_failure(spec, actions)
+        if type(event) is Reload and type(before) is machine.Up and type(state) is machine.Down:
+            table.keep_launch(name)  # a smart daemon was left running
+        elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
+            table.forget_launch(name)
         if type(state) is machine.Down:
             self._refresh((name,))
 
@@ -495,6 +499,9 @@ class Supervisor:
             successions,
             diff.updated_in_place,
             diff.new_dependencies,
+            diff.dropped_requirements,
+            succession.find_replacements(self.table.specs, spec) if diff.removed else (),
+            diff.returning,
         )
         reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted))
         self._followups.append((None, loaded if incremental else reloaded))

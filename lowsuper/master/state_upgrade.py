@@ -51,6 +51,7 @@ _FILE_CHANGES = {
     "stirred": "first_at",
     "calm": "deadline",
 }
+_ALIAS_FIELDS = ("name", "restart", "on_give_up", "health", "groups")  # see `DaemonTable.split`
 
 
 def upgrade(fields: Fields) -> None:
@@ -110,6 +111,11 @@ def _upgrade_to_4(fields: Fields) -> None:
     started = {spec["name"]: spec for spec, _ in fields["daemons"]}
     for spec in (*configured.values(), *started.values()):
         _collapse_replica_sets(spec)
+    retrying = {
+        spec["name"]
+        for spec, state in fields["daemons"]
+        if state.get(CLASS) in ("Backoff", "Over") or state.get("spawns", 0) > 1
+    }
     old = fields["master"]
     modes: dict[str, list[str]] = {}
     for name, mode in old.get("ending", ()):
@@ -129,7 +135,7 @@ def _upgrade_to_4(fields: Fields) -> None:
             **_rename(old, _RELOADING),
             **_rename_sets(old, _RELOADING_SETS),
         },
-        "deployment": _convert_deployment(old, configured, started),
+        "deployment": _convert_deployment(old, configured, started, retrying),
         "files": {CLASS: "FileChanges", **_rename(old, _FILE_CHANGES)},
     }
 
@@ -155,20 +161,32 @@ def _collapse_replica_sets(spec: Fields) -> None:
         spec[key] = list(dict.fromkeys(nodes))
 
 
-def _convert_deployment(old: Fields, configured: Fields, started: Fields) -> Fields:
+def _convert_deployment(
+    old: Fields, configured: Fields, started: Fields, retrying: set[str]
+) -> Fields:
     """Convert rollouts, each a queue whose first daemon is on trial if its restart has begun."""
 
     def set_of(name: str) -> str:
         return name.rpartition("-")[0] if configured.get(name, {}).get("replica") else name
 
-    def differs(name: str) -> bool:
+    def differs(name: str, spec: Fields | None = None) -> bool:
         ignored = {"origin": None}
-        return name in configured and configured[name] | ignored != started[name] | ignored
+        return (
+            name in configured and configured[name] | ignored != (spec or started[name]) | ignored
+        )
 
     failed = {name for name, _ in old.get("failed_rollouts", ()) if name in configured}
     skipped = {name for _, names in old.get("failed_rollouts", ()) for name in names}
     on_trial = {name for name, _ in old.get("aside", ()) if name in configured}
     on_trial -= {n for n in on_trial if configured[n].keys() & {"at", "every"}}
+    retried = on_trial & retrying
+    outdated = set[str]()
+    for name, alias in old.get("aside", ()):
+        if name in on_trial:  # restore what an old instance lacks from the configuration
+            kept = {key: configured[name][key] for key in configured[name].keys() & _ALIAS_FIELDS}
+            original = {k: v for k, v in started[alias].items() if k not in _ALIAS_FIELDS} | kept
+            started[alias]["original"] = original
+            outdated.update([alias] if differs(name, original) else ())
     rollouts, queued = [], set[str]()
     for names, previous_run, _ in old.get("rollouts", ()):
         queue = [name for name in names[previous_run >= 0 :] if name in configured]
@@ -185,7 +203,7 @@ def _convert_deployment(old: Fields, configured: Fields, started: Fields) -> Fie
         "rollouts": rollouts,
         "trials": [{CLASS: "Trial", "name": name} for name in sorted(on_trial)],
         "old_instances": old.get("aside", []),
-        "pinned": _as_set(filter(differs, queued | skipped)),
-        "failed": _as_set(failed),
+        "pinned": _as_set(outdated.union(filter(differs, queued | skipped))),
+        "failed": _as_set(failed | retried),
         "skipped": _as_set(skipped & configured.keys()),
     }

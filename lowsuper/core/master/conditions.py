@@ -81,6 +81,11 @@ def awaits_dependencies(state: State | None) -> bool:
     return isinstance(state, Backoff) and state.awaits_dependencies
 
 
+def is_broken(state: State | None) -> bool:
+    """Return whether a daemon has exited by itself, and is not about to start again."""
+    return isinstance(state, Finished | Backoff) and not awaits_dependencies(state)
+
+
 def is_stopping_for_reload(state: State | None) -> bool:
     """Return whether a daemon is being stopped for a reload."""
     return isinstance(state, Stopping) and state.then == RELOADED

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.conditions import (
+    is_broken,
     is_coming_up,
     is_inactive,
     is_ready,
@@ -72,6 +73,11 @@ class Availability:
         if not (members.isdisjoint(order.stopping) and members.isdisjoint(order.stop_queue)):
             return False  # the question comes up again when the stop is complete
         return not (self.is_pending(node) or self.is_available(node))
+
+    def has_failed(self, node: str) -> bool:
+        """Return whether a node is lost because of a failure, rather than an operator's stop."""
+        is_down = any(is_broken(self._daemons.get(name)) for name in self._index.members(node))
+        return is_down and self.is_lost(node) and not self.is_coming_up(node)
 
     def find_start_obstacles(self, cohort: Cohort) -> Iterator[str]:
         """Yield the nodes that keep the daemons of a cohort from a first start attempt.

@@ -69,6 +69,13 @@ def rename_old_instances(state: MasterState, names: Names, daemons: Daemons) -> 
     return state, tuple(RenameOldInstance(name, alias) for name, alias in aliases.items())
 
 
+def add_old_instances(state: MasterState, name: str, removed: Names) -> MasterState:
+    """Let removed daemons, such as surplus replicas, serve as old instances of another."""
+    aliases = frozenset(removed)
+    others = (pair for pair in state.deployment.old_instances if pair[1] not in aliases)
+    return state.with_deployment(old_instances=(*others, *((name, each) for each in removed)))
+
+
 def start_new_instances(
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
 ) -> tuple[MasterState, Actions, Daemons]:

@@ -184,6 +184,7 @@ def awaits_state_changes(state: MasterState) -> bool:
         or state.due
         or state.deployment.rollouts
         or state.deployment.trials
+        or state.deployment.retained
     )
 
 
@@ -443,7 +444,8 @@ def _on_control_command(
     if event.command == "apply":
         return _apply(state, daemons)
     configured = index_of(spec).by_name
-    names = tuple(name for name in event.names if name in configured)
+    known = daemons if event.command == "stop" else configured  # a removed daemon may still run
+    names = tuple(name for name in event.names if name in known)
     state, actions = requests.handle_command(spec, state, event.command, names, daemons)
     # A cancelled start may have been the last one that the current task was waiting for.
     state, more = _advance(spec, state, daemons, now)
@@ -585,7 +587,7 @@ def _shut_down(
             waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, successions=()
         ),
         reload=Reloading(),
-        deployment=state.deployment.replace(rollouts=(), trials=()),
+        deployment=state.deployment.replace(rollouts=(), trials=(), retained=frozenset()),
         files=FileChanges(),
         stop_requested=requested,
     )

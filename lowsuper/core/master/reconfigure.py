@@ -9,7 +9,15 @@ from __future__ import annotations
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon
-from lowsuper.core.master import legion, overlap, rollout, start_order, stop_order, survivors
+from lowsuper.core.master import (
+    legion,
+    overlap,
+    rollout,
+    rollout_plan,
+    start_order,
+    stop_order,
+    survivors,
+)
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
@@ -88,11 +96,16 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     if state.resigned:
         affected = (*event.added, *event.removed, *event.changed, *event.updated_in_place)
         state = legion.forget_reconfigured(spec, state, affected)
-    removed = (*event.removed, *overlap.find_old_instances(state, event.removed))
+    state, event = rollout_plan.plan(spec, state, event, daemons)
+    removed = {*event.removed, *overlap.find_old_instances(state, _find_ownerless(spec, state))}
     state, stops = stop_order.stop(spec, state, removed, STOP, daemons)
-    state, changed = rollout.plan_apply(spec, state, event, daemons)
-    state, updates = _update(spec, state, (*event.added, *changed), daemons)
+    state, updates = _update(spec, state, (*event.added, *event.changed), daemons)
     return state, (log, *remove_unconfigured(spec, daemons), *stops, *updates)
+
+
+def _find_ownerless(spec: MasterSpec, state: MasterState) -> set[str]:
+    """Return the removed daemons that still have old instances."""
+    return {name for name, _ in state.deployment.old_instances} - index_of(spec).by_name.keys()
 
 
 def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:

@@ -6,7 +6,7 @@ a crash, and resets the failure counters.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Backoff, Finished
+from lowsuper.core.daemon import Backoff, Down, Finished
 from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
 from lowsuper.core.master import (
     dependencies,
@@ -66,19 +66,21 @@ def handle_command(
         case "reset-failed":
             # Dependents rely on the outcome of a completed oneshot.
             names = tuple(name for name in names if not has_finished(daemons.get(name)))
-            state = rollout.acknowledge(spec, legion.forget_failures(state, names), names)
+            # A skipped daemon still runs the old release, and covers for those that have failed.
+            failed = frozenset(names) - state.deployment.skipped
+            state = rollout.acknowledge(spec, legion.forget_failures(state, names), failed)
             return state, tuple(Dispatch(name, ResetFailures()) for name in names)
         case "rolling-restart":
-            state = _allow(spec, state, names)
-            enabled = {each.name for each in select_enabled(state, index_of(spec).select(names))}
-            queue = tuple(name for name in names if name in enabled)
-            return (rollout.enqueue(state, queue) if queue else state), ()
+            return rollout.request(spec, _allow(spec, state, names), names), ()
         case "restart" | "try-restart":
             if command == "try-restart":
                 stopped = frozenset(state.manually_stopped)
                 names = tuple(
                     n for n in names if not (n in stopped or is_stopped(state, n, daemons))
                 )
+            else:  # a oneshot that was reset or interrupted would keep them from starting
+                needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
+                names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)
             return _restart(spec, state, names, daemons, reason)
         case _:
             return _start(spec, state, names, daemons)
@@ -196,9 +198,13 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
     resets = tuple(
         Dispatch(name, Terminate()) for name in names if isinstance(daemons.get(name), Finished)
     )
-    state, actions = stop_order.stop_with_dependents(spec, state, names, TERMINATE, daemons)
+    # Like its failure, the interruption of a oneshot leaves its running dependents alone.
+    aborted = {n for n in index_of(spec).oneshots & {*names} if not is_inactive(daemons.get(n))}
+    others = tuple(name for name in names if name not in aborted)
+    state, actions = stop_order.stop_with_dependents(spec, state, others, TERMINATE, daemons)
+    state, aborts = stop_order.stop(spec, state, aborted, TERMINATE, daemons)
     state, more = start_order.start_waiting(spec, state, daemons)
-    return state, (*logs, *resets, *actions, *more)
+    return state, (*logs, *resets, *actions, *aborts, *more)
 
 
 def _restart(

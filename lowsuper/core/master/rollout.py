@@ -11,29 +11,26 @@ turn comes. The daemons that a failed rollout did not reach therefore stay on th
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.daemon import Up
 from lowsuper.core.events import Log
 from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
-from lowsuper.core.master.conditions import awaits_dependencies, is_healthy, is_serving
+from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
-    find_predecessors,
     find_serving_old_instances,
     is_stopped,
     select_enabled,
 )
-from lowsuper.core.master.states import Deployment, Rollout
+from lowsuper.core.master.states import STOP, Deployment, Rollout
 from lowsuper.core.report.log_events import RolloutFinished
-from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import ConfigApplied
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
@@ -55,75 +52,23 @@ def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterSta
     unproven = trials.find_names(state) | deployment.unconfirmed
     ordered = sorted(names, key=lambda n: (n not in deployment.failed, n not in unproven))
     rollout = Rollout(tuple(ordered), tuple(name for name in done if name not in names))
-    state = trials.clear_results(trials.end(state, names), scope)
+    state = trials.clear_results(trials.end(state, names), names)
     return state.with_deployment(rollouts=(*others, rollout))
 
 
-def plan_apply(
-    spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons
-) -> tuple[MasterState, Names]:
-    """Queue a rollout for each changed replica set; return the remaining changed daemons."""
-    index, changed = index_of(spec), frozenset(event.changed)
-    aliases = {alias for name, alias in state.deployment.old_instances if name in changed}
-    # A pinned daemon that has not changed matches the file again, as after a rollback.
-    matching = {
-        n
-        for n in state.deployment.pinned - changed - aliases
-        if not _awaits_start(state, n, daemons)
-    }
-    state = _withdraw(state, {*event.removed, *matching})
-    state = state.with_deployment(
-        pinned=state.deployment.pinned & aliases, new_dependencies=frozenset(event.new_dependencies)
-    )
-    # A replica that holds a resource for another daemon must stop now, or the two could deadlock.
-    predecessors, handled = find_predecessors(state), set[str]()
-    for members in index.sets.values():
-        if members.isdisjoint(changed) or members <= index.oneshots:
-            continue
-        names = [
-            each.name
-            for each in select_enabled(state, index.select(members - predecessors))
-            if starts_with_master(each) or not is_stopped(state, each.name, daemons)
-        ]
-        state, queue = _plan_set(state, names, changed, frozenset(event.added), daemons)
-        handled.update(queue)
-    rest = tuple(name for name in event.changed if name not in handled)
-    return _dequeue(trials.clear_results(state, rest), rest), rest
+def request(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
+    """Queue a rolling restart. The other replicas of these daemons count as its siblings."""
+    index, deployment = index_of(spec), state.deployment
+    enabled = {each.name for each in select_enabled(state, index.select(names))}
+    if not enabled:
+        return state
+    others = frozenset[str]().union(*{index.siblings(name) for name in enabled}) - index.oneshots
+    state = state.with_deployment(adjusted=deployment.adjusted - enabled)
+    queue = tuple(name for name in names if name in enabled)
+    return enqueue(state, queue, index.in_file_order(others - deployment.pinned))
 
 
-def _awaits_start(state: MasterState, name: str, daemons: Daemons) -> bool:
-    """Return whether a daemon is down until its turn in a rollout comes."""
-    pending = find_pending(state, name)
-    return pending.rollout == "queued" and not pending.start and is_stopped(state, name, daemons)
-
-
-def _plan_set(
-    state: MasterState,
-    names: list[str],
-    changed: frozenset[str],
-    added: frozenset[str],
-    daemons: Daemons,
-) -> tuple[MasterState, Names]:
-    """Queue the replicas that are outdated, broken or unproven; return the state and the queue."""
-    deployment, on_trial = state.deployment, trials.find_names(state)
-    queue, fresh = [], []
-    for name in names:
-        current = daemons.get(name, Down())
-        is_replaced = name in on_trial and find_pending(state, name).start not in ("", "starting")
-        is_broken = isinstance(current, Finished | Backoff) and not awaits_dependencies(current)
-        is_unproven = name in deployment.failed or name in deployment.unconfirmed
-        if name in added or is_replaced or current == Down():
-            fresh.append(name)  # its next run uses the new configuration in any case
-        elif name in changed or is_broken or is_unproven:
-            queue.append(name)
-    if not queue:
-        return state, ()
-    state = trials.begin(enqueue(state, tuple(queue), tuple(names)), fresh)
-    pinned = state.deployment.pinned | changed.intersection(queue)
-    return state.with_deployment(pinned=pinned), tuple(queue)
-
-
-def _dequeue(state: MasterState, names: Collection[str]) -> MasterState:
+def dequeue(state: MasterState, names: Collection[str]) -> MasterState:
     """Remove these daemons from the queue of every rollout."""
     excluded = frozenset(names)
 
@@ -134,9 +79,9 @@ def _dequeue(state: MasterState, names: Collection[str]) -> MasterState:
     return state.with_deployment(rollouts=tuple(x for x in rollouts if x.queue or x.updated))
 
 
-def _withdraw(state: MasterState, names: Collection[str]) -> MasterState:
+def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     """Exclude these daemons from every deployment. Their next start uses the current file."""
-    state = trials.clear_results(trials.end(_dequeue(state, names), names), names)
+    state = trials.clear_results(trials.end(dequeue(state, names), names), names)
     return state.with_deployment(pinned=state.deployment.pinned.difference(names))
 
 
@@ -145,7 +90,7 @@ def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
     if not state.deployment.is_unfinished:
         return state, ()
     cancelled = trials.find_names(state).intersection(names)
-    state, logs = _withdraw(state, names), list[Log]()
+    state, logs = withdraw(state, names), list[Log]()
     for rollout in state.deployment.rollouts:
         for name in index_of(spec).in_file_order(cancelled.intersection(rollout.updated))[:1]:
             state = _end(state, rollout, name)
@@ -166,7 +111,7 @@ def on_start(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> Mast
 
 
 def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
-    """Clear the results of daemons that an operator has dealt with.
+    """Clear the results of daemons that an operator starts, restarts or resets.
 
     A result stays for as long as the deployment has a process or a replica on the old release.
     """
@@ -208,7 +153,7 @@ def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
         if lost := tuple(name for name in unfinished if name in legions):
             reason = f"this node is no longer the lord of legion {legions[lost[0]]}"
             logs.append(Log(RolloutFinished(lost[0], False, lost[1:], reason)))
-    state = _withdraw(state, legions)
+    state = withdraw(state, legions)
     rollouts = (x for x in state.deployment.rollouts if {*x.queue, *x.updated} - legions.keys())
     return state.with_deployment(rollouts=tuple(rollouts)), tuple(logs)
 
@@ -269,11 +214,24 @@ def advance(
     """Advance every trial and rollout. All events dispatched to daemons must have been handled."""
     state, actions, passed = trials.judge(spec, state, daemons, now)
     state, stops = _conclude_trials(spec, state, passed, daemons)
-    actions = (*actions, *stops)
+    state, releases = _release_retained(spec, state, daemons)
+    actions = (*actions, *stops, *releases)
     for rollout in state.deployment.rollouts if may_replace else ():
         state, more = _continue(spec, state, rollout, daemons)
         actions = (*actions, *more)
     return state, actions
+
+
+def _release_retained(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
+    """Stop the removed dependencies that no process of an earlier configuration needs any more."""
+    deployment = state.deployment
+    if not deployment.retained:
+        return state, ()
+    behind = deployment.pinned.union(name for name, _ in deployment.old_instances)
+    behind |= state.order.stop_queue | state.order.stopping
+    retained = frozenset(pair for pair in deployment.retained if pair[0] in behind)
+    released = {name for _, name in deployment.retained} - {name for _, name in retained}
+    return stop_order.stop(spec, state.with_deployment(retained=retained), released, STOP, daemons)
 
 
 def _are_fit(state: MasterState, names: Iterable[str], daemons: Daemons) -> bool:
@@ -305,18 +263,25 @@ def _conclude_trials(
 
 def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons) -> Result:
     """Replace the next daemon of a rollout, or complete it, if the rule allows that."""
-    if not trials.find_names(state).isdisjoint(rollout.updated):
+    tried = trials.find_names(state).intersection(rollout.updated)
+    nodes = Availability(spec, state, daemons)
+    for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *rollout.queue[:1]):
+        cohort = index_of(spec).cohort_of.get(name)
+        if node := next(filter(nodes.has_failed, cohort.requires if cohort else ()), None):
+            return _cancel(state, rollout, name, node)
+    if tried:
         return state, ()
     # Try the release where there is least to lose.
     name = next((n for n in rollout.queue if not is_serving(daemons.get(n))), None)
     if name is not None:
-        if stop_order.must_wait(spec, state, name):  # by then, it might be the last that serves
-            return state, ()
-        return _replace(spec, state, rollout, name, daemons)
-    if not _are_fit(state, rollout.updated, daemons):
-        return state, ()
+        must_wait = stop_order.must_wait(spec, state, name)  # by then, it might be serving
+        return (state, ()) if must_wait else _replace(spec, state, rollout, name, daemons)
     if not rollout.queue:
         return _end(state, rollout), (Log(RolloutFinished(rollout.updated[-1], True, ())),)
+    for name in rollout.updated:
+        current = daemons.get(name)
+        if is_broken(current) and not has_finished(current) and trials.is_settled(state, name):
+            return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
     return _replace_serving(spec, state, rollout, daemons)
 
 
@@ -325,16 +290,21 @@ def _replace_serving(
 ) -> Result:
     """Replace a serving daemon, provided that it can stop and start again without waiting."""
     name = min(rollout.queue, key=lambda each: is_healthy(daemons.get(each)))
-    if stop_order.must_wait(spec, state, name):  # by then, the rule might forbid the stop
+    # If the stop had to wait, the rule might forbid it by then.
+    if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
     nodes = Availability(spec, state, daemons)
     cohort = index_of(spec).cohort_of.get(name)
     for node in () if cohort is None else nodes.find_start_obstacles(cohort):
         if not nodes.is_lost(node) or nodes.is_coming_up(node):
             return state, ()  # such as a migration that is still running
-        log = RolloutFinished(name, False, rollout.queue, f"it requires {node}, which is not ready")
-        return _end(state, rollout), (Log(log),)
+        return _cancel(state, rollout, name, node)
     return _replace(spec, state, rollout, name, daemons)
+
+
+def _cancel(state: MasterState, rollout: Rollout, name: str, dependency: str) -> Result:
+    reason = f"it requires {dependency}, which is not ready"
+    return _end(state, rollout), (Log(RolloutFinished(name, False, rollout.queue, reason)),)
 
 
 def _replace(
@@ -346,7 +316,9 @@ def _replace(
     rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
     state = trials.begin(state.with_deployment(rollouts=rollouts), (name,))
     actions: Actions = ()
-    if not is_stopped(state, name, daemons):
+    if name in state.deployment.adjusted and isinstance(current := daemons.get(name), Up):
+        state, actions = trials.check_in_place(state, name, current)
+    elif not is_stopped(state, name, daemons):
         state, actions, daemons = overlap.replace(spec, state, (name,), daemons)
     elif not find_pending(state, name).start:
         state, actions = start_order.start(state, index_of(spec).select((name,)))

@@ -184,5 +184,6 @@ def resume_restarts(
         unhindered |= select_unhindered(index, state, names, nodes.find_restart_obstacles(cohort))
     # A daemon that is about to stop is not worth restarting.
     eligible = _select_startable(index, state, unhindered - order.stop_queue)
+    eligible += sorted(unhindered - order.stop_queue - index.by_name.keys())  # still in service
     state = state.with_order(restart_waiting=queue.difference(eligible))
     return state, tuple(Dispatch(name, DependenciesReady()) for name in eligible)

@@ -109,6 +109,8 @@ class Deployment(Record):
     old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
     pinned: NameSet = NONE  # daemons that keep an earlier configuration whenever they start
     new_dependencies: frozenset[tuple[str, str]] = frozenset()  # unknown to a pinned daemon
+    retained: frozenset[tuple[str, str]] = frozenset()  # (daemon, removed dependency that runs on)
+    adjusted: NameSet = NONE  # replicas whose turn only changes their health check
     # The results of unsuccessful rollouts and trials.
     failed: NameSet = NONE
     unconfirmed: NameSet = NONE  # on trial when a sibling failed
@@ -117,7 +119,7 @@ class Deployment(Record):
     @property
     def is_active(self) -> bool:
         """Whether a deployment depends on the changes of daemon states."""
-        return bool(self.rollouts or self.trials)
+        return bool(self.rollouts or self.trials or self.retained)
 
     @property
     def is_unfinished(self) -> bool:

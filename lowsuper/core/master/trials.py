@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction
-    from lowsuper.core.master.states import Actions, Daemons, MasterState
+    from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
@@ -37,6 +37,13 @@ def begin(state: MasterState, names: Collection[str]) -> MasterState:
         return state
     state = clear_results(end(state, names), names)
     return state.with_deployment(trials=(*state.deployment.trials, *map(Trial, sorted(names))))
+
+
+def check_in_place(state: MasterState, name: str, current: Up) -> Result:
+    """Let the trial of a running process consist of its health check alone."""
+    trial = Trial(name, current.since or -1, is_checked=True)
+    state = state.with_deployment(trials=(*end(state, (name,)).deployment.trials, trial))
+    return state, (Dispatch(name, CheckHealth(trial.ready_at)),)
 
 
 def end(state: MasterState, names: Collection[str]) -> MasterState:
@@ -94,9 +101,9 @@ def judge(
             if has_finished(current) and is_fit(state, name, daemons):
                 passed.add(name)
             continue
-        daemon, trial = specs[name], before if before.ready_at else Trial(name, max(1, now))
+        daemon, trial = specs[name], before if before.ready_at else Trial(name, now or -1)
         confirm_at = trial.ready_at + _default_uptime(daemon)
-        if max(now, trial.ready_at) < confirm_at:
+        if now < confirm_at and not trial.is_checked:
             if trial is not before:
                 delayed = (*state.delayed, (f"rolling restart of {name}", confirm_at))
                 state, timer = throttle.set_timer(state.replace(delayed=delayed), now)

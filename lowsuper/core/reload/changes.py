@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.model import differs_only_in_health, generation_of, is_scheduled
+from lowsuper.core.spec.model import differs_only_in_health, generation_of, is_alias, is_scheduled
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -80,6 +80,7 @@ class ConfigDiff(Record):
     values: tuple[FieldChange, ...] = ()  # one entry per changed field
     updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
+    returning: tuple[str, ...] = ()  # added daemons that are still running as configured
 
     def __bool__(self) -> bool:
         """Whether anything differs."""
@@ -94,14 +95,19 @@ class ConfigDiff(Record):
     @property
     def new_dependencies(self) -> tuple[tuple[str, str], ...]:
         """Each changed daemon with each dependency that it has gained."""
+        return self._find_edges(("requires", "wants", "after"), is_new=True)
+
+    @property
+    def dropped_requirements(self) -> tuple[tuple[str, str], ...]:
+        """Each changed daemon with each daemon or replica set that it no longer requires."""
+        return self._find_edges(("requires",), is_new=False)
+
+    def _find_edges(self, fields: tuple[str, ...], *, is_new: bool) -> tuple[tuple[str, str], ...]:
         return tuple(
             (each.daemon, name)
             for each in self.values
-            if each.field in ("requires", "wants", "after")
-            and isinstance(each.old, tuple)
-            and isinstance(each.new, tuple)
-            for name in each.new
-            if name not in each.old
+            if each.field in fields and isinstance(each.old, tuple) and isinstance(each.new, tuple)
+            for name in sorted({*each.new} - {*each.old} if is_new else {*each.old} - {*each.new})
         )
 
 
@@ -152,14 +158,27 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
     images = [each.image for each in after.daemons if not each.image_ids]
     if after.jail and after.jail.image:
         images = [after.jail.image] if is_uncached else []
+    added = tuple(name for name in configured if name not in previous)
+    # A daemon that an earlier apply has removed may still be serving; see `find_replacements`.
+    present = (
+        *(x.name for x in before.daemons),
+        *(n for n, x in started.items() if not is_alias(x)),
+    )
     return ConfigDiff(
-        tuple(name for name in configured if name not in previous),
-        tuple(daemon.name for daemon in before.daemons if daemon.name not in configured),
+        added,
+        tuple(name for name in dict.fromkeys(present) if name not in configured),
         tuple(changed),
         master,
         tuple(values),
         tuple(updated_in_place),
         tuple(dict.fromkeys(filter(None, images))),
+        tuple(
+            name
+            for name in added
+            if name in started
+            and not _changed_fields(started[name], configured[name])
+            and (started[name].generation or current) == wanted
+        ),
     )
 
 
@@ -168,7 +187,7 @@ def _find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[Dae
     found: dict[str, list[DaemonSpec]] = {}
     for each in started.values():
         if each.original is not None and not is_scheduled(each):
-            original = each.original.replace(generation=each.generation)
+            original = each.original.replace(generation=each.original.generation or each.generation)
             found.setdefault(original.name, []).append(original)
     return found
 
@@ -188,6 +207,6 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     return tuple(
         field
         for field in before.__match_args__
-        if field not in ("origin", "stem", "generation", "devices", *unknown)
+        if field not in ("origin", "stem", "generation", "original", "devices", *unknown)
         and getattr(before, field) != getattr(after, field)
     )

@@ -6,6 +6,9 @@ name. The successor starts only after the predecessors that held the resource ha
 
 from __future__ import annotations
 
+from lowsuper.core.spec.model import is_alias, is_scheduled
+from lowsuper.core.spec.replicas import replica_set_of
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Mapping
@@ -28,6 +31,9 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
     configured = {daemon.name: daemon for daemon in after.daemons}
     removed = tuple(name for name in started if name not in configured)
     released = {name: exclusive_resources(started[name]) for name in removed}
+    for names, (successor, *_) in find_replacements(started, after) if removed else ():
+        for name in names:
+            released[name] -= _find_shareable(started[name], configured[successor])
     acquired = {}
     for name, daemon in configured.items():
         before = started.get(name)
@@ -36,6 +42,8 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
         elif _resource_fields(before) != _resource_fields(daemon):
             old, new = exclusive_resources(before), exclusive_resources(daemon)
             released[name], acquired[name] = old - new, new - old
+            if _runs_concurrently(before):
+                released[name].discard(_command_of(before))
     predecessors = _invert(released)
     successors = _invert(acquired)
     successions = [
@@ -55,6 +63,49 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
         if before.pidfile is not None and name in configured and configured[name].overlap
     ]
     return tuple(dict.fromkeys(successions))
+
+
+def find_replacements(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Successions:
+    """Return (removed daemons, their successors) for successors that can start beside them.
+
+    These are replicas or `overlap` daemons with the same name, socket or command.
+    """
+    configured = {daemon.name for daemon in after.daemons}
+    groups: dict[str, list[str]] = {}
+    group_by_trait: dict[Hashable, str] = {}
+    for daemon in filter(_runs_concurrently, after.daemons):
+        group = replica_set_of(daemon) or daemon.name
+        groups.setdefault(group, []).append(daemon.name)
+        if daemon.name not in started:
+            group_by_trait |= dict.fromkeys(_find_shareable(daemon, daemon), group)
+    removed: dict[str, list[str]] = {}
+    for name, daemon in started.items():
+        if name in configured or is_alias(daemon):
+            continue
+        # A removed smart daemon keeps running, unless it is a surplus replica.
+        traits = () if daemon.pidfile else _find_shareable(daemon, daemon)
+        related = sorted(group_by_trait[each] for each in traits if each in group_by_trait)
+        own = replica_set_of(daemon) or ("" if daemon.pidfile else name)
+        for group in ([own] if own in groups else related)[:1]:
+            removed.setdefault(group, []).append(name)
+    return tuple((tuple(names), tuple(groups[group])) for group, names in removed.items())
+
+
+def _runs_concurrently(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon is a service of which several processes may run at once."""
+    is_service = daemon.kind == "simple" and not is_scheduled(daemon)
+    return is_service and bool(daemon.replica or daemon.overlap)
+
+
+def _find_shareable(old: DaemonSpec, new: DaemonSpec) -> set[Hashable]:
+    """Return the resources of a daemon that a concurrent successor can use at the same time."""
+    if not (old.listen and new.listen):
+        return {_command_of(old)}
+    return exclusive_resources(old.replace(pidfile=None, legion=None))
+
+
+def _command_of(daemon: DaemonSpec) -> Hashable:
+    return "command", daemon.command.argv, daemon.chdir, daemon.root
 
 
 def addresses_conflict(one: Endpoint, other: Endpoint) -> bool:
@@ -116,7 +167,7 @@ def _resource_fields(daemon: DaemonSpec) -> tuple[object, ...]:
 
 def exclusive_resources(daemon: DaemonSpec) -> set[Hashable]:
     """Return the resources that no other daemon can use while this daemon is running."""
-    resources: set[Hashable] = {("command", daemon.command.argv, daemon.chdir, daemon.root)}
+    resources: set[Hashable] = {_command_of(daemon)}
     for each in daemon.listen:
         resources.add((each.endpoint.kind, each.endpoint.host, each.endpoint.port))
     if daemon.ready is not None and daemon.ready.kind in _ADDRESSES:

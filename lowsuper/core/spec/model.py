@@ -181,7 +181,7 @@ class DaemonSpec(Record):
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
     # Set only in the specification that a daemon was started with; see `core.daemon_table`.
     generation: Generation | None = None  # None: the master's current settings
-    original: DaemonSpec | None = None  # of an old instance, as it was before it was renamed
+    original: DaemonSpec | None = None  # as launched, if since renamed, or adopted by a reload
 
 
 class ControlRule(Record):
@@ -384,6 +384,11 @@ def has_lifecycle_commands(spec: MasterSpec) -> bool:
         or each.on_failure
         for each in spec.daemons
     )
+
+
+def is_alias(spec: DaemonSpec) -> bool:
+    """Return whether a specification is that of an old instance, named NAME~RUN."""
+    return "~" in spec.name
 
 
 def is_scheduled(spec: DaemonSpec) -> bool:

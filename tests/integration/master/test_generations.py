@@ -188,3 +188,69 @@ def test_restart_by_a_daemon_that_a_reload_is_stopping_returns_at_once(masters):
     with connect(masters) as client:
         client.reload()
         wait_text(base / "status", "^[1-9]")
+
+
+WEB = f"[daemon:web]\n{SLEEP}min_uptime = 0.1s\n"
+BROKEN = "[daemon:web]\ncommand = false\n"
+
+
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        ("replicas = 2", "replicas = 1"),
+        ("replicas = 2", "overlap = true"),
+        ("overlap = true", "replicas = 2"),
+    ],
+)
+def test_removed_processes_serve_until_their_successors_are_proven(masters, good, bad):
+    masters.start(f"{WEB}{good}\n")
+    with connect(masters) as client:
+        name, pid = pids(client).popitem()
+        for _ in range(2):
+            apply_badly(client, masters, f"{BROKEN}{bad}\n")
+            assert pids(client)[name] == pid
+            assert name in client.diff()["removed"]
+        apply(client, masters, f"{WEB}{good}\n")
+        assert pids(client)[name] == pid
+        apply(client, masters, f"{WEB}{bad}\nenv = V=2\n")
+        wait_gone(pid)
+
+
+def test_rolling_restart_spares_the_last_replica_of_a_broken_set(masters):
+    base = masters.directory
+    keys = "replicas = 2\nrestart = never\non_give_up = exit\n"
+    masters.start(f"[daemon:web]\ncommand = test -e {base}/bad && exit 1; exec sleep 1000\n{keys}")
+    with connect(masters) as client:
+        before = pids(client, "web-2")
+        wait_until(lambda: "sleep" in Path(f"/proc/{before['web-2']}/comm").read_text())
+        (base / "bad").touch()
+        for names in ("web", "web-2"):
+            with pytest.raises(ClientError):
+                client.restart(names, rolling=True, timeout=DEADLINE)
+        client.reset_failed("*")
+        run = client.status("web-1")["web-1"].run
+        client.start("web-1", wait=False)
+        wait_until(lambda: (x := client.status("web-1")["web-1"]).run > run and not x.is_active)
+        assert pids(client, "web-2") == before
+
+
+def test_single_daemon_is_not_stopped_before_its_migration_has_succeeded(masters):
+    masters.start(site(1).replace("replicas = 2", ""))
+    with connect(masters) as client:
+        before = pids(client, "web")
+        apply_badly(client, masters, site(2, migration="false").replace("replicas = 2", ""))
+        assert pids(client, "web") == before
+        apply(client, masters, site(2).replace("replicas = 2", ""))
+        assert pids(client, "web") != before
+
+
+def test_new_health_check_is_tried_on_one_replica_without_a_restart(masters):
+    text = f"{WEB}replicas = 2\nhealth_every = 0.2s\nhealth = exec:"
+    masters.start(f"{text}true\n")
+    with connect(masters) as client:
+        before = pids(client)
+        apply(client, masters, f"{text}true again\n")
+        assert (pids(client), client.diff()["changed"]) == (before, {})
+        apply_badly(client, masters, f"{text}false\n")
+        assert pids(client, "web-2")["web-2"] == before["web-2"]
+        assert list(client.diff()["changed"]) == ["web-2"]

@@ -122,6 +122,7 @@ EVENTS = {
     "NotReady": NotReady(RUN, "nobody listens"),
     "HealthCheckResult": HealthCheckResult(RUN, "nobody listens"),
     "HealthConfigChanged": HealthConfigChanged(),
+    "CheckHealth": events.CheckHealth(0),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
     "TimerExpired": TimerExpired(RUN),
     "ExecOk": EXEC_OK,

@@ -160,6 +160,7 @@ EVENTS = {
     "NotReady": NotReady(RUN, "nobody listens"),
     "HealthCheckResult": HealthCheckResult(RUN, "nobody listens"),
     "HealthConfigChanged": HealthConfigChanged(),
+    "CheckHealth": events.CheckHealth(0),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
     "TimerExpired": TimerExpired(RUN),
     "ExecOk": ExecOk(RUN, 77, 33, 33, "cgroup"),

@@ -69,6 +69,7 @@ EVENTS = (
     events.NotReady(RUN, "nobody listens"),
     events.HealthCheckResult(RUN, "nobody listens"),
     events.HealthConfigChanged(),
+    events.CheckHealth(0),
     events.WatchdogMissed(RUN, SECOND),
     events.TimerExpired(RUN),
     events.ExecOk(RUN, 8, 0, 0, "cgroup"),
