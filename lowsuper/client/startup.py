@@ -85,6 +85,7 @@ def start_and_wait(
         if response.get("after_reload"):
             reason = "a reload is in progress and may be waiting for this process"
             raise ClientError("not-possible", f"{reason}; the daemons start when it has finished")
+        skipped.difference_update(response.get("on_trial", ()))  # an old process is running
         pending = [name for name in response["names"] if name not in skipped]
         tracker = _StartTracker(
             master, response.get("runs", {}), response.get("on_trial"), needs_new_run=do != "start"
@@ -305,7 +306,9 @@ def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
     )
     if not (failed and failed[0].name.startswith(family)):
         for each in daemons:
-            if each.name in daemon.requires and each.state in ("failed", "backoff", "stopped"):
+            if each.name in daemon.requires and each.state == "stopped":
+                return _stopped_error(each, daemon)
+            if each.name in daemon.requires and each.state in ("failed", "backoff"):
                 return _start_error(master, each, daemon, suffix=suffix)
     if not failed:
         return ClientError("failed", f"rolling restart failed{suffix}", vars(daemon))
@@ -313,12 +316,24 @@ def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
 
 
 def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
-    """Raise ClientError if a required dependency has failed or is in backoff."""
-    # An older master does not say which dependencies are the obstacle.
-    dependents = {name: x for x in waiting for name in vars(x).get("blocked_by", x.requires)}
-    for each in _query_daemons(master, list(dependents)):
-        if each.state in ("failed", "backoff"):
-            raise _start_error(master, each, dependents[each.name])
+    """Raise ClientError if a direct or indirect dependency has failed or was stopped."""
+    requested = {each.name: each for each in waiting}  # the daemon that is waiting for each
+    while waiting:
+        # An older master does not say which dependencies are the obstacle.
+        obstacles = {n: x for x in waiting for n in vars(x).get("blocked_by", x.requires)}
+        found = _query_daemons(master, [name for name in obstacles if name not in requested])
+        for each in found:
+            dependent = requested[each.name] = requested[obstacles[each.name].name]
+            if each.state in ("failed", "backoff"):
+                raise _start_error(master, each, dependent)
+            if each.state == "stopped" and "blocked_by" in vars(each) and each.standby is None:
+                raise _stopped_error(each, dependent)
+        waiting = [each for each in found if each.state == "waiting"]
+
+
+def _stopped_error(daemon: Daemon, dependent: Daemon) -> ClientError:
+    text = f"{dependent.name} is waiting for {daemon.name}, which is stopped; start it first"
+    return ClientError("failed", text, vars(dependent))
 
 
 def _check_devices(master: MasterClient, waiting: list[Daemon]) -> None:

@@ -193,8 +193,12 @@ class RequestContext:
         """
         pairs = self.supervisor.master.deployment.old_instances
         old_instances = {alias: name for name, alias in pairs}
-        remaining = [name for name in names if name not in old_instances]
+        removed = {name for _, name in self.supervisor.master.deployment.retained}
+        remaining = [name for name in names if name not in old_instances and name not in removed]
         if names and not remaining:
+            if names[0] in removed:
+                text = f"{names[0]} was removed, and stops with the last process that requires it"
+                raise RequestError(NOT_POSSIBLE, text)
             name = old_instances[names[0]]
             text = f"{names[0]} is the previous instance of {name}; specify {name} instead"
             raise RequestError(NOT_POSSIBLE, text)

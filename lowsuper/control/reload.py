@@ -22,7 +22,7 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ class ReloadHandler:
             and each.name not in blocked
             and each.name not in staying
             and each.legion in (None, *master.lord_of)
-            and (starts_with_master(each) or _is_rolled(each, states))
+            and (starts_with_master(each) or _is_restarted(each, states))
         )
         if self._hook_run is not None:
             self._hook_run.finish()
@@ -220,6 +220,6 @@ class ReloadHandler:
         raise RequestError(NOT_POSSIBLE, reason)
 
 
-def _is_rolled(daemon: DaemonSpec, states: Daemons) -> bool:
-    """Return whether a changed daemon is an active replica, which `apply` restarts in turn."""
-    return bool(daemon.replica) and daemon.name in states and not is_inactive(states[daemon.name])
+def _is_restarted(daemon: DaemonSpec, states: Daemons) -> bool:
+    """Return whether `apply` restarts a changed daemon that does not start with the master."""
+    return not (is_scheduled(daemon) or is_inactive(states.get(daemon.name)))

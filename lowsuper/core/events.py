@@ -101,6 +101,7 @@ class HealthCheckResult(Record):
 
     run: RunId
     detail: str = ""  # why the check failed; "": it passed
+    could_run: bool = True  # if not, the check is being retried
 
 
 class HealthConfigChanged(Record):
@@ -375,6 +376,7 @@ class RunFailed(Record):
     """A run has ended or could not begin, without a request. Sent only during a deployment."""
 
     name: str
+    is_recycled: bool = False  # it has exited successfully, and is restarted nevertheless
 
 
 class DaemonDown(Record):

@@ -11,6 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
+from lowsuper.core.daemon.transitions import is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
     AnnounceReady,
@@ -30,6 +31,7 @@ from lowsuper.core.events import (
     DaemonStateChanged,
     Dispatch,
     DropPrivileges,
+    Exited,
     ExitMaster,
     FindRunning,
     HealthConfigChanged,
@@ -245,8 +247,7 @@ class Supervisor:
             self._effects.on_state_changed(name, state)
             if master.awaits_state_changes(self.master):
                 self._queue_state_change(name)
-                if self.master.deployment.is_active and has_run_failed(before, event, state):
-                    self._followups.append((None, RunFailed(name)))
+                self._report_failed_run(spec, before, event, state)
         for action in actions:
             try:
                 self._perform_daemon(name, spec, action)
@@ -257,12 +258,25 @@ class Supervisor:
                     self._followups.append((name, failure))
         if spec.on_failure or self.spec.on_failure:
             self._check_failure(spec, actions)
-        if type(event) is Reload and type(before) is machine.Up and type(state) is machine.Down:
-            table.keep_launch(name)  # a smart daemon was left running
-        elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
-            table.forget_launch(name)
+        self._update_spec(spec, before, event, state)
+
+    def _report_failed_run(
+        self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
+    ) -> None:
+        if self.master.deployment.is_active and has_run_failed(before, event, state):
+            is_routine = type(event) is Exited and is_recycled(spec, event.status)
+            self._followups.append((None, RunFailed(spec.name, is_routine)))
+
+    def _update_spec(
+        self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
+    ) -> None:
+        """Keep track of the configuration that a daemon runs with after a transition."""
         if type(state) is machine.Down:
-            self._refresh((name,))
+            if type(event) is Reload and type(before) is machine.Up:
+                self.table.keep_launch(spec.name)  # a smart daemon was left running
+            self._refresh((spec.name,))
+        elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
+            self.table.forget_launch(spec.name)
 
     def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""

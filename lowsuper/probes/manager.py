@@ -225,8 +225,10 @@ class ProbeManager:
                 observer.end_check(spec.name, failed=failed)
 
         def post(name: str, event: DaemonEvent) -> None:
-            finish(failed=isinstance(event, HealthCheckResult) and bool(event.detail))
-            if name in self._overlapped:
+            assert isinstance(event, HealthCheckResult)
+            if event.could_run:
+                finish(failed=bool(event.detail))
+            if event.could_run and name in self._overlapped:
                 postpone()
             else:
                 self._post(name, event)

@@ -151,13 +151,15 @@ class ProbeRunner:
     def unknown(self, reason: str, again: Callable[[], None]) -> None:
         """Report that the probe could not be run, and call `again` after a delay.
 
-        No Checked event is posted, so the attempt counts neither as a failure nor as a success.
+        The attempt is no success. It is a failure only for the health check that ends a trial.
         """
         if self.is_closed:
             return
         if self._report is not None:
             self._report(self.name, reason)
-        if not self._once:
+        if self._once:
+            self._post(self.name, HealthCheckResult(self.run, reason, could_run=False))
+        else:
             self.fail(reason)  # only shown in the status
         self.unknown_at, self.is_unknown = self.loop.now(), True
         self.retry(again)

@@ -90,7 +90,7 @@ FAULTS = {  # a decision and its faulty replacement; the property, the system an
         (AVAILABILITY, "stack", "v2: apply", "restart db"),
     ),
     "a rollback restarts untouched replicas": (
-        (rollout, "_dequeue", lambda state, _: state),
+        (rollout, "dequeue", lambda state, _: state),
         (AVAILABILITY, "give-up", "v2: apply", "v1: apply"),
     ),
     "a reload interrupts a migration": (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.signals import SIGABRT
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, AwaitingPidfile, Up
 from lowsuper.core.daemon.transitions import (
     DEFAULT_HEALTH_FAILS,
@@ -118,7 +119,8 @@ def _on_health_event(
     spec: DaemonSpec, state: Up, event: HealthCheckResult | HealthConfigChanged, now: Ns
 ) -> Result:
     """Count consecutive failed health checks, and stop the daemon at the limit."""
-    if not state.ready:
+    is_unknown = isinstance(event, HealthCheckResult) and not event.could_run
+    if not state.ready or (is_unknown and not state.checked_from):
         return state, ()
     if spec.health is None or isinstance(event, HealthConfigChanged):
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
@@ -128,9 +130,10 @@ def _on_health_event(
         return _reset_failed_checks(state), (
             ScheduleHealthCheck(state.run, max(at, state.checked_from)),
         )
+    if now < state.checked_from:  # a deployment is waiting for the first success
+        retry = ScheduleHealthCheck(state.run, min(at, now + SECOND))
+        return state.replace(detail=detail), (retry,)
     next_check = ScheduleHealthCheck(state.run, at)
-    if now < state.checked_from:
-        return state.replace(detail=detail), (next_check,)
     failed_checks = state.failed_checks + 1
     if failed_checks < (spec.health_fails or DEFAULT_HEALTH_FAILS):
         return state.replace(failed_checks=failed_checks, detail=detail), (next_check,)

@@ -246,6 +246,7 @@ class Backoff(Record):
     until: Ns
     restart_times: tuple[Ns, ...] = ()
     awaits_dependencies: bool = False  # until the master sends DependenciesReady
+    is_recycled: bool = False  # see `transitions.is_recycled`
 
 
 class Finished(Record):

@@ -189,6 +189,11 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
     return RestartDecision(restart_delay(spec, ended.spawns, uptime), restart_times)
 
 
+def is_recycled(spec: DaemonSpec, status: int | None) -> bool:
+    """Return whether an exit is routine, like that of a worker after a number of jobs."""
+    return spec.restart == "always" and has_succeeded(spec, status)
+
+
 def apply_decision(
     spec: DaemonSpec,
     ended: Stopping,
@@ -201,6 +206,8 @@ def apply_decision(
     if decision.delay is None:
         return _finish(spec, ended, decision, first_attempt=first_attempt)
     backoff = Backoff(ended.run, ended.spawns, now + decision.delay, decision.restart_times)
+    if ended.then != UNREADY and is_recycled(spec, ended.status):
+        backoff = backoff.replace(is_recycled=True)
     report = report_failed_start(spec, first_attempt)
     if decision.delay:
         return backoff, (SetTimer(ended.run, backoff.until), *report)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.conditions import (
-    is_broken,
     is_coming_up,
     is_inactive,
     is_ready,
@@ -74,10 +73,9 @@ class Availability:
             return False  # the question comes up again when the stop is complete
         return not (self.is_pending(node) or self.is_available(node))
 
-    def has_failed(self, node: str) -> bool:
-        """Return whether a node is lost because of a failure, rather than an operator's stop."""
-        is_down = any(is_broken(self._daemons.get(name)) for name in self._index.members(node))
-        return is_down and self.is_lost(node) and not self.is_coming_up(node)
+    def is_abandoned(self, node: str) -> bool:
+        """Return whether a node is lost, and is not about to restart by itself either."""
+        return self.is_lost(node) and not self.is_coming_up(node)
 
     def find_start_obstacles(self, cohort: Cohort) -> Iterator[str]:
         """Yield the nodes that keep the daemons of a cohort from a first start attempt.
@@ -156,9 +154,7 @@ def find_unmet(
         name, cohort = daemon.name, index.cohort_of.get(daemon.name)
         if cohort is not None and cohort not in obstacles:
             obstacles[cohort] = {
-                node: node in cohort.requires
-                and nodes.is_lost(node)
-                and not nodes.is_coming_up(node)
+                node: node in cohort.requires and nodes.is_abandoned(node)
                 for node in nodes.find_restart_obstacles(cohort)
             }
         own = [node for node in obstacles[cohort] if applies(index, state, name, node)]

@@ -70,7 +70,7 @@ def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: 
         case StartOutcome():
             state = _on_start_outcome(state, event)
         case RunFailed():
-            return rollout.on_run_failed(spec, state, event.name, daemons)
+            return rollout.on_run_failed(spec, state, event, daemons)
         case DaemonDown():
             if event.abandoned:
                 state = state.replace(code=state.code or EXIT_ABANDONED)

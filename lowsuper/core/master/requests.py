@@ -23,6 +23,7 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
+    find_serving_old_instances,
     is_stopped,
     select_autostart,
     select_enabled,
@@ -74,10 +75,10 @@ def handle_command(
             return rollout.request(spec, _allow(spec, state, names), names), ()
         case "restart" | "try-restart":
             if command == "try-restart":
-                stopped = frozenset(state.manually_stopped)
-                names = tuple(
-                    n for n in names if not (n in stopped or is_stopped(state, n, daemons))
-                )
+                idle = {n for n in names if is_stopped(state, n, daemons)}
+                idle.difference_update(find_serving_old_instances(state, daemons))
+                idle.update(state.manually_stopped)
+                names = tuple(name for name in names if name not in idle)
             else:  # a oneshot that was reset or interrupted would keep them from starting
                 needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
                 names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)

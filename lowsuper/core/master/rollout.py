@@ -11,7 +11,7 @@ turn comes. The daemons that a failed rollout did not reach therefore stay on th
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Up
+from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.events import Log
 from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import RunFailed
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
@@ -161,13 +162,16 @@ def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
 # Failures.
 
 
-def on_run_failed(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
+def on_run_failed(
+    spec: MasterSpec, state: MasterState, event: RunFailed, daemons: Daemons
+) -> Result:
     """End the deployment of a daemon that has failed on the new release."""
+    name = event.name
     if name in state.order.restarting or name in state.manually_stopped:
         return state, ()  # the run was being replaced anyway
     index, on_trial = index_of(spec), trials.find_names(state)
     rollout = next((each for each in state.deployment.rollouts if name in each.updated), None)
-    if rollout is None and name not in on_trial:
+    if name not in on_trial and (rollout is None or event.is_recycled):
         return state, ()
     tried = on_trial.intersection(index.siblings(name) if rollout is None else rollout.updated)
     # Only an overlapping restart goes on by itself, since its old instance covers the retries.
@@ -216,9 +220,13 @@ def advance(
     state, stops = _conclude_trials(spec, state, passed, daemons)
     state, releases = _release_retained(spec, state, daemons)
     actions = (*actions, *stops, *releases)
-    for rollout in state.deployment.rollouts if may_replace else ():
-        state, more = _continue(spec, state, rollout, daemons)
-        actions = (*actions, *more)
+    while may_replace:
+        rollouts = state.deployment.rollouts
+        for rollout in rollouts:
+            state, more = _continue(spec, state, rollout, daemons)
+            actions = (*actions, *more)
+        if len(state.deployment.rollouts) == len(rollouts):
+            break  # otherwise a set may have waited for the one that has ended
     return state, actions
 
 
@@ -267,20 +275,20 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
     nodes = Availability(spec, state, daemons)
     for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *rollout.queue[:1]):
         cohort = index_of(spec).cohort_of.get(name)
-        if node := next(filter(nodes.has_failed, cohort.requires if cohort else ()), None):
-            return _cancel(state, rollout, name, node)
+        if node := next(filter(nodes.is_abandoned, cohort.requires if cohort else ()), None):
+            return _cancel(state, rollout, name, f"{node}, which is not ready")
     if tried:
         return state, ()
     # Try the release where there is least to lose.
-    name = next((n for n in rollout.queue if not is_serving(daemons.get(n))), None)
-    if name is not None:
-        must_wait = stop_order.must_wait(spec, state, name)  # by then, it might be serving
-        return (state, ()) if must_wait else _replace(spec, state, rollout, name, daemons)
+    if idle := next((n for n in rollout.queue if not is_serving(daemons.get(n))), None):
+        must_wait = stop_order.must_wait(spec, state, idle)  # by then, it might be serving
+        return (state, ()) if must_wait else _replace(spec, state, rollout, idle, daemons)
     if not rollout.queue:
         return _end(state, rollout), (Log(RolloutFinished(rollout.updated[-1], True, ())),)
     for name in rollout.updated:
         current = daemons.get(name)
-        if is_broken(current) and not has_finished(current) and trials.is_settled(state, name):
+        is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
+        if is_broken(current) and not is_routine and trials.is_settled(state, name):
             return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
     return _replace_serving(spec, state, rollout, daemons)
 
@@ -293,17 +301,26 @@ def _replace_serving(
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
-    nodes = Availability(spec, state, daemons)
-    cohort = index_of(spec).cohort_of.get(name)
+    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    cohort = index.cohort_of.get(name)
     for node in () if cohort is None else nodes.find_start_obstacles(cohort):
-        if not nodes.is_lost(node) or nodes.is_coming_up(node):
+        if not nodes.is_abandoned(node):
             return state, ()  # such as a migration that is still running
-        return _cancel(state, rollout, name, node)
+        return _cancel(state, rollout, name, f"{node}, which is not ready")
+    # The sets of an apply follow their dependencies. A mixed queue could wait in a circle.
+    deployment = state.deployment
+    if cohort and name in deployment.pinned and index.siblings(name).issuperset(rollout.queue):
+        for node in cohort.requires:
+            members = index.members(node)
+            if members & deployment.failed and members & deployment.pinned:
+                return _cancel(state, rollout, name, f"{node}, whose deployment has failed")
+            if any(members & {*x.queue, *x.updated} for x in deployment.rollouts if x != rollout):
+                return state, ()
     return _replace(spec, state, rollout, name, daemons)
 
 
-def _cancel(state: MasterState, rollout: Rollout, name: str, dependency: str) -> Result:
-    reason = f"it requires {dependency}, which is not ready"
+def _cancel(state: MasterState, rollout: Rollout, name: str, obstacle: str) -> Result:
+    reason = f"it requires {obstacle}"
     return _end(state, rollout), (Log(RolloutFinished(name, False, rollout.queue, reason)),)
 
 

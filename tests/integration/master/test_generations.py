@@ -254,3 +254,92 @@ def test_new_health_check_is_tried_on_one_replica_without_a_restart(masters):
         apply_badly(client, masters, f"{text}false\n")
         assert pids(client, "web-2")["web-2"] == before["web-2"]
         assert list(client.diff()["changed"]) == ["web-2"]
+
+
+def test_health_check_that_cannot_run_fails_the_trial(masters):
+    text = f"{WEB}replicas = 2\nhealth_every = 0.1s\nhealth = exec:{masters.directory}/missing\n"
+    masters.start(text)
+    with connect(masters) as client:
+        before = pids(client, "web-2")
+        with pytest.raises(ClientError) as error:
+            client.restart("web", rolling=True, timeout=DEADLINE)
+        assert (error.value.code, pids(client, "web-2")) == ("failed", before)
+
+
+def test_health_check_of_a_trial_is_retried_before_its_interval(masters):
+    once = masters.directory / "once"
+    masters.start(f"{WEB}overlap = true\nhealth_every = 1h\nhealth = exec:! mkdir {once}; exit\n")
+    with connect(masters) as client:
+        (old,) = pids(client).values()
+        client.restart("web", timeout=DEADLINE)
+        wait_gone(old)
+
+
+def test_successful_exit_after_the_trial_does_not_end_a_rollout(masters):
+    gate = masters.directory / "gate"
+    gate.touch()
+    masters.start(
+        "[daemon:worker]\ncommand = trap 'kill -9 $!; wait; exit 0' USR1; "
+        "sleep 1000 & echo >&4; wait\n"
+        f"ready = fd:4\nmin_uptime = 0.1s\n{WEB}replicas = 2\nready = exec:test -e {gate}\n"
+    )
+    with connect(masters) as client:
+        client.start("*", timeout=DEADLINE)
+        gate.unlink()
+        response = client.request("restart", names=["worker", "web"], rolling=True)
+        wait_until(lambda: client.status("web-1")["web-1"].rollout == "active")
+        pid = pids(client, "worker")["worker"]
+        os.kill(pid, signal.SIGUSR1)
+        wait_replaced(client, "worker", pid)
+        gate.touch()
+        wait_until(lambda: not any(x.rollout for x in client.status().values()))
+        assert client.status("web-2")["web-2"].run > response["runs"]["web-2"]
+
+
+def test_commands_do_not_wait_for_an_indirect_dependency_that_was_stopped(masters):
+    text = f"[daemon:db]\n{SLEEP}[daemon:api]\n{SLEEP}requires = db\n{WEB}requires = api\n"
+    masters.start(text)
+    with connect(masters) as client:
+        client.stop("db")
+        with pytest.raises(ClientError) as error:
+            client.restart("web", rolling=True, timeout=DEADLINE)
+        assert error.value.code == "failed"
+        apply_badly(client, masters, f"{text}env = V=2\n")
+
+
+def test_apply_does_not_move_a_set_whose_dependency_has_refused_the_release(masters):
+    api = "[daemon:api]\nreplicas = 2\n"
+    masters.start(f"{WEB}replicas = 2\nrequires = api\n{api}{SLEEP}")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before, web = pids(client, "web"), f"{WEB}replicas = 2\nrequires = api\nenv = V=2\n"
+        apply_badly(client, masters, f"{web}{api}command = false\n")
+        wait_until(lambda: all(x.rollout == "skipped" for x in client.status("web").values()))
+        assert pids(client, "web") == before
+        apply(client, masters, f"{web}{api}{SLEEP}")
+        assert set(before.values()).isdisjoint(pids(client, "web").values())
+
+
+def test_apply_waits_for_a_manual_daemon_that_it_restarts(masters):
+    masters.start(f"{WEB}start = manual\n")
+    with connect(masters) as client:
+        client.start("web", timeout=DEADLINE)
+        apply_badly(client, masters, f"{BROKEN}start = manual\nmin_uptime = 1m\n")
+
+
+def test_try_restart_replaces_an_old_process_that_covers_a_failed_one(masters):
+    bad = masters.directory / "bad"
+    masters.start(
+        f"[daemon:web]\ncommand = test -e {bad} && exit 1; echo >&4; exec sleep 1000\n"
+        "ready = fd:4\noverlap = true\nrestart = never\nmin_uptime = 0.1s\n"
+    )
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        (old,) = pids(client).values()
+        bad.touch()
+        with pytest.raises(ClientError):
+            client.restart("web", timeout=DEADLINE)
+        wait_until(lambda: client.status("web")["web"].state == "failed")
+        bad.unlink()
+        client.try_restart("web", timeout=DEADLINE)
+        wait_gone(old)

@@ -184,9 +184,9 @@ def test_rolling_restart_succeeds_if_queued_replicas_are_removed(masters):
         response = client.request("restart", names=["web"], rolling=True)
         masters.write(f"{text}1\n")
         client.apply()
-        wait_until(lambda: list(pids(client)) == ["web-1"], "removal")
         gate.touch()
         client.await_up(response, monotonic() + DEADLINE)
+        wait_until(lambda: list(pids(client)) == ["web-1"], "removal")
         assert client.status()["web-1"].ready
         with pytest.raises(ClientError):
             client.await_up({"runs": {"web-3": 1}}, monotonic() + DEADLINE)

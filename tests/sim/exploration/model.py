@@ -413,10 +413,11 @@ class Step:
         """Withdraw permissions that have been used, or whose request failed or was cancelled."""
         processes = list(self.processes.values())
         # A reload may be waiting for a process to exit or for a oneshot to finish.
-        if any(x.phase == STOPPING or self.daemons[x.daemon].kind == "oneshot" for x in processes):
+        oneshots = {name for name, each in self.daemons.items() if each.kind == "oneshot"}
+        if any(x.phase == STOPPING or x.daemon in oneshots for x in processes):
             return
         for each in processes:
-            if each.may_stop:
+            if each.may_stop and each.daemon in self.daemons:  # a surplus replica can linger
                 self._update(each.name, may_stop=False)
         overlapping = {each.daemon for each in processes if each.name != each.daemon}
         self.replaceable = {

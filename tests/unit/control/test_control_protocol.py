@@ -69,6 +69,7 @@ def test_schema_lists_the_goals_errors_and_fields():
     assert set(made) ^ set(schema["daemon"]["required"]) == {
         "min_uptime_until",
         "failed_checks",
+        "blocked_by",
         "rollout",
         "standby",
         "disabled",

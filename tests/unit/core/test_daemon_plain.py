@@ -389,7 +389,7 @@ def test_exec_ok_and_exit_give_the_same_delay_in_either_order(ok_first):
     state = Starting(RUN, NOW, 2)
     for event in (EXEC_OK, exited) if ok_first else (exited, EXEC_OK):
         state, _ = step(SPEC, state, event, NOW)
-    assert state == Backoff(RUN, 2, NOW + 2 * SECOND)
+    assert state == Backoff(RUN, 2, NOW + 2 * SECOND, is_recycled=True)
 
 
 def test_aborted_spawn_waits_for_remaining_processes():

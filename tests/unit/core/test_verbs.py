@@ -13,6 +13,7 @@ from lowsuper.commands.subcommands import LOCAL_SUBCOMMANDS, SPECIFIC_OPTIONS
 from lowsuper.config.instance.control import parse_rule
 from lowsuper.control.commands import CommandHandler
 from lowsuper.control.disable import DisableHandler
+from lowsuper.control.pause import PauseHandler
 from lowsuper.control.protocol import BAD_REQUEST, RequestError, parse_request
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
@@ -25,6 +26,7 @@ HANDLERS = {
     "commands": CommandHandler,
     "reloads": ReloadHandler,
     "disabled": DisableHandler,
+    "pauses": PauseHandler,
 }
 FIELDS = {"names": ["web"], "name": "web", "pid": 2, "signal": "HUP", "argv": ["id"]}
 
