@@ -124,7 +124,8 @@ def _find_faults(
 ) -> Iterator[tuple[str, str]]:
     if process.phase != STARTING:
         yield "crash", "crashes"
-        if spec.health is not None and process.phase != HANGING and process.name == process.daemon:
+        is_configured = spec is not None and process.name == process.daemon
+        if is_configured and spec.health is not None and process.phase != HANGING:
             yield "fail_check", "fails a health check"
     elif spec.ready is not None or spec.kind == "oneshot":
         yield "crash", "crashes"

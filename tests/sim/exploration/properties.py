@@ -148,6 +148,7 @@ def check_diff(step: Step) -> None:
     outdated = {each.daemon for each in step.processes.values() if step.is_outdated(each)}
     if missing := outdated - listed:
         raise Violation(DIFF, f"diff omits {min(missing)}, which is not on the current file")
+    outdated |= {each.daemon for each in step.processes.values()} - step.daemons.keys()
     for name in sorted(listed - outdated):
         if step.file != step.before.loaded and not step.system.uses_link:
             break  # the master has not accepted the file
@@ -159,7 +160,9 @@ def check_settled(step: Step) -> None:
     """Check a state in which nothing happens unless a faulty process or the operator acts."""
     status, processes = step.master.status(), step.processes.values()
     for each in processes:
-        if each.daemon in step.stopped or each.daemon not in step.daemons:
+        # A surplus replica covers for the others until their deployment has succeeded.
+        is_cover = any(status[name].rollout for name in step.members(each.service))
+        if each.daemon in step.stopped or not (each.daemon in step.daemons or is_cover):
             raise Violation(CONVERGENCE, f"{each} still runs although it was stopped or removed")
     running = {each.daemon for each in processes}
     usable = {each.service for each in processes if each.is_serving}
