@@ -92,7 +92,8 @@ def test_programs_users_and_directories_are_those_of_the_jail(check, root):
         "attach-daemon = python3 -V",
         "attach-daemon2 = cmd=sleep 9,uid=nobody",
     )
-    wanted = ("not a directory", "does not exist", "program python3 not found", "unknown user")
+    # The hook might create the directory and the daemon's program. Warnings come first.
+    wanted = ("not a directory", "program python3 not found", "does not exist", "unknown user")
     for problem, reason in zip(problems, wanted, strict=True):
         assert reason in problem
 
