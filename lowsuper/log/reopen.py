@@ -1,4 +1,8 @@
-"""Find the output streams that a daemon could not open as /dev/stdout or /dev/stderr."""
+"""Find the output streams that a daemon could not, or must not, open as /dev/stdout or /dev/stderr.
+
+A descriptor gives root control of its file: reading, truncating, and changing the owner and mode.
+A process with a separate root therefore gets only pipes that carry nothing but its own output.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,8 @@ from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.core.spec.values import OutputTarget
+    from lowsuper.process.plan import FdSource, SpawnPlan
 
 DEVICE_DIRECTORIES = (b"/dev", b"/dev/pts")
 
@@ -27,21 +32,24 @@ def share_pipe(fd: int) -> None:
         return  # another user owns the pipe
 
 
-def select_streams(spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
+def select_streams(spec: DaemonSpec, plan: SpawnPlan, *, is_jailed: bool) -> list[int]:
     """Return the daemon's descriptors that need a relay; see `master.relays`.
 
-    The master's own output pipes are shared instead, where possible.
+    The master's own output pipes are shared instead, where possible. In a jail, the outer process
+    has already replaced the master's log file; see `master.jail_output`.
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
-    outlives_master = spec.pidfile is not None and os.getpid() != 1
-    may_relay = not outlives_master and not spec.quick_restart  # a spare predates its run's pipes
+    may_relay = _may_relay(spec)
     has_terminal = any(each.target == each.fd == 0 for each in plan.fds) and os.isatty(0)
     targets = []
     for source in plan.fds:
         if source.target not in (1, 2):
             continue
         log = (spec.log_stderr if source.target == 2 else None) or spec.log
-        if source.fd in (1, 2):
+        if is_confined(spec):
+            is_shared = source.fd in (1, 2) and not (has_terminal and os.isatty(source.fd))
+            needs_relay = is_shared or _is_host_file(source, log)
+        elif source.fd in (1, 2):
             if not _can_reopen(source.fd, uid):
                 share_pipe(source.fd)
             needs_relay = may_relay and not has_terminal and not _can_reopen(source.fd, uid)
@@ -49,12 +57,29 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
             needs_relay = source.fd in (LOG_FD, log.fd) and not source.path
         elif source.fd == LOG_FD or source.flags == OPEN_AS_LOG:
             is_device = os.path.dirname(source.path or plan.log or b"") in DEVICE_DIRECTORIES
-            needs_relay = may_relay and uid != os.geteuid() and not is_device
+            needs_relay = may_relay and (is_jailed or uid != os.geteuid()) and not is_device
         else:
             needs_relay = False
         if needs_relay:
             targets.append(source.target)
     return targets
+
+
+def is_confined(spec: DaemonSpec) -> bool:
+    """Return whether a daemon must not start with a descriptor of the host as its output."""
+    return spec.root is not None and _may_relay(spec)  # always true with an image
+
+
+def _may_relay(spec: DaemonSpec) -> bool:
+    outlives_master = spec.pidfile is not None and os.getpid() != 1
+    return not outlives_master and not spec.quick_restart  # a spare predates its run's pipes
+
+
+def _is_host_file(source: FdSource, log: OutputTarget | None) -> bool:
+    """Return whether a source is a log file or /dev/null, rather than a pipe of lowsuper."""
+    if source.path:
+        return source.flags == OPEN_AS_LOG
+    return source.fd == LOG_FD or (log is not None and (log.kind == "null" or source.fd == log.fd))
 
 
 def _can_reopen(fd: int, uid: int) -> bool:

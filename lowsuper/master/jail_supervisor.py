@@ -46,9 +46,11 @@ from lowsuper.jail.setns import NamespaceClient
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
+from lowsuper.linux.statedir import close_all
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError
 from lowsuper.master.interfaces import MasterInterfaces
+from lowsuper.master.jail_output import JailOutput
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
 from lowsuper.process.killdomain import (
     enter_master_cgroup,
@@ -138,6 +140,7 @@ class JailSupervisor:
             log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
         )
         self._loop = self._runtime.loop
+        self._output = JailOutput(self._loop, self._runtime.spawner, log.put)
         self._directory = self._runtime.exec_context.directory
         self._directory.set_start(loader.start_directory)
         self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)
@@ -175,6 +178,7 @@ class JailSupervisor:
             self._overlays.collect(lambda overlay: overlay.is_current)
 
     def _close(self, code: int) -> None:
+        self._runtime.attempt(self._output.close)
         self._interfaces.remove_files()
         if self._overlays is not None:
             self._runtime.attempt(self._overlays.close)
@@ -344,6 +348,7 @@ class JailSupervisor:
         jail_process, exit_event = self._pending_exit
         self._pending_exit = None
         self._loop.cancel_timer(CLEANUP_TIMER)
+        self._output.flush_exited()
         self._post_exit(exit_event)
         for problem in jail_process.clear():
             self._log.put(problem)
@@ -451,9 +456,12 @@ class JailSupervisor:
     def _fork_jail(self, jail_spec: JailSpec, joined: list[NamespaceFd]) -> None:
         outer_pid = os.getpid()
         ids_fd = -1
+        opened = [each.fd for each in joined]
         disabled = () if self.relay else self.find_disabled_record().load(self._log.put)
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
+            for pipe in pipes:
+                os.dup2(pipe.fd, pipe.target)
             if jail_spec.image is not None:
                 os.environ.clear()
             self._runtime.exec_context.export_hook_variables()
@@ -477,7 +485,9 @@ class JailSupervisor:
                 jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
                 self._log.put(describe_ids(jail_spec))
                 joined = [*joined, users]
+                opened.append(users.fd)
             cgroup_fd = self._create_cgroup(jail_spec)
+            pipes = self._output.connect(jail_spec, (1, 2), opened)
             self._log.flush()  # otherwise the child would write the buffered lines again
             self._jail_process = jail_process = JailProcess(jail_spec, joined, run_master)
         except OSError as error:
@@ -490,10 +500,7 @@ class JailSupervisor:
             self._loop.watch(jail_process.pidfd, READ, self._on_jail_exit)
             self._loop.watch(jail_process.channel.fileno(), READ, self._on_packets)
         finally:
-            for each in joined:
-                os.close(each.fd)
-            if ids_fd >= 0:
-                os.close(ids_fd)
+            close_all([*opened, ids_fd] if ids_fd >= 0 else opened)
 
     def _create_cgroup(self, jail_spec: JailSpec) -> int | None:
         """Return the value of `InnerChannel.cgroup_fd` for a new jail."""
@@ -522,7 +529,9 @@ class JailSupervisor:
         """Send the newly opened log file to the master in the jail."""
         if self._jail_process is not None:
             try:
-                self.send(["log"], (2,))
+                self._output.hand_over(
+                    self._jail_process.jail, lambda fd: self.send(["log"], (fd,))
+                )
             except OSError as error:
                 self._log.put(
                     f"cannot send the new log file to the jail: {error.strerror}; the jail "

@@ -13,7 +13,7 @@ from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from lowsuper.core.saved_state import SavedTee
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -34,7 +34,7 @@ class LogManager:
     logger: LoggerClient | None = None  # writes the logs that daemons cannot write directly
     tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
     relays: LogRelays | None = None
-    _has_user_namespace = False
+    _is_jailed = False  # in a jail with a separate root
     _late_stop_requests = 0  # received during `wait_for_syslog`
 
     def __init__(
@@ -54,7 +54,7 @@ class LogManager:
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
-        self._has_user_namespace = spec.jail is not None and spec.jail.users is not None
+        self._is_jailed = spec.jail is not None and spec.jail.has_separate_root
         self._configure_tee(spec)
         self._reopen_relayed()
         if self.logger is None:
@@ -105,19 +105,19 @@ class LogManager:
 
     def select_relayed(self, spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
         """Return the descriptors that need a relay, to be processed or to be reopened."""
-        if has_processed_output(spec) and spec.tty is None:
-            processed = self.get_relays().select_processed(spec)
-            from lowsuper.log.reopen import select_streams
-
-            return [*{*processed, *select_streams(spec, plan)}]
-        is_unprivileged = plan.uid or self._has_user_namespace or os.geteuid()
-        if spec.tty is not None or not (is_unprivileged or (spec.log and spec.log.piped)):
+        if spec.tty is not None:
             return []
-        if not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
+        processed: Iterable[int] = ()
+        is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None
+        if has_processed_output(spec):
+            processed = self.get_relays().select_processed(spec)
+        elif not (is_restricted or (spec.log and spec.log.piped)):
+            return []
+        elif not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
             return []  # the pipes of the tee
         from lowsuper.log.reopen import select_streams
 
-        return select_streams(spec, plan)
+        return [*{*processed, *select_streams(spec, plan, is_jailed=self._is_jailed)}]
 
     def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
         """Return a plan with the necessary relays. The caller closes the additions to `opened`."""

@@ -21,6 +21,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.linux.native import lib
 from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.relay import OutputRelays
+from lowsuper.log.reopen import is_confined
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -65,13 +66,13 @@ class LogRelays(OutputRelays):
         """Return a plan with pipes for `targets`. Optional ones are omitted if resources are low.
 
         Raises:
-            OSError: A relay for timestamps or syslog cannot be started.
+            OSError: A relay for timestamps, syslog or a separate root cannot be started.
         """
         self.flush(plan.name)  # keeps the output of a preceding command first
         arguments: dict[int, RelayArguments] = dict.fromkeys(targets, ())
         arguments |= self.select_processed(spec)
         count = sum(each.name == plan.name for each in self.active)
-        if any(arguments.values()):
+        if any(arguments.values()) or is_confined(spec):
             if count >= MAX_REQUIRED_PER_DAEMON:
                 advice = "the output of earlier runs is still waiting for the log"
                 raise KernelError("log", EAGAIN, plan.name, advice)

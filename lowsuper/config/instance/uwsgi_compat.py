@@ -148,7 +148,9 @@ class UwsgiCompatOptions:
             value = option.value
             if program == "chown":
                 value = f"{spec.user or 0}:{spec.group or 0}"
-            phase = "asap" if early else "as-user"
+            # A jail has no access to the log. Without a change of user, logto2 is open early too.
+            keeps_user = spec.master_as_root or (spec.user, spec.group) == (None, None)
+            phase = "asap" if early or (spec.jail and keeps_user) else "as-user"
             hooks.append(create_log_hook(phase, program, value, option.origin))
         return hooks
 

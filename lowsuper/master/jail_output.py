@@ -1,0 +1,70 @@
+"""Keep the master's log file out of a jail that has a separate root.
+
+Whatever runs in the jail may inherit its master's output, and root can read, truncate or take over
+a file through any descriptor. The jail therefore gets a pipe to a relay that runs outside.
+"""
+
+from __future__ import annotations
+
+import os
+from fcntl import F_SETPIPE_SZ, fcntl
+from stat import S_ISREG
+
+from lowsuper.core.base.errors import suppress
+from lowsuper.linux.native import lib
+from lowsuper.master.relays import LogRelays
+from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from lowsuper.core.spec.jail import JailSpec
+
+NAME = "jail"
+
+
+class JailOutput(LogRelays):
+    """The relays between a jail and the output of the outer process."""
+
+    _current: os.stat_result | None = None  # the file that the jail's standard error leads to
+
+    def connect(self, jail: JailSpec, targets: Iterable[int], opened: list[int]) -> list[FdSource]:
+        """Return a pipe for each of this process's descriptors `targets` that needs one.
+
+        The caller closes the descriptors that are added to `opened`.
+
+        Raises:
+            OSError: A relay cannot be started.
+        """
+        files = [fd for fd in targets if jail.has_separate_root and S_ISREG(os.fstat(fd).st_mode)]
+        fds = tuple(FdSource(fd, fd) for fd in files)
+        plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=fds)
+        # Without a PID namespace, smart daemons keep writing after the master has exited.
+        options = 0 if "pid" in jail.namespaces else lib.LOWSUPER_RELAY_SURVIVES
+        arguments = dict.fromkeys(files, (str(options), "", "", ""))
+        pipes = self._open_pipes(plan, arguments, None, opened)
+        for pipe in pipes:
+            with suppress(OSError):  # a full pipe mixes long lines
+                fcntl(pipe.fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
+        self._current = os.fstat(2) if 2 in files else None
+        return pipes
+
+    def hand_over(self, jail: JailSpec, send: Callable[[int], None]) -> None:
+        """Call `send` with a descriptor for the reopened log, or raise OSError."""
+        if self._current is not None and os.path.samestat(self._current, os.fstat(2)):
+            return  # a second relay could overtake the first
+        opened: list[int] = []
+        try:
+            pipes = self.connect(jail, (2,), opened)
+            send(pipes[0].fd if pipes else 2)
+        except OSError:
+            self._current = None
+            raise
+        finally:
+            for fd in opened:
+                os.close(fd)
+
+    def flush_exited(self) -> None:
+        """Wait briefly until the output of an exited jail is in the log."""
+        self.flush(NAME)
