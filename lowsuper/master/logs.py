@@ -105,7 +105,7 @@ class LogManager:
 
     def select_relayed(self, spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
         """Return the descriptors that need a relay, to be processed or to be reopened."""
-        if spec.tty is not None:
+        if plan.has_tty:
             return []
         processed: Iterable[int] = ()
         is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None

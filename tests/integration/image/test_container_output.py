@@ -76,6 +76,14 @@ def test_daemon_log_is_out_of_reach(masters, tmp_path, layout, key):
     assert master.stop() == 0
 
 
+def test_commands_of_a_daemon_on_a_terminal_do_not_get_the_log(masters, tmp_path):
+    log = tmp_path / "master.log"
+    keys = "tty = {T}/missing\ncommand = sleep 1000\npre_start = /report pre_start\nrestart = never"
+    master = launch(masters, log, f"logto = {log}\n{LAYOUTS['image']}\n{keys}")
+    expect_reports(log, "pre_start")
+    master.stop()
+
+
 def test_reopened_log_is_out_of_reach_of_a_jail(masters, tmp_path):
     log, rotated = tmp_path / "master.log", tmp_path / "rotated.log"
     options = f"logto = {log}\nmaster-fifo = {tmp_path}/fifo"
