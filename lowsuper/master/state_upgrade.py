@@ -111,6 +111,10 @@ def _upgrade_to_4(fields: Fields) -> None:
     started = {spec["name"]: spec for spec, _ in fields["daemons"]}
     for spec in (*configured.values(), *started.values()):
         _collapse_replica_sets(spec)
+        if spec.get("image_ids"):
+            from lowsuper.image.upgrade import upgrade_daemon
+
+            upgrade_daemon(spec, fields["spec"])
     retrying = {
         spec["name"]
         for spec, state in fields["daemons"]

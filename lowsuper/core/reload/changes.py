@@ -203,6 +203,8 @@ def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
     """Return the names of the fields that differ, ignoring `origin` and `stem`."""
     if before is after or before.replace(origin=after.origin, stem=after.stem) == after:
         return ()  # fast path: most daemons are unchanged
+    if before.origin.key == after.origin.key == "link":
+        return ()  # a generated DHCP client differs only by release, and a restart drops its lease
     unknown = _IMAGE_FIELDS if after.image and not after.image_ids else ()
     return tuple(
         field

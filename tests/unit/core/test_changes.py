@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.reload.changes import reject_emptied_files
+from lowsuper.core.reload.changes import compare, reject_emptied_files
+from lowsuper.core.spec.command import parse_command
 from tests.support.config_world import CWD, MAIN, FakeEnvironment
 
 BEFORE = {
@@ -44,3 +45,12 @@ def test_previously_empty_or_commented_file_is_accepted():
 def test_new_file_may_be_empty():
     main = BEFORE[MAIN].replace("spare", "new")
     assert len(again(main=main, new="").daemons) == 2
+
+
+def test_dhcp_client_of_an_earlier_release_is_not_restarted():
+    text = "[machine]\nlink = eth0,dhcp\n[daemon:a]\ncommand = a\n"
+    after = FakeEnvironment({MAIN: text}).load("main.ini")
+    by_name = {each.name: each for each in after.daemons}
+    started = {name: x.replace(command=parse_command("old")) for name, x in by_name.items()}
+    assert len(started) == 2
+    assert compare(after, started, after).restarted == ("a",)

@@ -1,0 +1,50 @@
+"""Convert the saved specification of a daemon with an image from version 3 of the state.
+
+An unchanged file must give an equal specification after a live upgrade, or `apply` would restart
+the daemon. The result is therefore what `image.resolve` derives today.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.config.daemon.keys import normalize
+from lowsuper.config.read.keyval import parse_items
+from lowsuper.core.base.errors import suppress
+from lowsuper.image.cache import ImageError
+from lowsuper.image.settings import read_settings
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    Fields = dict[str, Any]
+
+
+def upgrade_daemon(daemon: Fields, master: Fields) -> None:
+    """Convert a daemon's plain specification in place; `master` is that of its master."""
+    keys = _list_keys(daemon["origin"])
+    if "stop_group" not in keys:
+        daemon["stop_group"] = False
+    default_home, *env = daemon["image_env"]
+    homes = [default_home, *(each for each in env if each["name"] == "HOME")]
+    daemon["image_env"] = [*env, homes[-1]]
+    uid, gid, *groups = daemon["image_ids"]
+    is_configured = keys & {"uid", "user"} or ("user" in master and not keys & {"gid", "group"})
+    if not is_configured and _names_group(daemon["root"]):
+        groups = []
+    daemon["image_ids"] = [uid, gid, *(groups or [gid])]
+
+
+def _list_keys(origin: Fields) -> set[str]:
+    """Return the keys that a section or an `attach-daemon2` line sets."""
+    if "settings" in origin:
+        return {each["key"] for each in origin["settings"]}
+    return {normalize(each.key) for each in parse_items(origin["value"])}
+
+
+def _names_group(root: str) -> bool:
+    """Return whether an image's User has a group, which replaces the supplementary groups."""
+    with suppress(ImageError, OSError):
+        return bool(read_settings(os.path.dirname(root)).user.partition(":")[2])
+    return False
