@@ -302,7 +302,8 @@ def translate_pid(inner_pid: int, init_pid: int) -> int:
 
     A daemon with `ns_pid` writes such a PID to its pidfile. `init_pid` is the namespace's init as
     seen from our namespace; the caller must hold a pidfd for it and poll it afterwards. To rule out
-    PID reuse, pass the result to `open_process` and compare `inner_pid`.
+    PID reuse, pass the result to `open_process` and compare `inner_pid`. If the init has created a
+    namespace for its children, as it does for an image, the PID refers to that one.
 
     Uses NS_GET_PID_FROM_PIDNS (Linux 6.11). On older kernels, or without permission to open the
     namespace, all processes are scanned.
@@ -313,12 +314,15 @@ def translate_pid(inner_pid: int, init_pid: int) -> int:
     init_pids = _read_namespace_pids(str(init_pid))
     if len(init_pids) < 2 or init_pids[-1] != 1:
         return 0
+    depth, path = len(init_pids), f"/proc/{init_pid}/ns/pid"
     try:
-        namespace_fd = os.open(f"/proc/{init_pid}/ns/pid", READ)
+        if os.readlink(path) != os.readlink(f"{path}_for_children"):
+            depth += 1
+        namespace_fd = os.open(f"{path}_for_children", READ)
     except OSError as error:
         if error.errno in _GONE:
             return 0
-        return _translate_by_scan(inner_pid, init_pid, len(init_pids))
+        return _translate_by_scan(inner_pid, init_pid, depth)
     try:
         return _translate_by_ioctl(namespace_fd, inner_pid)
     except OSError as error:
@@ -326,7 +330,7 @@ def translate_pid(inner_pid: int, init_pid: int) -> int:
             return 0
         if error.errno != ENOTTY:
             raise KernelError("ioctl", error.errno or 0, "NS_GET_PID_FROM_PIDNS") from None
-        return _translate_by_scan(inner_pid, init_pid, len(init_pids))
+        return _translate_by_scan(inner_pid, init_pid, depth)
     finally:
         os.close(namespace_fd)
 
@@ -338,10 +342,10 @@ def _translate_by_ioctl(namespace_fd: int, inner_pid: int) -> int:
 
 
 def _translate_by_scan(inner_pid: int, init_pid: int, depth: int) -> int:
-    """Scan /proc for the process that has `inner_pid` in the namespace of `init_pid`.
+    """Scan /proc for the process that has `inner_pid` at a depth of nested namespaces.
 
-    Only descendants of that init are considered. Any other process entered with setns(2) and cannot
-    be the daemon that wrote the pidfile.
+    Only descendants of `init_pid` are considered. Any other process entered with setns(2) and
+    cannot be the daemon that wrote the pidfile.
     """
     for name in os.listdir("/proc"):
         if name.isdigit():

@@ -521,7 +521,8 @@ class NotifyServer:
         if pid == daemon_run.known_pid:
             return
         # Another user's process can block a read of its command line, so check the domain first.
-        is_candidate = pid not in (0, 1, daemon_run.keeper_pid) and self._is_own(peer, pid, -1)
+        is_helper = number == 1 or pid in (0, daemon_run.keeper_pid)  # 1: an init or the reaper
+        is_candidate = not is_helper and self._is_own(peer, pid, -1)
         opened = procfs.open_process(pid) if is_candidate else None
         if opened is not None:
             pidfd, process = opened
