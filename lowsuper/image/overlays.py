@@ -13,6 +13,7 @@ from errno import ENOENT
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
+from lowsuper.image.directories import make_directories
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -88,6 +89,7 @@ class OverlayManager:
         try:
             _write_hosts(f"{path}/hosts", daemon)
             _mount_overlay(root, path)
+            make_directories(f"{path}/merged", daemon.chdir or "")  # as Docker does
         except OSError as error:
             self._discard(self._overlays[-1:])
             raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None

@@ -11,7 +11,7 @@ import shutil
 import signal
 import subprocess
 from contextlib import ExitStack
-from errno import EEXIST, ENOENT, ENOTEMPTY
+from errno import EEXIST, ENOTEMPTY
 
 from lowsuper.config.daemon.images import DIGEST_PREFIX, split_digest
 from lowsuper.core.base.errors import suppress
@@ -24,11 +24,10 @@ from lowsuper.image.cache import (
     replace_file,
     unlock,
 )
+from lowsuper.image.directories import make_directories
 from lowsuper.image.settings import read_settings
 from lowsuper.image.sources import pin_source
 from lowsuper.linux.fork import die_with
-from lowsuper.linux.native import openat2
-from lowsuper.linux.safepath import make_directory
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
     from lowsuper.image.cache import ImageCache
 
 TOOLS = ("skopeo", "umoci")
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 _DISK_ADVICE = "free some space (see lowsuper image prune), or set image-dir"
 _SOURCE_ADVICE = (
     "check the reference for typos, and make sure that the image source is reachable and intact"
@@ -175,8 +172,7 @@ def _unpack(scratch: str, config: str, progress: Callable[[str], None]) -> None:
     _run(unpack, scratch, progress, "the image is damaged or requires a newer version of umoci")
     shutil.rmtree(f"{scratch}/layout")
     for path in (settings.directory, *settings.volumes):  # as container engines do
-        with suppress(FileExistsError):  # a dangling symbolic link
-            _make_directories(f"{scratch}/image/rootfs", path)
+        make_directories(f"{scratch}/image/rootfs", path)
     # After a power failure, a root that has its final name must be complete.
     sync = shutil.which("sync", path=DEFAULT_PATH) or "sync"
     _run([sync, "-f", "image"], scratch, progress, "check the disk")
@@ -196,23 +192,6 @@ def _decompress_zstd(scratch: str, progress: Callable[[str], None]) -> None:
     copy.append("--dest-oci-accept-uncompressed-layers")
     _run([*copy, "dir:plain", "oci:layout:image"], scratch, progress, advice)
     shutil.rmtree(f"{scratch}/plain")
-
-
-def _make_directories(root: str, path: str) -> None:
-    """Create a directory and its parents, resolving symbolic links inside `root`."""
-    with ExitStack() as stack:
-        root_fd = parent_fd = os.open(root, _DIRECTORY)
-        stack.callback(os.close, root_fd)
-        prefix = "."
-        for name in filter(None, path.split("/")):
-            prefix += f"/{name}"
-            try:
-                parent_fd = openat2(root_fd, prefix, _DIRECTORY, resolve=_IN_ROOT)
-            except OSError as error:
-                if error.errno != ENOENT:
-                    return
-                parent_fd = make_directory(name, parent_fd, 0o755)
-            stack.callback(os.close, parent_fd)
 
 
 def _run(

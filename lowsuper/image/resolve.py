@@ -30,7 +30,7 @@ from lowsuper.process.user import identity_in_image, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin
@@ -146,13 +146,15 @@ class _Resolver:
         if daemon.image is None or (found := self._find(daemon.image)) is None:
             return daemon
         root, settings = found
-        for volume in _unmounted(settings, (each.target for each in daemon.mounts)):
+        for volume in _unmounted(settings, [each.target for each in daemon.mounts]):
             reason = f"data in the image's volume {volume} is lost at every restart"
             self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}", daemon.name)
         if daemon.entrypoint is not None:
             settings = settings.replace(entrypoint=daemon.entrypoint, cmd=())
         if daemon.command != IMAGE_COMMAND:
             settings = settings.replace(cmd=daemon.command.argv)
+            if settings.entrypoint and daemon.command.shell and not daemon.expand_command:
+                self._warn_about_shell(daemon)
         user, group = _choose_user(root, daemon, self._spec, settings)
         try:
             identity = _look_up(root, user, group, daemon)
@@ -180,14 +182,24 @@ class _Resolver:
             quick_restart=False,  # a spare process would share the previous run's overlay
         )
 
+    def _warn_about_shell(self, daemon: DaemonSpec) -> None:
+        """Entry points test their first argument before they initialize data and switch users."""
+        assert daemon.image is not None
+        reason = "the command needs a shell, so the Entrypoint gets /bin/sh instead of the program"
+        advice = "to expand variables, set expand_command = words; or else write sh -c 'SCRIPT'"
+        self._warn(daemon.image, reason, advice, daemon.name)
+
     def resolve_jail(self, reference: str) -> MasterSpec:
         spec, jail = self._spec, self._spec.jail
         assert jail is not None
         if (found := self._find(reference)) is None:
             return spec
         root, settings = found
-        mounts = (*jail.keeps, *(each for daemon in spec.daemons for each in daemon.mounts))
-        for volume in _unmounted(settings, (*(each.target for each in mounts), *jail.tmpfs)):
+        kept = [*(each.target for each in jail.keeps), *jail.tmpfs]
+        # The source of a daemon's mount is a path in the jail, which may itself be in the overlay.
+        mounts = (each for daemon in spec.daemons for each in daemon.mounts)
+        indirect = [each.target for each in mounts if _is_below(each.source, kept)]
+        for volume in _unmounted(settings, (*kept, *indirect)):
             reason = f"data in the image's volume {volume} is lost when the jail stops or reloads"
             self._warn(reference, reason, f"add namespace-keep-mount = DIRECTORY:{volume}")
         keeps_root = spec.user in (None, "0", "root") or spec.master_as_root
@@ -263,10 +275,15 @@ def _join(words: Iterable[str]) -> str:
     )
 
 
-def _unmounted(settings: ImageSettings, targets: Iterable[str]) -> list[str]:
+def _unmounted(settings: ImageSettings, targets: Sequence[str]) -> list[str]:
     """Return the volumes that no mount covers."""
-    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in targets)
-    return [each for each in settings.volumes if not f"{each}/".startswith(prefixes)]
+    return [each for each in settings.volumes if not _is_below(each, targets)]
+
+
+def _is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is one of the directories, or inside one."""
+    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in directories)
+    return f"{os.path.normpath(path)}/".startswith(prefixes)
 
 
 def _choose_user(

@@ -240,6 +240,22 @@ def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
         assert key in host.run("lowsuper check app.ini")[1]
 
 
+def test_mount_in_a_jail_keeps_a_volume_only_if_its_source_is_kept(host):
+    host.build(Cmd=["id"], Volumes={"/lost": {}, "/safe": {}})
+    host.write(LAYOUTS["jail"] + "mounts = /tmp:/lost;/out:/safe")
+    text = host.output(f"lowsuper image pull {IMAGE} && lowsuper check app.ini")
+    assert "DIRECTORY:/lost" in text
+    assert "DIRECTORY:/safe" not in text
+
+
+def test_check_warns_if_the_entry_point_gets_a_shell(host):
+    host.build(Entrypoint=["env"])
+    host.output(f"lowsuper image pull {IMAGE}")
+    for keys in ("", "expand_command = words", "entrypoint = none"):
+        host.write(f"{LAYOUTS['daemon']}command = sleep $TIME\n{keys}")
+        assert ("Entrypoint" in host.output("lowsuper check app.ini")) == (not keys)
+
+
 def test_jail_without_daemons_runs_the_image(host):
     host.build_service("1")
     host.start(LAYOUTS["jail"].removesuffix("[daemon:app]\n"))

@@ -1,0 +1,31 @@
+"""Create directories in the root of an image, whose symbolic links are not trusted."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from errno import ENOENT
+
+from lowsuper.core.base.errors import suppress
+from lowsuper.linux.native import openat2
+from lowsuper.linux.safepath import make_directory
+
+_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
+
+
+def make_directories(root: str, path: str) -> None:
+    """Create a directory and its parents, resolving symbolic links inside `root`."""
+    with ExitStack() as stack, suppress(FileExistsError):  # a dangling symbolic link
+        root_fd = parent_fd = os.open(root, _DIRECTORY)
+        stack.callback(os.close, root_fd)
+        prefix = "."
+        for name in filter(None, path.split("/")):
+            prefix += f"/{name}"
+            try:
+                parent_fd = openat2(root_fd, prefix, _DIRECTORY, resolve=_IN_ROOT)
+            except OSError as error:
+                if error.errno != ENOENT:
+                    return
+                parent_fd = make_directory(name, parent_fd, 0o755)
+            stack.callback(os.close, parent_fd)
