@@ -39,10 +39,9 @@ class Peer:
 
 
 class Lowsuper(Peer):
-    """A lowsuper program, by default the one in the current Python environment."""
+    """The lowsuper of the current Python environment."""
 
-    def __init__(self, program: str = ""):
-        self.program = program or str(Path(sys.executable).with_name("lowsuper"))
+    program = str(Path(sys.executable).with_name("lowsuper"))
 
     def configure(self, work_dir, commands):
         lines = "".join(f"attach-daemon = {command}\n" for command in commands)
@@ -124,8 +123,11 @@ class S6(ScanDirectoryPeer):
 
 def find_peers() -> dict[str, Peer]:
     """Return the installed supervisors, by name."""
-    peers: dict[str, Peer] = {"lowsuper": Lowsuper()}
-    if baseline := os.environ.get("LOWSUPER_BASELINE"):
-        peers["baseline"] = Lowsuper(baseline)
-    peers |= {"dinit": Dinit(), "runit": Runit(), "s6": S6(), "uWSGI": Uwsgi()}
+    peers = {
+        "lowsuper": Lowsuper(),
+        "dinit": Dinit(),
+        "runit": Runit(),
+        "s6": S6(),
+        "uWSGI": Uwsgi(),
+    }
     return {name: peer for name, peer in peers.items() if peer.find()}

@@ -16,7 +16,6 @@ import importlib
 import os
 import platform
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -34,10 +33,8 @@ CLEANUP_TIME = 10
 
 
 def describe_conditions() -> str:
-    git = ["git", "-C", str(ROOT), "rev-parse", "--short=7", "HEAD"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
     return (
-        f"measured at commit {commit or 'unknown'} on {os.cpu_count()} {platform.machine()} cores "
+        f"measured on {os.cpu_count()} {platform.machine()} cores "
         f"with Linux {platform.release().partition('-')[0]} and Python {platform.python_version()}"
     )
 

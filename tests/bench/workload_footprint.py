@@ -39,11 +39,12 @@ LOG_MODES = {
     "two files": "log = %d{name}.log\nlog_stderr = %d{name}.err",
 }
 
-Figures = Iterator[tuple[str, str, float]]  # row, label of the program, value
+PROGRAM = Path(sys.executable).with_name("lowsuper")
+
+Figures = Iterator[tuple[str, float]]  # row, value
 
 
 class Setup(NamedTuple):
-    programs: dict[str, str]  # paths by label
     daemons: int
     seconds: float
 
@@ -130,14 +131,14 @@ def wait_until_started(master: int) -> None:
 
 
 @contextmanager
-def run_master(program: str, daemons: int, keys: str, extra: str = "") -> Iterator[int]:
+def run_master(daemons: int, keys: str, extra: str = "") -> Iterator[int]:
     """Yield the pid of a master once its daemons, which all have these keys, are running."""
     section = f"[daemon:{{name}}]\ncommand = echo starting; exec sleep infinity\n{keys}\n"
     with tempfile.TemporaryDirectory(prefix="lowsuper-figure-") as directory:
         config = Path(directory, "footprint.ini")
         config.write_text("".join(section.format(name=f"d{n}") for n in range(daemons)) + extra)
         with subprocess.Popen(
-            [program, config],
+            [PROGRAM, config],
             cwd=directory,
             env={**os.environ, "LOWSUPER_RUNTIME_DIR": directory},
             stdin=subprocess.DEVNULL,
@@ -148,39 +149,35 @@ def run_master(program: str, daemons: int, keys: str, extra: str = "") -> Iterat
                 deadline = time.monotonic() + TIMEOUT
                 while sum(name == "sleep" for _, name in process_tree(master.pid)) < daemons:
                     if master.poll() is not None or time.monotonic() > deadline:
-                        raise RuntimeError(f"{program} did not start its daemons")
+                        raise RuntimeError("the master did not start its daemons")
                     time.sleep(0.2)
                 yield master.pid
                 if master.poll() is not None:
-                    raise RuntimeError(f"{program} exited during the measurement")
+                    raise RuntimeError("the master exited during the measurement")
             finally:
                 master.terminate()
 
 
 def start_checks(
-    stack: ExitStack, program: str, daemons: int, keys: str = "", extra: str = ""
+    stack: ExitStack, daemons: int, keys: str = "", extra: str = ""
 ) -> tuple[int, HttpServer]:
     """Start a master that checks each daemon once per second, and wait for three rounds."""
     server = HttpServer(stack)
     keys += f"\nhealth = {server.url}\nhealth_every = 1s"
-    master = stack.enter_context(run_master(program, daemons, keys, extra))
+    master = stack.enter_context(run_master(daemons, keys, extra))
     deadline = time.monotonic() + TIMEOUT
     while server.requests < 3 * daemons:
         if time.monotonic() > deadline:
-            raise RuntimeError(f"{program} does not check its daemons")
+            raise RuntimeError("the master does not check its daemons")
         time.sleep(0.2)
     return master, server
 
 
 def measure_waiting(setup: Setup) -> Figures:
     for mode, keys in LOG_MODES.items():
-        for label, program in setup.programs.items():
-            if label == "lowsuper" or mode == "default":  # older releases fork for each daemon
-                with run_master(
-                    program, setup.daemons, f"ready = log:^listening\n{keys}"
-                ) as master:
-                    wait_until_started(master)
-                    yield f"Waiting for a log line ({mode}), kB", label, memory(master)
+        with run_master(setup.daemons, f"ready = log:^listening\n{keys}") as master:
+            wait_until_started(master)
+            yield f"Waiting for a log line ({mode}), kB", memory(master)
 
 
 def measure_steady(setup: Setup) -> Figures:
@@ -188,49 +185,33 @@ def measure_steady(setup: Setup) -> Figures:
         f"[daemon:t{n}]\ncommand = echo done\nevery = 2s\nlog = %dt{n}.log\n" for n in range(TIMERS)
     )
     with ExitStack() as stack:
-        masters = {
-            label: start_checks(stack, program, setup.daemons, LOG_MODES["rotated file"], timers)[0]
-            for label, program in setup.programs.items()
-        }
+        master, _ = start_checks(stack, setup.daemons, LOG_MODES["rotated file"], timers)
         began = time.monotonic()
         samples = max(2, round(setup.seconds / SAMPLE_INTERVAL))
         for sample in range(samples + 1):
             elapsed = setup.seconds * sample / samples
             time.sleep(max(0, began + elapsed - time.monotonic()))
-            for label, pid in masters.items():
-                yield f"Checks, logs and timers after {elapsed:g} s, kB", label, settled_memory(pid)
+            yield f"Checks, logs and timers after {elapsed:g} s, kB", settled_memory(master)
 
 
 def measure_probe(setup: Setup) -> Figures:
     with ExitStack() as stack:
-        runs = {
-            label: start_checks(stack, program, setup.daemons)
-            for label, program in setup.programs.items()
-        }
-        before = {label: (cpu_time(pid), server.requests) for label, (pid, server) in runs.items()}
+        master, server = start_checks(stack, setup.daemons)
+        used, requests = cpu_time(master), server.requests
         time.sleep(setup.seconds)
-        for label, (pid, server) in runs.items():
-            used, requests = before[label]
-            each = (cpu_time(pid) - used) / (server.requests - requests)
-            yield "CPU time for one HTTP check, microseconds", label, each * 1e6
+        each = (cpu_time(master) - used) / (server.requests - requests)
+        yield "CPU time for one HTTP check, microseconds", each * 1e6
 
 
 WORKLOADS = {"waiting": measure_waiting, "steady": measure_steady, "probe": measure_probe}
 
 
-def find_programs() -> dict[str, str]:
-    programs = {"lowsuper": str(Path(sys.executable).with_name("lowsuper"))}
-    if baseline := os.environ.get("LOWSUPER_BASELINE"):
-        programs["baseline"] = str(Path(baseline).absolute())
-    return programs
-
-
 def measure(quick: bool) -> Iterator[Table]:
-    setup = Setup(find_programs(), 2, 1.5) if quick else Setup(find_programs(), 100, 10)
+    setup = Setup(2, 1.5) if quick else Setup(100, 10)
     rows: dict[str, dict[str, float]] = {}
     for workload in WORKLOADS.values():
-        for row, label, value in workload(setup):
-            rows.setdefault(row, {})[label] = value
+        for row, value in workload(setup):
+            rows[row] = {"lowsuper": value}
         yield Table("Measurement", rows, subject="lowsuper")
 
 
@@ -240,9 +221,9 @@ def main() -> None:
     parser.add_argument("--daemons", type=int, default=100)
     parser.add_argument("--seconds", type=float, default=30, help="duration of steady and probe")
     options = parser.parse_args()
-    setup = Setup(find_programs(), options.daemons, options.seconds)
-    for row, label, value in WORKLOADS[options.workload](setup):
-        sys.stdout.write(f"{label}: {row}: {value:,.0f}\n")
+    setup = Setup(options.daemons, options.seconds)
+    for row, value in WORKLOADS[options.workload](setup):
+        sys.stdout.write(f"{row}: {value:,.0f}\n")
         sys.stdout.flush()
 
 

@@ -38,8 +38,6 @@ def list_commands(directory: Path) -> Iterator[tuple[str, str, str]]:
     common = "[uwsgi]\nnamespace-net = true\nattach-control-daemon = busybox true\n"
     (directory / "root.ini").write_text(f"{common}namespace = {root}\n")
     yield DIRECTORY, "lowsuper", f"{lowsuper} root.ini"
-    if baseline := os.environ.get("LOWSUPER_BASELINE"):
-        yield DIRECTORY, "baseline", f"{baseline} root.ini"
     nspawn = "systemd-nspawn -q --register=no --keep-unit --private-network --as-pid2 --pipe"
     yield DIRECTORY, "nspawn", f"{nspawn} -D {root} busybox true"
     podman = (

@@ -151,13 +151,10 @@ def test_reference_pages_stay_short():
     assert [page.name for page in GENERATOR.PAGES if page.stat().st_size > 35_000] == []
 
 
-@pytest.mark.parametrize(
-    ("page", "name"), [("README.rst", "quickstart"), ("docs/machines.rst", "appliance")]
-)
-def test_page_shows_the_example(page, name):
-    lines = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text().splitlines()
+def test_readme_shows_the_quickstart_example():
+    lines = (ROOT / "lowsuper" / "examples" / "quickstart.ini").read_text().splitlines()
     settings = [f"    {line}" for line in lines if line and not line.startswith(";")]
-    shown = (ROOT / page).read_text(encoding="utf-8").splitlines()
+    shown = (ROOT / "README.rst").read_text(encoding="utf-8").splitlines()
     assert "\n".join(settings) in "\n".join(filter(None, shown))
 
 

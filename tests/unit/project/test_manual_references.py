@@ -23,7 +23,7 @@ def find_in_pages(pattern, pages=PAGES):
 
 def test_every_event_is_listed_with_its_fields():
     text = (DOCS / "lowsuper-control.7.rst").read_text()
-    entries = re.findall(r"^\*\*([A-Z]\w+)\*\*(?: \((.*)\))?$", text, re.MULTILINE)
+    entries = re.findall(r"^- \*\*([A-Z]\w+)\*\*(?: \((.*?)\))?(?::|$)", text, re.MULTILINE)
     documented = {name: set(re.findall(r"\w+", fields)) for name, fields in entries}
     actual = {event.wire_name: set(field_names(event)) - {"name"} for event in get_args(LogEvent)}
     assert documented == actual
