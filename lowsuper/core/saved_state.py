@@ -186,6 +186,7 @@ if TYPE_CHECKING:
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`
         inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
+        directories: NotRequired[dict[str, Fd]]  # see `master.run_directories`
         checks: dict[str, Ns]  # when the next health check is due
 
     class SavedHistory(TypedDict):

@@ -9,7 +9,12 @@ import os
 from contextlib import ExitStack
 
 from lowsuper.core.base.errors import LowsuperError, suppress
-from lowsuper.core.spec.lifecycle import ON_FAILURE, RELOAD_COMMAND, parse_lifecycle_command
+from lowsuper.core.spec.lifecycle import (
+    ON_FAILURE,
+    PRE_START,
+    RELOAD_COMMAND,
+    parse_lifecycle_command,
+)
 from lowsuper.core.spec.model import DaemonSpec, can_name_successor
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
@@ -69,6 +74,12 @@ class CommandPlanner:
         else:
             plan = self._build_plan(spec.replace(envfile=(), env_default=(), env_expand=()))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
+        directories, is_in_run = (
+            self._preparer.directories,
+            batch.key not in (PRE_START, ON_FAILURE),
+        )
+        if directories is not None and is_in_run and has_own_root(spec) == has_own_root(batch.spec):
+            plan = directories.apply(batch.spec, plan)
         plan = NamespaceView(spec, batch.pid).plan_command(plan, line.command.argv, batch.variables)
         if batch.key == RELOAD_COMMAND and can_name_successor(batch.spec):
             plan = plan.replace(spares_group=True)  # a successor may not have left the group yet

@@ -70,6 +70,7 @@ class DaemonRunner:
             count_smart=lambda: 0 if self._smart is None else self._smart.manager.count,
             on_release=self._on_release,
         )
+        self._directory.before_move = self._hold_directories
         context.on_main_pid = self._on_main_pid
         self.preparer = StartPreparer(context)
         self.signaller = RunSignaller(context, self.table)
@@ -156,13 +157,21 @@ class DaemonRunner:
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
         """Probe a daemon until its state changes, posting Unready and Ready events."""
-        self._context.get_monitor().await_ready(spec, run, lambda: self._find_run(spec, run))
+        directories = self.preparer.directories
+        located = spec if directories is None else directories.for_probe(spec, spec.ready)
+        self._context.get_monitor().await_ready(located, run, lambda: self._find_run(spec, run))
 
     def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """Schedule a health check. A change of the daemon's state cancels the check."""
         self._next_checks[spec.name] = at
         monitor, activation = self._context.get_monitor(), self._context.activation
-        monitor.check(spec, run, at, lambda: self._find_run(spec, run), activation)
+        located = self.preparer.get_directories().for_probe(spec, spec.health)
+        monitor.check(located, run, at, lambda: self._find_run(spec, run), activation)
+
+    def _hold_directories(self) -> None:
+        """Record the directories of the running daemons before the master leaves its own."""
+        if self.table.current:
+            self.preparer.get_directories().hold_all(self.table.current)
 
     def _find_run(self, spec: DaemonSpec, run: RunId) -> tuple[int, Callable[[], SpawnPlan]]:
         """Return the PID of a daemon's main process, and a function that returns its plan."""
@@ -278,7 +287,9 @@ class DaemonRunner:
             self._context.get_monitor().notifications.prepare()
 
     def on_state_change(self, name: str, state: State) -> None:
-        """Update a daemon's checks and spare process after a state change."""
+        """Update a daemon's directory, checks and spare process after a state change."""
+        if self.preparer.directories is not None:
+            self.preparer.directories.on_state_change(name, state, self.table.current.get(name))
         if not isinstance(state, Up):
             self._next_checks.pop(name, None)
         if self._context.monitor is not None:
@@ -295,6 +306,8 @@ class DaemonRunner:
         if self._context.monitor is not None:
             self._context.monitor.rename(name, new_name, daemon_run)
         self.preparer.move_plan(name, new_name)
+        if self.preparer.directories is not None:
+            self.preparer.directories.rename(name, new_name)
         self.starter.inputs.rename(name, new_name)
         daemon_run.name = new_name
         self.table.current[new_name] = daemon_run
@@ -343,6 +356,7 @@ class DaemonRunner:
     def save_state(self) -> SavedRuns:
         """Return the state for the `resume` methods of the next program."""
         self.table.release_all_finished()
+        directories = self.preparer.directories
         runs = {name: run for name, run in self.table.current.items() if run.is_plain}
         launches = {
             name: run if isinstance(run, DaemonRun) else run.launch for name, run in runs.items()
@@ -355,6 +369,7 @@ class DaemonRunner:
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
             "envfiles": self.starter.envfiles,
             "inputs": self.starter.inputs.save_state(),
+            "directories": directories.save_state() if directories else {},
             "checks": self._next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
@@ -379,6 +394,8 @@ class DaemonRunner:
         self.preparer.resume(saved.get("environments", {}))
         self.starter.envfiles = saved.get("envfiles", {})
         self.starter.inputs.resume(saved.get("inputs", {}))
+        if directories := saved.get("directories"):
+            self.preparer.get_directories().resume(directories)
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
         if relays := saved.get("relays"):

@@ -92,6 +92,8 @@ class MasterEffects:
     def on_daemon_removed(self, name: str) -> None:
         """Discard the history of a removed daemon, and notify the request handler."""
         self._master.context.report.forget(name)
+        if self.runs.preparer.directories is not None:
+            self.runs.preparer.directories.release(name)
         if self._master.request_handler is not None:
             self._master.request_handler.on_daemon_removed(name)
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import EnvChange
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.master.context import MasterContext
+    from lowsuper.master.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
     from lowsuper.process.plan import SpawnLimit, SpawnPlan
     from lowsuper.process.shared_tmp import SharedTmp
@@ -49,6 +50,7 @@ class StartPreparer:
 
     _sockets: ListenSockets | None = None  # created on first use
     overlays: OverlayManager | None = None  # created on first use
+    directories: RunDirectories | None = None  # None while all daemons are in the master's
     shared_tmp: SharedTmp | None = None  # set if a daemon has lifecycle commands
 
     def __init__(self, context: MasterContext) -> None:
@@ -64,6 +66,8 @@ class StartPreparer:
         self._cache.clear()
         # A socket or image is kept for as long as a daemon of an earlier generation uses it.
         daemons = (*spec.daemons, *self._context.supervisor.specs.values())
+        if [each for each in daemons if each.chdir or each.health]:
+            self.get_directories()
         if self.overlays is not None or any(daemon.image for daemon in daemons):
             self.get_overlays().configure(spec.replace(daemons=daemons))
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
@@ -77,6 +81,14 @@ class StartPreparer:
             self.overlays = OverlayManager()
         return self.overlays
 
+    def get_directories(self) -> RunDirectories:
+        """Return the directories of the runs, importing and creating them on first use."""
+        if self.directories is None:
+            from lowsuper.master.run_directories import RunDirectories
+
+            self.directories = RunDirectories(self._context)
+        return self.directories
+
     def invalidate(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
         for name, (spec, _) in tuple(self._cache.items()):
@@ -84,7 +96,7 @@ class StartPreparer:
                 del self._cache[name]
 
     def plan_of(self, spec: DaemonSpec) -> SpawnPlan:
-        """Return the plan that a running daemon was started with.
+        """Return the plan that a running daemon was started with, in the directory of its run.
 
         Raises:
             OSError: another master started the daemon, and the plan cannot be rebuilt now.
@@ -102,7 +114,8 @@ class StartPreparer:
             if saved is not None:
                 plan = plan.replace(envp=tuple(each.encode("latin-1") for each in saved))
             self.started[spec.name] = plan
-        return self.started[spec.name]
+        plan = self.started[spec.name]
+        return plan if self.directories is None else self.directories.apply(spec, plan)
 
     def share_tmp(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
         """Return a starting daemon's plan with the /tmp of its commands; see `SharedTmp.add`."""
@@ -155,6 +168,8 @@ class StartPreparer:
 
     def close(self) -> None:
         """Close the listening sockets and delete the overlays of all daemons."""
+        if self.directories is not None:
+            self.directories.close()
         if self.overlays is not None:
             self.overlays.close()
         if self._sockets is not None:

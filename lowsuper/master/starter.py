@@ -79,6 +79,8 @@ class DaemonStarter:
         opened: list[int] = []
         try:
             start = self._prepare(spec, run, opened)
+            if self._preparer.directories is not None:
+                self._preparer.directories.hold(spec)
             child, leaf = self._spawn(spec, run, start)
         except OSError as error:
             if self._context.monitor is not None:

@@ -66,6 +66,7 @@ class WorkingDirectory:
         self._last_problem = ""
         self.changes: tuple[str, ...] = ()
         self.on_moved: Callable[[], None] = lambda: None  # called in the base directory
+        self.before_move: Callable[[], None] = lambda: None
         with suppress(OSError):  # the directory was removed
             self.set_start(os.getcwd())
 
@@ -100,7 +101,7 @@ class WorkingDirectory:
             self.reset()
         else:
             self.changes = ()
-            enter_working_directory(spec.chdir, spec)
+            self._move(spec.chdir)
 
     def reset(self) -> None:
         """Undo the changes of hooks, and return to the directory that the base names now."""
@@ -111,8 +112,12 @@ class WorkingDirectory:
 
     def change(self, path: str) -> None:
         """Change the directory for a hook, or raise OSError."""
-        enter_working_directory(path, self._spec)
+        self._move(path)
         self.changes += (path,)
+
+    def _move(self, path: str) -> None:
+        self.before_move()
+        enter_working_directory(path, self._spec)
 
     def repeat(self, changes: tuple[str, ...]) -> None:
         """Repeat the changes of hooks after `enter` or `reset`."""
@@ -168,7 +173,7 @@ class WorkingDirectory:
 
     def _try_enter(self, path: str) -> bool:
         try:
-            enter_working_directory(path, self._spec)
+            self._move(path)
         except OSError as error:
             problem = f"{pathpolicy.wrap('chdir', path, error)}; staying in the previous directory"
             if problem != self._last_problem:

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import sys
 
 import pytest
 
@@ -148,4 +149,59 @@ def test_changed_envfile_is_reported_until_the_daemon_restarts(masters, site):
         assert control.status()["app"].pid == pid
         control.restart(["app"])
         assert "envfiles" not in control.diff()
+    assert master.stop() == 0
+
+
+OWN_ROOT = "mounts = {T}/two:{T}/two/sub\n"
+SMART = "pidfile = {T}/app.pid\ndaemonize = true\n"
+
+
+@pytest.mark.parametrize(
+    ("option", "keys"),
+    [
+        ("", "chdir = current\n"),
+        ("chdir2 = current", ""),
+        pytest.param("", f"chdir = {{T}}/current\n{OWN_ROOT}", marks=needs_root),
+        pytest.param("", f"chdir = current\n{SMART}", marks=needs_root),
+    ],
+    ids=["key", "hook", "mounts", "smart"],
+)
+def test_probes_and_commands_stay_in_the_directory_of_the_run(masters, site, option, keys):
+    masters.allow_survivors()
+    for name in ("one", "two"):
+        (site / name / "note").write_text(f"echo $1 {name} >>{site}/notes\n")
+    commands = "health = exec:sh note health\nhealth_every = 50ms\nstop_command = sh note stop\n"
+    other = "[daemon:other]\ncommand = ./app\n" if option else ""
+    master = masters.start(f"[uwsgi]\n{option}\n{APP}{keys}{commands}stop_timeout = 1s\n{other}")
+    master.wait_output("ran one")
+    notes = wait_file(site / "notes")
+    switch(site)
+    with client(site) as control:
+        if other:
+            control.restart(["other"])  # moves the master
+        if SMART in keys:
+            control.reload()
+        control.reexec()
+        count = len(notes.read_text().splitlines())
+        wait_until(lambda: len(notes.read_text().splitlines()) > count + 1)
+        control.stop(["app"])
+        assert set(notes.read_text().splitlines()) == {"health one", "stop one"}
+        control.start(["app"])
+        wait_text(notes, "health two")
+        control.stop(["app"])
+
+
+def test_socket_probe_follows_a_directory_that_was_moved(masters, site):
+    (site / "one/serve.py").write_text(
+        "import socket\nserver = socket.socket(socket.AF_UNIX)\nserver.bind('sock')\n"
+        "server.listen()\nwhile True:\n    server.accept()\n"
+        f"    open('{site}/checks', 'a').write('x')"
+    )
+    keys = "chdir = current\nready = unix:./sock\nhealth = unix:./sock\nhealth_every = 50ms\n"
+    master = masters.start(f"[daemon:app]\ncommand = {sys.executable} serve.py\n{keys}")
+    checks = wait_file(site / "checks")
+    switch(site)
+    (site / "one").rename(site / "old")
+    count = checks.stat().st_size
+    wait_until(lambda: checks.stat().st_size > count + 5)
     assert master.stop() == 0
