@@ -197,6 +197,12 @@ int lowsuper_pidfd_open(int pid)
 	return result_of((int)syscall(SYS_pidfd_open, pid, 0));
 }
 
+/* See pidfd_getfd(2); Linux 5.6. */
+int lowsuper_pidfd_getfd(int pidfd, int fd)
+{
+	return result_of((int)syscall(SYS_pidfd_getfd, pidfd, fd, 0));
+}
+
 int lowsuper_memfd(const char *name, int sealable)
 {
 	return result_of(memfd_create(name, MFD_CLOEXEC | (sealable ? MFD_ALLOW_SEALING : 0)));

@@ -31,6 +31,7 @@ int lowsuper_exit_info(int pidfd, struct lowsuper_exit_info *info);
 int lowsuper_signalfd(uint64_t signals);
 int lowsuper_signalfd_read(int fd, struct lowsuper_signal *signals, int count);
 int lowsuper_pidfd_open(int pid);
+int lowsuper_pidfd_getfd(int pidfd, int fd);
 int lowsuper_memfd(const char *name, int sealable);
 int lowsuper_attach_filter(int fd, const char *filter, int size);
 int lowsuper_timerfd(int clock_id);

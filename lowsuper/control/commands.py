@@ -17,6 +17,7 @@ from lowsuper.control.protocol import (
     success_response,
 )
 from lowsuper.control.server import LATER, PARK
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
 from lowsuper.core.master.disabled import find_blocked
@@ -72,11 +73,20 @@ class CommandHandler:
         command = request.command
         if command == "restart" and request.rolling:
             command = "rolling-restart"
+        if request.command in ("restart", "try-restart"):
+            self._require_sockets(names, in_turn=request.rolling)
         self._context.post(connection, command, *targets)
         yield LATER
         yield success_response(
             names=names, runs=runs, **self._describe_outlook(command, connection)
         )
+
+    def _require_sockets(self, names: list[str], *, in_turn: bool) -> None:
+        """Raise RequestError if a daemon could not listen again once it has been stopped."""
+        try:
+            self._master.runs.starter.require_sockets(lambda: names, in_turn=in_turn)
+        except KernelError as error:
+            raise RequestError(NOT_POSSIBLE, str(error)) from None
 
     def _describe_outlook(self, command: str, connection: ClientConnection) -> dict[str, object]:
         """Return the fields that tell a client how to wait for the result of a start or restart."""

@@ -18,7 +18,7 @@ from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Mapping
+    from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
     from typing import Protocol
 
     from lowsuper.control import follow
@@ -68,11 +68,21 @@ if TYPE_CHECKING:
         def reset_delay(self, name: str) -> None:
             """Reset a running daemon's restart delay to its initial value."""
 
+    class SocketHolder(Protocol):
+        """The check that precedes a restart; see `master.starter`."""
+
+        def require_sockets(self, select: Callable[[], Iterable[str]], *, in_turn: bool) -> None:
+            """Raise KernelError if the selected daemons could not get their sockets again."""
+
     class DaemonControl(Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
 
         def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""
+
+        @property
+        def starter(self) -> SocketHolder:
+            """The component that passes listening sockets to daemons."""
 
         @property
         def signaller(self) -> FaultInjector:

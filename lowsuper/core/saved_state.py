@@ -281,6 +281,7 @@ if TYPE_CHECKING:
         log: SavedLog
         claim: SavedInstance
         listeners: dict[str, SavedListener]
+        ports: NotRequired[list[tuple[str, str, int, Fd]]]  # see `linux.ports`
         access: SavedAccess
         surroundings: SavedEnvironment
         files: list[SavedWatch]

@@ -153,17 +153,34 @@ class Listener:
             finally:
                 os.umask(umask)
         self._name = name
-        # The directory's owner may already have put another file in the socket's place.
+        self.set_access(None, owner)
+
+    def set_access(self, mode: int | None, owner: tuple[int, int]) -> None:
+        """Change the mode and owner of the socket file; None and -1 keep the present values.
+
+        Raises:
+            OSError: The file has been replaced, or the change is not permitted.
+        """
+        # The directory's owner may have put another file in the socket's place.
+        name = self._name
         fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._dir_fd)
         try:
             status = os.fstat(fd)
-            if not stat.S_ISSOCK(status.st_mode) or status.st_nlink != 1:
+            is_other = self._file_id not in ((0, 0), (status.st_dev, status.st_ino))
+            if is_other or not stat.S_ISSOCK(status.st_mode) or status.st_nlink != 1:
                 raise KernelError("bind", EADDRINUSE, name, "the socket file has been replaced")
             self._file_id = status.st_dev, status.st_ino
             if owner != (-1, -1):
                 os.chown(f"/proc/self/fd/{fd}", *owner)
+            if mode is not None:
+                os.chmod(f"/proc/self/fd/{fd}", mode)
         finally:
             os.close(fd)
+
+    def find_owner(self) -> tuple[int, int]:
+        """Return the UID and GID of the socket file, or raise OSError."""
+        status = os.stat(self._name, dir_fd=self._dir_fd, follow_symlinks=False)
+        return status.st_uid, status.st_gid
 
     @property
     def file(self) -> tuple[int, int] | None:
@@ -300,6 +317,11 @@ def prebind(option: str, endpoint: Endpoint, backlog: int) -> None:
 def resume(saved: Mapping[str, SavedListener]) -> None:
     """Register inherited sockets so that new listeners reuse them instead of binding."""
     _unclaimed.update(saved)
+
+
+def offer(endpoint: Endpoint, saved: SavedListener) -> None:
+    """Register a socket for the next `Listener` of its address, which takes ownership."""
+    _unclaimed[_key_of(endpoint)] = saved
 
 
 def open_directory_of(path: str, *, guarded: bool = False) -> tuple[int, bool]:

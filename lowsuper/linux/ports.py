@@ -14,14 +14,25 @@ import os
 from errno import EADDRINUSE, EINVAL
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.spec.model import DaemonSpec
 
 UNBOUND = "unbound"  # in place of an address: the port is free on all addresses
 UNBOUND_PORTS = range(61000, 65536)
 MAX_ATTEMPTS = 200
 
-_reserved: dict[tuple[str, str], int] = {}  # the sockets stay open until this process exits
+EPHEMERAL_PORTS = range(32768, 61000)  # default of net.ipv4.ip_local_port_range
+
+_reserved: dict[tuple[str, str], int] = {}
+_sockets: dict[int, int] = {}  # by port; they stay open until this process exits
 
 
 def reserve_port(key: str, host: str, port: int = 0) -> int:
@@ -48,7 +59,7 @@ def reserve_port(key: str, host: str, port: int = 0) -> int:
             sock.close()
             errno = EINVAL if isinstance(error, _socket.gaierror) else error.errno or 0
             raise KernelError("bind", errno, f"{host}:{port}") from None
-        move_high(sock.detach())
+        _sockets[_reserved[key, host]] = move_high(sock.detach())
     return _reserved[key, host]
 
 
@@ -64,7 +75,7 @@ def _reserve_unbound() -> int:
             if error.errno != EADDRINUSE:
                 raise
         else:
-            move_high(reservation.detach())
+            _sockets[port] = move_high(reservation.detach())
             return port
     raise KernelError("bind", EADDRINUSE, f"ports {UNBOUND_PORTS[0]} to {UNBOUND_PORTS[-1]}")
 
@@ -85,3 +96,23 @@ def _try_port(port: int) -> None:
 def list_ports() -> list[tuple[str, str, int]]:
     """Return the `reserve_port` arguments that let another process reserve the same ports."""
     return [(key, host, port) for (key, host), port in _reserved.items()]
+
+
+def save_state() -> list[tuple[str, str, int, int]]:
+    """Return the reservations and their sockets, for `resume` after a re-exec."""
+    return [(*each, InheritedFd(_sockets.get(each[2], -1))) for each in list_ports()]
+
+
+def resume(saved: Iterable[tuple[str, str, int, int]]) -> None:
+    """Take over the reservations returned by `save_state`."""
+    for key, host, port, fd in saved:
+        _reserved[key, host], _sockets[port] = port, fd
+
+
+def assume_selected(daemons: Iterable[DaemonSpec]) -> None:
+    """Reserve the `listen` ports that an earlier release may have selected but has not saved."""
+    for daemon in daemons:
+        for number, each in enumerate(daemon.listen, 1):
+            if each.endpoint.port in EPHEMERAL_PORTS:
+                key = f"{replica_set_of(daemon) or daemon.name} {number}"
+                _reserved[key, each.endpoint.text.rpartition(":")[0]] = each.endpoint.port

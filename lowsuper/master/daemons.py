@@ -184,7 +184,9 @@ class DaemonRunner:
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
         self._follow_directory()
-        return self._directory.visit(spec, lambda: self.get_smart().find_running(spec, run))
+        result = self._directory.visit(spec, lambda: self.get_smart().find_running(spec, run))
+        self.starter.recover_sockets(spec)
+        return result
 
     def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
         """Write a pidfile on behalf of a running daemon."""

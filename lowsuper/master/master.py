@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.events import ControlCommand
+from lowsuper.core.reload.changes import compare
 from lowsuper.core.report.log_events import ReloadFailed
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
@@ -102,6 +103,7 @@ class MasterProcess:
             context,
             self.interfaces,
             config_source,
+            validate=self._validate_change,
             prepare=self.config.prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
@@ -248,6 +250,17 @@ class MasterProcess:
         return [] if self.context.init_channel is None else self.context.init_channel.notices
 
     # The configuration.
+
+    def _validate_change(self, spec: MasterSpec) -> None:
+        """Refuse an `apply` that would stop a daemon which then cannot get its socket."""
+
+        def select() -> list[str]:
+            started, wanted = self.supervisor.specs, {x.name: x.listen for x in spec.daemons}
+            restarted = compare(self.spec, started, spec).restarted
+            return [name for name in restarted if {*wanted[name]} & {*started[name].listen}]
+
+        if self.reloader.applies:
+            self.runs.starter.require_sockets(select, in_turn=True)
 
     def _undo_change(self, reason: str) -> None:
         """Apply the previous configuration again, because the current one cannot serve."""

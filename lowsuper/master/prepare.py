@@ -71,7 +71,7 @@ class StartPreparer:
         if self.overlays is not None or any(daemon.image for daemon in daemons):
             self.get_overlays().configure(spec.replace(daemons=daemons))
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
-            self.listen_sockets.configure(spec, self._users.identities, daemons)
+            self.listen_sockets.configure(spec, daemons)
 
     def get_overlays(self) -> OverlayManager:
         """Return the manager of images and overlays, importing and creating it on first use."""
@@ -305,7 +305,10 @@ class StartPreparer:
         if self._sockets is None:
             from lowsuper.process.listen import ListenSockets
 
-            self._sockets = ListenSockets()
+            context = self._context
+            self._sockets = ListenSockets(
+                lambda: context.supervisor.specs, self._users.find, context.log_line
+            )
         return self._sockets
 
 

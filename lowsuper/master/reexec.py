@@ -21,7 +21,7 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import STOPPING
 from lowsuper.core.supervisor import MASTER_TIMER
-from lowsuper.linux import discard, listener, native, passwd
+from lowsuper.linux import discard, listener, native, passwd, ports
 from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_inheritable
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
@@ -242,6 +242,7 @@ class ReexecCoordinator:
             "log": context.log.save_state(),
             "claim": context.instance_lock.save_state(),
             "listeners": listener.save_state(),
+            "ports": ports.save_state(),
             "access": access,
             "surroundings": context.exec_context.save_state(),
             "files": context.watcher.save_state(),

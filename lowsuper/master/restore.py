@@ -25,7 +25,7 @@ from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
 from lowsuper.core.events import DaemonStateChanged
 from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
-from lowsuper.linux import listener, passwd
+from lowsuper.linux import listener, passwd, ports
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.pidfd import peek_child_status
 from lowsuper.log.master import MasterLog
@@ -63,6 +63,9 @@ class MasterRestorer:
         loader = ConfigLoader(saved["arguments"], saved["start"], init_channel)
         loader.set_active(spec, log, spec.daemonize or spec.daemonize2)
         listener.resume(saved["listeners"])
+        ports.resume(saved.get("ports", ()))
+        if "ports" not in saved:
+            ports.assume_selected(spec.daemons)
         passwd.resume(snapshot.users)
         self.instance_lock = InstanceLock.resume(saved["claim"])
         effects = MasterEffects()
@@ -209,6 +212,7 @@ class MasterRestorer:
             )
             self.supervisor.post_daemon(spec.name, event)
             runs.on_state_change(spec.name, state)
+        runs.starter.recover_sockets(spec)  # an earlier release may have closed its copy
         daemon_run = runs.table.current.get(spec.name)
         if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):
             daemon_run.use_plan(runs.preparer.prepare(spec).plan)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from errno import EADDRINUSE
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.signals import SIGKILL
@@ -22,7 +23,7 @@ from lowsuper.process.spawn import ChildProcess, pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import RunId
@@ -255,6 +256,34 @@ class DaemonStarter:
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
         """Return a daemon's listening sockets, or raise KernelError."""
         return self._preparer.listen_sockets.find(spec)
+
+    def recover_sockets(self, spec: DaemonSpec) -> None:
+        """Take back the listening sockets that a running daemon has and the master lacks."""
+        daemon_run = self._table.current.get(spec.name)
+        if spec.listen and daemon_run is not None and daemon_run.known_pidfd >= 0:
+            with suppress(KernelError):  # see `require_sockets`
+                sockets = self._preparer.listen_sockets
+                sockets.recover(spec, daemon_run.known_pid, daemon_run.known_pidfd)
+
+    def require_sockets(self, select: Callable[[], Iterable[str]], *, in_turn: bool) -> None:
+        """Check that the selected daemons could get their sockets again after a restart.
+
+        With `in_turn`, each one restarts while the others keep running.
+
+        Raises:
+            KernelError: A daemon that keeps running holds a socket that the master lacks.
+        """
+        specs, states = self._context.supervisor.specs, self._context.supervisor.states
+        running = [x for x in specs.values() if x.listen and isinstance(states[x.name], Up)]
+        withheld = self._preparer.listen_sockets.find_withheld(running) if running else {}
+        names = set(select()) if withheld else set()
+        for endpoint, holders in withheld.items():
+            if len(holders) > 1 and names & {*holders} and (in_turn or not names >= {*holders}):
+                advice = (
+                    "the master cannot get the socket back from its daemons without permission to "
+                    f"trace them; stop {', '.join(holders)} together and start them again"
+                )
+                raise KernelError("listen", EADDRINUSE, endpoint.text, advice)
 
     def repair_sockets(self, spec: DaemonSpec) -> None:
         """Reopen a daemon's unusable listening sockets, or raise KernelError."""

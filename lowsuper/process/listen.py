@@ -5,14 +5,16 @@ While a daemon restarts, clients wait in the backlog instead of being refused. S
 
 from __future__ import annotations
 
+import os
 from errno import EADDRINUSE
 from select import POLLRDHUP, poll
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.values import ListenSocket
+from lowsuper.linux import socket_recovery
 from lowsuper.linux.holders import describe_tcp_holder
-from lowsuper.linux.listener import Listener, close_each, is_displaced, prebind
+from lowsuper.linux.listener import Listener, close_each, is_displaced, is_inherited, prebind
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 OPTION = "listen"
 BACKLOG = 4096
 """The usual value of net.core.somaxconn; the kernel uses the smaller of the two."""
+KEEP_OWNER = (-1, -1)
 FIRST_UNPRIVILEGED_PORT = 1024  # default of net.ipv4.ip_unprivileged_port_start
 
 
@@ -47,32 +50,39 @@ def list_low_ports(daemons: Iterable[DaemonSpec]) -> frozenset[Endpoint]:
 class ListenSockets:
     """The listening sockets of all daemons, by address. Daemons may share a socket."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        started: Callable[[], Mapping[str, DaemonSpec]],
+        find_user: Callable[[DaemonSpec], UserIdentity | None],
+        log_line: Callable[[str], None],
+    ) -> None:
+        """`started` returns the specification that each daemon was last started with."""
+        self._started, self._find_user, self._log_line = started, find_user, log_line
         self._listeners: dict[Endpoint, Listener] = {}
         self._persistent: set[Endpoint] = set()  # used by daemons that outlive the master
         self._displaced: set[Endpoint] = set()  # obsolete; their successors are not bound yet
         self._mode: int | None = None
-        self._identities: Mapping[str, UserIdentity] = {}
+        self._owners: dict[Endpoint, list[tuple[int, int]]] = {}  # of a socket file's daemons
 
-    def configure(
-        self, spec: MasterSpec, identities: Mapping[str, UserIdentity], users: Iterable[DaemonSpec]
-    ) -> None:
+    def configure(self, spec: MasterSpec, users: Iterable[DaemonSpec]) -> None:
         """Apply a configuration: open new sockets and close those that none of `users` has.
 
         A failure is retried and reported when the daemon starts. The sockets of smart and legion
-        daemons are only opened then, because those daemons may already be running. A socket file is
-        owned by its daemon's entry in `identities`.
+        daemons are only opened then, because those daemons may already be running.
         """
-        self._mode, self._identities = spec.socket_mode, identities
+        has_new_mode, self._mode = spec.socket_mode != self._mode, spec.socket_mode
         wanted = {each.endpoint for daemon in users for each in daemon.listen}
         obsolete = self._listeners.keys() - wanted
         close_each(self._close, obsolete)
+        for listener in self._listeners.values() if has_new_mode else ():
+            self._set_access(listener, self._find_mode(), KEEP_OWNER)
         for daemon in spec.daemons:
             if daemon.listen and daemon.pidfile is None and daemon.legion is None:
                 try:
                     self.open(daemon)
                 except KernelError:
                     continue
+        self._update_owners()
         unbound = wanted - self._listeners.keys()
         self._displaced = _select_conflicting((self._displaced | obsolete) - wanted, unbound)
 
@@ -90,15 +100,78 @@ class ListenSockets:
         Raises:
             KernelError: A socket cannot be opened.
         """
-        identity = self._identities.get(daemon.name)
-        owner = (-1, -1) if identity is None else (identity.uid, identity.gid)
         for each in daemon.listen:
             endpoint = each.endpoint
             if endpoint not in self._listeners:
-                self._listeners[endpoint] = self._open(endpoint, owner)
+                self._listeners[endpoint] = self._open(endpoint, self._owner_of(daemon))
             if daemon.pidfile is not None:
                 self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
+
+    def recover(self, daemon: DaemonSpec, pid: int, pidfd: int) -> None:
+        """Take the sockets that the master lacks from a running daemon, if that is possible."""
+        for each in daemon.listen:
+            endpoint = each.endpoint
+            if endpoint in self._listeners:
+                continue
+            if is_inherited(endpoint) or socket_recovery.recover(endpoint, pid, pidfd):
+                self.find(daemon.replace(listen=(each,)))
+
+    def find_withheld(self, running: Iterable[DaemonSpec]) -> dict[Endpoint, list[str]]:
+        """Return the sockets that only daemons hold, with the names of these daemons."""
+        users: dict[Endpoint, list[DaemonSpec]] = {}
+        for daemon in running:
+            for each in daemon.listen:
+                if each.endpoint not in self._listeners:
+                    users.setdefault(each.endpoint, []).append(daemon)
+        withheld = {}
+        for endpoint, daemons in users.items():
+            try:
+                self.find(daemons[0].replace(listen=(ListenSocket(endpoint),)))
+            except KernelError as error:
+                if error.errno == EADDRINUSE:
+                    withheld[endpoint] = [each.name for each in daemons]
+        return withheld
+
+    def _owner_of(self, daemon: DaemonSpec) -> tuple[int, int]:
+        identity = self._find_user(daemon)
+        return KEEP_OWNER if identity is None else (identity.uid, identity.gid)
+
+    def _find_mode(self) -> int:
+        """Return the mode that a new socket file would get."""
+        if self._mode is not None:
+            return self._mode
+        umask = os.umask(0o777)
+        os.umask(umask)
+        return 0o777 & ~umask
+
+    def _update_owners(self) -> None:
+        """Pass on each socket file whose daemons have all moved to other users.
+
+        Until then, the clients of a daemon that a deployment has not reached keep their access.
+        """
+        before, self._owners = self._owners, {}
+        for daemon in self._started().values():
+            for each in daemon.listen:
+                if each.endpoint.kind == "unix":
+                    with suppress(KernelError):  # the daemon's start reports a missing user
+                        owners = self._owners.setdefault(each.endpoint, [])
+                        owner = self._owner_of(daemon)
+                        owners += [] if owner in owners else [owner]
+        for endpoint, owners in self._owners.items():
+            listener = self._listeners.get(endpoint)
+            if listener is not None and owners and before.get(endpoint, owners) != owners:
+                wanted = [(os.geteuid(), os.getegid()) if x == KEEP_OWNER else x for x in owners]
+                with suppress(OSError):  # `repair` replaces a missing file
+                    if listener.find_owner() not in wanted:
+                        self._set_access(listener, None, wanted[0])
+
+    def _set_access(self, listener: Listener, mode: int | None, owner: tuple[int, int]) -> None:
+        try:
+            if listener.path:
+                listener.set_access(mode, owner)
+        except OSError as error:
+            self._log_line(f"cannot change the owner or mode of {listener.path}: {error.strerror}")
 
     def _open(self, endpoint: Endpoint, owner: tuple[int, int]) -> Listener:
         """Open a socket. The error for a busy port names the process that holds it."""
@@ -134,6 +207,8 @@ class ListenSockets:
                     listener.restore_directory()
                 before_close(listener.fd)
                 self._listeners.pop(each.endpoint).close()
+            elif listener.path and self._owners.get(each.endpoint) != [self._owner_of(daemon)]:
+                self._update_owners()
 
     def find_conflicting(self, daemon: DaemonSpec) -> list[Endpoint]:
         """Return the sockets, open or just closed, that a daemon's unbound addresses displace."""

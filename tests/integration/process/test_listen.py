@@ -23,6 +23,7 @@ from tests.support.masters import (
     name_of,
     needs_root,
     read_environ,
+    wait_file,
     wait_text,
 )
 from tests.support.polling import wait_until
@@ -170,6 +171,87 @@ def test_daemon_that_survives_keeps_its_socket(masters):
         runs = client.done("restart", "web")["runs"]
         (web,) = client.wait("ready", "web", past=runs)
     assert read_response(str(path)) == str(web["pid"]) != str(pid)
+
+
+def smart_replicas(address: str) -> str:
+    keys = (f"listen = {address}", "pidfile = {T}/web%(replica).pid", "daemonize = true")
+    return line("web", *keys, "replicas = 2", "min_uptime = 0")
+
+
+@needs_root
+@pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
+def test_socket_is_taken_back_from_adopted_daemons(masters, kind):
+    masters.allow_survivors()
+    port, path = free_port(), f"{masters.directory}/web.sock"
+    address, target = {
+        "tcp": (f"127.0.0.1:{port}", ("127.0.0.1", port)),
+        "unix": (path, path),
+        "abstract": (f"@{path[-80:]}", f"\0{path[-80:]}"),
+    }[kind]
+    assert masters.start(smart_replicas(address)).stop() == 0
+    master = masters.start(smart_replicas(address))
+    with Client(socket_of(masters)) as client:
+        before = {each["pid"] for each in client.wait("ready", "web")}
+        client.done("restart", "web", rolling=True)
+        master.wait_event("RolloutFinished", last="web-2", succeeded=True)
+        assert int(read_response(target)) not in before
+        client.done("stop", "web")
+        client.wait("stopped", "web")
+
+
+@needs_root
+def test_restart_stops_nothing_if_the_socket_cannot_be_taken_back(masters):
+    """A message in flight keeps the socket bound, where pidfd_getfd(2) cannot reach it."""
+    masters.allow_survivors()
+    (masters.directory / "hide.py").write_text(
+        "import os, signal, socket\npair = socket.socketpair()\n"
+        "socket.send_fds(pair[0], [b'x'], [3])\nos.close(3)\n"
+        "open('hidden' + os.environ['REPLICA'], 'w')\nsignal.pause()\n"
+    )
+    text = smart_replicas(f"127.0.0.1:{free_port()}").replace(SERVE, f"{PYTHON} {{T}}/hide.py")
+    master = masters.start(text)
+    for number in (1, 2):
+        wait_file(masters.directory / f"hidden{number}")
+    assert master.stop() == 0
+    masters.start(text)
+    with Client(socket_of(masters)) as client:
+        before = [each["pid"] for each in client.wait("ready", "web")]
+        assert "in use" in client.refused("restart", "web", rolling=True)[1]
+        assert "in use" in client.refused("restart", "web-1")[1]
+        masters.write(f"{text}env = V=2\n")
+        assert "in use" in str(client.ask("apply"))
+        assert [each["pid"] for each in client.wait("ready", "web")] == before
+        client.done("stop", "web")
+        client.wait("stopped", "web")
+
+
+@needs_root
+@pytest.mark.parametrize("keys", ["", "replicas = 2", "overlap = true\nready = exec:true"])
+def test_socket_file_follows_a_change_of_user_and_mode(open_masters, keys):
+    path = open_masters.directory / "web.sock"
+    text = f"[daemon:web]\ncommand = sleep 1000\nlisten = {path}\nmin_uptime = 0\n{keys}\n"
+    open_masters.start(f"[uwsgi]\numask = 022\n{text}")
+
+    def access():
+        status = path.stat()
+        return status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)
+
+    with Client(socket_of(open_masters)) as client:
+        user = f"uid = {NOBODY}\ngid = {NOBODY}\n"
+        open_masters.write(f"[uwsgi]\numask = 022\nchmod-socket = 660\n{text}{user}")
+        client.done("apply")
+        wait_until(lambda: access() == (NOBODY, NOBODY, 0o660))
+        open_masters.write(f"[uwsgi]\numask = 022\n{text}")
+        client.done("reload")
+        wait_until(lambda: access() == (0, 0, 0o755))
+
+
+def test_selected_ports_survive_a_reexec(masters):
+    masters.start(line("web", "listen = 127.0.0.1:0", "env = PORT=%(free-port:admin)"))
+    with Client(socket_of(masters)) as client:
+        for _ in range(2):
+            client.done("reexec")
+            assert not client.done("diff")["changes"]["changed"]
 
 
 @needs_root

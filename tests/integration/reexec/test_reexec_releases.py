@@ -10,7 +10,7 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
 from tests.support.installed import install
-from tests.support.masters import DEADLINE, RUNTIME, kill_all, needs_root
+from tests.support.masters import DEADLINE, RUNTIME, free_port, kill_all, needs_root
 from tests.support.polling import wait_until
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
@@ -100,3 +100,25 @@ def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, start_ear
     assert not (tmp_path / "net.socket").exists()
     master.expect_silence("Traceback|Error")
     kill_all([before["db"]])
+
+
+def test_sockets_of_an_earlier_release_stay_usable(masters, tmp_path, start_earlier):
+    """That release saves no selected port, and closes a socket that a skipped replica holds."""
+    text = (
+        "[daemon:any]\ncommand = sleep 1000\nlisten = 127.0.0.1:0\n"
+        "[daemon:web]\nreplicas = 2\nmin_uptime = 0\nrestart = never\n"
+    )
+    good = f"{text}command = sleep 1000\nlisten = 127.0.0.1:{free_port()}\n"
+    master = start_earlier("e581b87", good)
+    with Client(socket_of(masters)) as client:
+        before = {name: client.daemon(name)["pid"] for name in ("any", "web-2")}
+        masters.write(f"{text}command = false\nready = notify\nlisten = {{T}}/new.sock\n")
+        client.done("apply")
+        wait_until(lambda: client.daemon("web-1")["state"] == "failed")
+        install(tmp_path)
+        client.done("reexec")
+        master.wait_line(REEXECUTED)
+        masters.write(good)
+        client.done("apply")
+        wait_until(lambda: client.daemon("web-1")["state"] == "running")
+        assert {name: client.daemon(name)["pid"] for name in before} == before
