@@ -78,7 +78,9 @@ def start_and_wait(
     skipped: set[str] = set()
     if do == "try-restart":
         before = master.status(names).values()
-        skipped = {each.name for each in before if each.state in _INACTIVE_STATES}
+        skipped = {
+            x.name for x in before if x.state in _INACTIVE_STATES or vars(x).get("blocked_by")
+        }
     # Subscribe first, so that no event after the request is missed.
     with EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
         response = master.request(do, names=names)

@@ -18,7 +18,6 @@ from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
-    find_predecessors,
     find_serving_old_instances,
     is_stopped,
 )
@@ -45,7 +44,8 @@ def find_replaceable(
     # If an old instance is still serving, the current process has not passed its trial. It is
     # stopped rather than kept as well, unless the old instance is unhealthy.
     serving = find_serving_old_instances(state, daemons).items()
-    excluded = find_predecessors(state).union(n for n, old in serving if is_healthy(daemons[old]))
+    excluded = {name for name, old in serving if is_healthy(daemons[old])}
+    excluded.update(name for exclusive, _ in state.order.successions for name in exclusive)
     return tuple(
         each.name
         for each in index_of(spec).select(names)

@@ -111,4 +111,4 @@ def find_successors(state: MasterState) -> frozenset[str]:
 
 def find_predecessors(state: MasterState) -> frozenset[str]:
     """Return the daemons that must exit before their successors can start."""
-    return frozenset(name for predecessors, _ in state.order.successions for name in predecessors)
+    return frozenset(name for before, after in state.order.successions if after for name in before)

@@ -56,9 +56,9 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
     if removed and members:
         successions.append((removed, members))
-    # A running smart daemon cannot overlap with its new instance, so it must exit first.
+    # A running smart daemon cannot overlap with its new instance, although nothing waits for it.
     successions += [
-        ((name,), (name,))
+        ((name,), ())
         for name, before in started.items()
         if before.pidfile is not None and name in configured and configured[name].overlap
     ]

@@ -343,3 +343,23 @@ def test_try_restart_replaces_an_old_process_that_covers_a_failed_one(masters):
         bad.unlink()
         client.try_restart("web", timeout=DEADLINE)
         wait_gone(old)
+
+
+def test_smart_replicas_become_overlapping_ones_in_turn(masters):
+    keys = f"replicas = 2\npidfile = {masters.directory}/%(replica).pid\ndaemonize = true\n"
+    masters.start(f"{WEB}{keys}")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client, "web-2")
+        apply_badly(client, masters, f"{BROKEN}replicas = 2\noverlap = true\n")
+        assert pids(client, "web-2") == before
+        apply(client, masters, f"{WEB}replicas = 2\noverlap = true\n")
+        wait_gone(before["web-2"])
+
+
+def test_try_restart_skips_a_daemon_whose_dependency_was_stopped(masters):
+    masters.start(f"{WEB}[daemon:proxy]\n{SLEEP}requires = web\n")
+    with connect(masters) as client:
+        client.stop("web")
+        client.try_restart("*", timeout=DEADLINE)
+        assert not any(pids(client).values())
