@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.commands.subcommands import Invocation
     from lowsuper.core.base.errors import LowsuperError
 
-LAST_LINES = 10  # of a daemon that failed to start
+LAST_LINES = 10  # of a daemon that failed to start or to reload
 
 FOREIGN_SUBCOMMANDS = {
     **dict.fromkeys(("tail", "log", "journal"), "logs"),
@@ -90,9 +90,14 @@ def _report_failed_start(answer: Mapping[str, Any]) -> None:
     if "outlook" not in answer:
         return
     print_error(answer["outlook"])
-    if lines := answer["lines"][-LAST_LINES:]:
+    print_last_lines(answer["lines"])
+
+
+def print_last_lines(lines: list[str]) -> None:
+    """Print the end of a daemon's output after an error."""
+    if lines:
         print_error("last output:")
-        write("".join(f"  {escape_line(line)}\n" for line in lines), fd=2)
+        write("".join(f"  {escape_line(line)}\n" for line in lines[-LAST_LINES:]), fd=2)
 
 
 def _suggest(call: Invocation, error: ClientError) -> str:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from lowsuper.client import ClientError
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
+from lowsuper.commands.errors import LAST_LINES, print_last_lines, report_error
 from lowsuper.commands.output import print_json
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import format_duration
 
 TYPE_CHECKING = False
@@ -16,19 +18,32 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
-    from lowsuper.client import Daemon
+    from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
 MAX_INLINE_LENGTH = 50
 """Maximum combined length of an old and a new value that `diff` prints on one line."""
 
 
+def _reload_daemons(call: Invocation, master: Client) -> int:
+    """Reload the named daemons. If a `reload_command` fails, show its output."""
+    try:
+        request_on_running(master, list(call.names), lambda: master.reload(call.names))
+    except ClientError as error:
+        if error.code != "failed" or call.has("json"):
+            raise
+        code = report_error(call, error)
+        with suppress(ClientError):  # the client may not be permitted to read the log
+            print_last_lines(master.logs(error.message.partition(":")[0], LAST_LINES))
+        return code
+    return report_success(call, {"names": list(call.names)})
+
+
 def reload(call: Invocation) -> int:
     """Reload the master's configuration, or reload the named daemons."""
     with call.connect() as master:
         if call.names:
-            request_on_running(master, list(call.names), lambda: master.reload(call.names))
-            return report_success(call, {"names": list(call.names)})
+            return _reload_daemons(call, master)
         changes: dict[str, Any] = {}
         is_valid, restarts = True, ""
         try:

@@ -423,6 +423,8 @@ def _current_error(job: CommandJob) -> str:
     result = job.process.result
     if (failure := result.failure) is not None:
         return f"cannot be run: {failure.step} {failure.subject}: {os.strerror(failure.errno)}"
+    if result.lost_successor:
+        return "started a successor that was not named in time (see freq); it was killed"
     batch = job.batch
     if result.status == SIGKILL and batch.key == STOP_COMMAND and uses_pid_namespace(batch.spec):
         return ""  # the daemon has stopped, and its PID namespace has taken the command with it

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
 from lowsuper.core.report.log_events import DaemonReaped
+from lowsuper.linux import proc
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.pidfile.domain import CommandKillDomain
 from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
@@ -19,6 +21,8 @@ from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from lowsuper.core.base.units import RunId
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedSuccessor
@@ -30,6 +34,7 @@ if TYPE_CHECKING:
     from lowsuper.process.command_run import CommandRun
 
 REPORTED = "reported with MAINPID="
+MAX_PROCESS_NAME = 15  # see proc_pid_comm(5)
 
 
 class Successors:
@@ -109,8 +114,23 @@ class Successors:
         domain = CommandKillDomain(self._context.loop, pidfd, channel_fd, daemon_run.on_command_end)
         domain.command = command
         daemon_run.commands.append(domain)
-        message = f"{spec.name}: reload_command left processes but named no successor; killing them"
-        command.spare_leftovers(spec.freq, lambda: self._context.log_line(message))
+        command.spare_leftovers(spec.freq, lambda: self._on_unnamed(spec, daemon_run, command))
+
+    def _on_unnamed(
+        self, spec: DaemonSpec, daemon_run: SmartDaemonRun, command: CommandRun
+    ) -> bool:
+        """Log a command's leftovers; return whether one of them runs the daemon's program.
+
+        Other leftovers, such as a stray helper, do not make the reload fail.
+        """
+        message = "reload_command left processes but named no successor; killing them"
+        self._context.log_line(f"{spec.name}: {message}")
+        programs = _read_names((daemon_run.known_pid,))
+        if not spec.command.shell:
+            programs.add(os.path.basename(spec.command.argv[0])[:MAX_PROCESS_NAME])
+        with suppress(OSError):
+            return not programs.isdisjoint(_read_names(command.shim.members()))
+        return False
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedSuccessor) -> None:
         """Track the successor of a plain daemon after a re-exec, once its launch is resumed."""
@@ -121,3 +141,11 @@ class Successors:
             self._context.children[daemon_run.pid] = daemon_run.on_main_exit
         if launch is None and self._context.monitor is not None:
             self._context.monitor.track_run(spec, run, daemon_run, adopted=False)
+
+
+def _read_names(pids: Iterable[int]) -> set[str]:
+    names = set()
+    for pid in pids:
+        with suppress(OSError):
+            names.add(proc.status(pid)["Name"])
+    return names

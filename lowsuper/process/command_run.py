@@ -56,6 +56,7 @@ class CommandResult(Record):
     timed_out: bool = False
     is_detached: bool = False  # background processes keep running
     is_abandoned: bool = False  # a process has survived SIGKILL for KILL_TIMEOUT
+    lost_successor: bool = False  # see `CommandRun.spare_leftovers`
 
 
 def spawn_command(
@@ -96,7 +97,7 @@ class CommandRun:
         self._on_result: Callable[[CommandResult], None] | None = on_result
         self._timer = TIMER, id(self)
         self._is_killed = self._is_finished = self._is_disowned = False
-        self._grace: tuple[Ns, Callable[[], None]] | None = None  # see `spare_leftovers`
+        self._grace: tuple[Ns, Callable[[], bool]] | None = None  # see `spare_leftovers`
         self.has_exited = False  # the main process; a killed one may outlive its result
         self.result = CommandResult()  # as far as it is known
 
@@ -144,8 +145,11 @@ class CommandRun:
         """The run that tracks the command's shim."""
         return self._run
 
-    def spare_leftovers(self, grace: Ns, on_expiry: Callable[[], None]) -> None:
-        """After a success, wait up to `grace` for `disown` before the leftovers are killed."""
+    def spare_leftovers(self, grace: Ns, on_expiry: Callable[[], bool]) -> None:
+        """After a success, wait up to `grace` for `disown` before the leftovers are killed.
+
+        `on_expiry` returns whether they seem to include a successor.
+        """
         self._grace = grace, on_expiry
 
     def disown(self, successor_pid: int) -> None:
@@ -221,7 +225,7 @@ class CommandRun:
 
     def _on_grace_expired(self) -> None:
         assert self._grace is not None
-        self._grace[1]()
+        self.result = self.result.replace(lost_successor=self._grace[1]())
         self.kill()
 
     def _abandon(self) -> None:

@@ -69,7 +69,7 @@ class ExecSession:
         """Start the command, given the plan of the daemon; or raise OSError."""
         variables = (f"TERM={options.term}",) if options.term else ()
         command = view.plan_command(plan, options.argv, variables)
-        if plan.new_pid_ns and not command.joins & mount.NEWPID:
+        if plan.new_pid_ns and not command.joins & mount.NEWPID and view.is_in_own_pid_namespace():
             raise KernelError("setns", EPERM, plan.name, "the master needs CAP_SYS_PTRACE")
         with ExitStack() as theirs:
             fds = self._open_streams(view.pid, options, theirs)

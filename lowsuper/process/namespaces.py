@@ -88,7 +88,8 @@ class NamespaceView:
                     advice = "the daemon has left the namespaces that lowsuper creates for it"
                     raise KernelError("setns", EPERM, plan.name, advice)
                 joins &= ~NEWNS
-            os.stat(f"/proc/{self.pid}/ns/pid")
+            if self._shares("pid"):  # in a user namespace, the master cannot join its own
+                joins &= ~NEWPID
         except (PermissionError, FileNotFoundError) as error:
             # The master lacks CAP_SYS_PTRACE, or the daemon's main thread has exited.
             if isinstance(error, KernelError) or plan.namespaces & (NEWNET | NEWIPC | NEWUTS):
@@ -110,6 +111,12 @@ class NamespaceView:
             hostname=None,
             netns=None,
         )
+
+    def is_in_own_pid_namespace(self) -> bool:
+        """Return false if the daemon is known to be in the master's, as a successor may be."""
+        with suppress(OSError):
+            return not self._shares("pid")
+        return True
 
     def _shares(self, name: str) -> bool:
         """Return whether the daemon is in one of the master's namespaces."""

@@ -8,16 +8,19 @@ import sys
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.jails import make_root
 from tests.support.masters import (
     DAEMONS,
     domain_type_options,
     is_alive,
+    needs_root,
     replace_file,
     send,
     wait_gone,
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.shell import Shell
 
 PROGRAM = f"{sys.executable} -I -S {DAEMONS}/hands_over.py"
 DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns", "container"])
@@ -207,3 +210,37 @@ def test_successor_need_not_repeat_the_readiness_message(masters):
     pid = master.wait_moved("d")
     expect_main(masters, pid)
     stop(masters, master, pid)
+
+
+@needs_root
+def test_exec_reaches_a_successor_in_the_pid_namespace_of_a_jail_with_users(masters):
+    root = make_root(masters.directory / "root")
+    (root / "proc").mkdir()
+    serve = "echo $$ >/tmp/pid; exec sleep 1000"
+    master = masters.start(
+        f"[uwsgi]\nnamespace = {root}\nnamespace-user = true\n[daemon:d]\nns_pid = true\n"
+        f"pidfile = /tmp/pid\ncommand = sh -c '{serve}'\nreload_command = sh -c '{serve}' &\n"
+    )
+    shell = Shell(masters.directory / ".run")
+    for words in (("wait", "d"), ("reload", "d")):
+        assert shell.pipe(*words).returncode == 0
+    master.wait_event("MainPidChanged")
+    result = shell.pipe("exec", "d", "--", "true")
+    assert result.returncode == 0, result.stderr
+
+
+def test_reload_fails_if_its_successor_is_killed(masters):
+    keys = "command = echo $$ >pid; exec sleep 600", "reload_command = sleep 600 &", "freq = 500ms"
+    master = masters.start(configure(masters, "shim", "pidfile", *keys))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "d")
+        assert client.refused("reload", "d")[0] == "failed"
+    stop(masters, master)
+
+
+def test_failed_reload_shows_the_output_of_its_command(masters):
+    command = "reload_command = echo unknown directive >&2; exit 1"
+    masters.start(f"[daemon:d]\ncommand = sleep 600\nlog = {{T}}/log\n{command}")
+    result = Shell(masters.directory / ".run").pipe("reload", "d")
+    assert result.returncode == 1
+    assert "unknown directive" in result.stderr
