@@ -11,6 +11,7 @@ from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, RequestError, succes
 from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Stopping
 from lowsuper.core.events import DisabledChanged
 from lowsuper.core.master import disabled, has_finished, is_inactive
 from lowsuper.core.master.legion import is_disallowed
@@ -38,7 +39,7 @@ def change_names(
     """Return a function that applies a request to a set of disabled names."""
     names = frozenset(selected)
     if request.command == "enable":
-        return lambda before: disabled.remove(spec, before, names)
+        return lambda before: disabled.remove(spec, before, names, request.names)
     return lambda before: disabled.add(spec, before, names, request.names)
 
 
@@ -116,7 +117,8 @@ class DisableHandler:
             runs = {
                 name: describe.run_of(states[name])
                 for name in starting
-                if name not in blocked and is_inactive(states[name])
+                if name not in blocked
+                and (is_inactive(states[name]) or isinstance(states[name], Stopping))
             }
         yield LATER
         yield success_response(names=names, runs=runs)

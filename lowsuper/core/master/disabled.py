@@ -6,6 +6,7 @@ are not configured at present.
 
 from __future__ import annotations
 
+from lowsuper.core.base.wildcards import matches
 from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.replicas import replica_set_of
 
@@ -43,12 +44,21 @@ def add(
     return tuple(sorted({*disabled, *added}))
 
 
-def remove(spec: MasterSpec, disabled: Iterable[str], names: frozenset[str]) -> Names:
-    """Remove daemons from the disabled names. The other replicas of their sets stay disabled."""
-    before = frozenset(disabled)
+def remove(spec: MasterSpec, disabled: Iterable[str], names: frozenset[str], typed: Names) -> Names:
+    """Remove daemons from the disabled names. The other replicas of their sets stay disabled.
+
+    A `typed` pattern or replica set also covers the names that are not configured at present.
+    """
+    configured = {name for each in spec.daemons for name in (each.name, replica_set_of(each))}
+    before = frozenset(x for x in disabled if x in configured or not _is_covered(x, typed))
     sets = before & {replica_set_of(each) for each in spec.daemons if each.name in names}
     siblings = {each.name for each in spec.daemons if replica_set_of(each) in sets}
     return tuple(sorted((before | siblings) - sets - names))
+
+
+def _is_covered(name: str, typed: Names) -> bool:
+    replica_set, _, number = name.rpartition("-")
+    return (number.isdigit() and replica_set in typed) or any(matches(each, name) for each in typed)
 
 
 def find_blocked(spec: MasterSpec, disabled: Names) -> dict[str, str]:

@@ -280,3 +280,25 @@ def test_run_neither_reads_nor_writes_the_record(masters):
     script = f"{lowsuper} is-active a && ! {lowsuper} disable b"
     assert masters.launch("run", "test.ini", "--", "sh", "-c", script).wait() == 0
     assert record_of(masters).read_text() == "lowsuper-disabled 1\na\nend\n"
+
+
+def test_enable_waits_for_the_start_of_a_daemon_that_is_still_stopping(masters):
+    command = "test -e {T}/bad && exit 1; trap '' TERM; echo up; exec sleep 1000"
+    keys = "ready = log:^up\nstop_timeout = 1s\nrestart = never"
+    masters.start(f"{STATE}[daemon:a]\ncommand = {command}\n{keys}")
+    (masters.directory / "bad").touch()
+    with connect(masters) as client:
+        client.disable("a", wait=False)
+        with pytest.raises(ClientError, match="failed to start"):
+            client.enable("a")
+
+
+@pytest.mark.parametrize("typed", ["*", "web"])
+def test_enable_covers_replicas_that_are_absent(masters, typed):
+    masters.start(STATE + daemon("web", "replicas = 2"))
+    with connect(masters) as client:
+        client.disable("*")
+        masters.write(STATE + daemon("web", "replicas = 1"))
+        client.apply(wait=True, timeout=DEADLINE)
+        client.enable(typed)
+    assert not list((masters.directory / "state").glob("*.disabled"))
