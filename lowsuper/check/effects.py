@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from os.path import normpath
+
 from lowsuper.check.problems import join_path
 from lowsuper.core.base.units import format_duration
 from lowsuper.core.spec.lifecycle import RELOAD_COMMAND, STOP_COMMAND
-from lowsuper.core.spec.patterns import split_pattern
+from lowsuper.core.spec.patterns import select, split_pattern
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
@@ -16,6 +18,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     Finding = tuple[str, str, str, str]  # key, value, reason, advice
+
+UNKNOWN_DIRECTORY = "/(working directory)"  # keeps relative paths apart from absolute ones
 
 
 def effect_warnings(spec: MasterSpec, facts: SystemFacts) -> Iterator[ConfigProblem]:
@@ -72,6 +76,35 @@ def _check_watch(daemon: DaemonSpec, directory: str, facts: SystemFacts) -> Iter
         yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"
     for value in daemon.watch:
         root = join_path(directory, split_pattern(value)[0])
-        if not facts.exists(root):
+        if _is_list(value) and not facts.exists(join_path(directory, value)):
+            yield "watch", value, "lists are not supported", "repeat watch for each pattern"
+        elif not facts.exists(root):
             advice = "a relative pattern starts at the master's working directory"
             yield "watch", value, f"{root} does not exist yet", advice
+        logs = (
+            each.path for each in (daemon.log, daemon.log_stderr) if each and each.kind == "file"
+        )
+        for path in filter(None, (daemon.pidfile, *logs)):
+            if _is_watched(path, value, daemon, directory):
+                reason = f"includes {path}, so the daemon restarts continually"
+                yield "watch", value, reason, f"add watch_ignore = {path.rpartition('/')[2]}"
+
+
+def _is_list(pattern: str) -> bool:
+    """Return whether a pattern seems to be several, in the syntax of `touch` or `requires`."""
+    return ";" in pattern or sum("*" in word for word in pattern.split()) > 1
+
+
+def _is_watched(path: str, pattern: str, daemon: DaemonSpec, directory: str) -> bool:
+    def locate(each: str) -> str:
+        return normpath(join_path(UNKNOWN_DIRECTORY, join_path(directory, each)))
+
+    root, top = select(pattern, daemon.watch_ignore, locate)
+    if not f"{locate(path)}/".startswith(f"{root.rstrip('/')}/"):
+        return False
+    selection = top
+    for name in filter(None, locate(path)[len(root) :].split("/")):
+        if (entered := selection.enter(name)) is None:
+            return False
+        selection = entered
+    return selection.has_file

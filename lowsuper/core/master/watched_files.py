@@ -11,7 +11,6 @@ from lowsuper.core.daemon import Finished
 from lowsuper.core.events import ReloadFileTouched
 from lowsuper.core.master import requests, throttle
 from lowsuper.core.master.states import FileChanges
-from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,7 +57,7 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     for each in candidates:
         if each.name in sources:
             by_reason.setdefault(f"watch {sources[each.name]}", []).append(each.name)
-            if isinstance(daemons.get(each.name), Finished) and starts_with_master(each):
+            if isinstance(daemons.get(each.name), Finished):
                 finished.append(each.name)
         elif touched := [path for path in files.touched if path in each.touch]:
             by_reason.setdefault(f"touch {touched[0]}", []).append(each.name)

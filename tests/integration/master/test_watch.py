@@ -10,6 +10,7 @@ import pytest
 from lowsuper.client import Client
 from tests.support import control
 from tests.support.masters import DEADLINE, needs_root
+from tests.support.shell import Shell
 
 SETTLE = "[uwsgi]\ntouch-settle = 50ms\n"
 
@@ -112,3 +113,34 @@ def test_link_of_a_user_reveals_no_change_in_a_private_directory(masters, key):
         master.wait_idle()
         assert client.status()["private"].run == 1
     assert master.has_line("user/private .*uid 4321")
+
+
+def test_change_starts_a_failed_manual_daemon_but_not_an_unstarted_one(masters):
+    edit(masters, "src/app", "exit 1")
+    keys = "watch = src\nrestart = never\nstart = manual"
+    master = masters.start(SETTLE + daemon("idle", keys) + daemon("app", keys, "sh src/app"))
+    with connect(masters) as client:
+        client.start("app", wait=False)
+        master.wait_event("DaemonDied", name="app")
+        edit(masters, "src/app", "echo repaired; exec sleep 1000")
+        master.wait_output("repaired")
+        assert client.status()["idle"].run == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "warns"),
+    [
+        ("watch = src/*.py;src/*.js", True),
+        ("watch = src/*.py src/*.js", True),
+        ("watch = src/old *.py", False),
+        ("watch = src\nlog = src/app.log", True),
+        ("watch = src\npidfile = ./src/pid\ndaemonize = true", True),
+        ("watch = src\nlog = src/app.log\nwatch_ignore = *.log", False),
+        ("watch = src/*.py\nlog = src/app.log", False),
+    ],
+)
+def test_check_warns_about_lists_and_the_daemons_own_files(masters, keys, warns):
+    edit(masters, "src/app")
+    path = masters.write("[uwsgi]\nchdir = {T}\n" + daemon("app", keys))
+    result = Shell(masters.directory / ".run").pipe("check", str(path))
+    assert ("warning: app: watch=" in result.stdout + result.stderr) == warns
