@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from codecs import utf_8_decode
 from contextlib import ExitStack
 from select import POLLIN, poll
 from time import monotonic, sleep
@@ -48,6 +49,7 @@ class AttachedSession:
         self._is_terminal = screen.is_terminal()
         self._is_colored = screen.wants_color(call.options.get("color", "auto"))
         self._outputs: dict[Client, bool] = {}  # whether each stream is standard error
+        self._held: dict[Client, str] = {}  # output that the next write may complete
         self._unsent = b""
         self._detach_at: float | None = None
         self._is_mid_line = False
@@ -90,8 +92,23 @@ class AttachedSession:
                 self._unsent = os.read(STDIN, READ_BYTES)
                 if not self._unsent:
                     self._detach_at = monotonic() + (0 if screen.is_terminal(STDIN) else REPLY_TIME)
-            while self._unsent and (count := self._master.write_input(self._name, self._unsent)):
+            self._send()
+
+    def _send(self) -> None:
+        """Send as much input as the daemon accepts, unless its run is over."""
+        try:
+            while self._unsent and not self._has_exited(0):
+                if not (count := self._master.write_input(self._name, self._unsent)):
+                    return
                 self._unsent = self._unsent[count:]
+        except ClientError:
+            if not self._has_exited(REPLY_TIME):  # the pipe closes before the exit is reported
+                raise
+
+    def _has_exited(self, timeout: float) -> bool:
+        poller = poll()
+        poller.register(self._exit, POLLIN)
+        return bool(poller.poll(timeout * 1000))
 
     def _wait(self) -> set[int]:
         """Wait for the next event or deadline, and return the readable descriptors."""
@@ -130,7 +147,8 @@ class AttachedSession:
             if text := response.get("output", ""):
                 self._is_mid_line = not text.endswith("\n")
                 if self._is_terminal:
-                    lines = text.split("\n")
+                    text, self._held[stream] = _split_incomplete(self._held.get(stream, "") + text)
+                    lines = text.replace("\r\n", "\n").split("\n")
                     text = "\n".join(screen.escape_line(x, color=self._is_colored) for x in lines)
                 screen.write(text)
 
@@ -143,3 +161,18 @@ class AttachedSession:
     def _notify(self, text: str) -> None:
         if not self._is_quiet:
             print_error(f"{self._name}: {text}")
+
+
+def _split_incomplete(text: str) -> tuple[str, str]:
+    """Split off an ending that may begin a character, a color sequence or CRLF.
+
+    Undecodable bytes are surrogates. Those that form a character together are decoded.
+    """
+    data = text.encode("utf-8", "surrogateescape")
+    text, size = utf_8_decode(data, "surrogateescape", False)
+    if size < len(data):
+        return text, data[size:].decode("utf-8", "surrogateescape")
+    before, escape, rest = text.rpartition("\x1b")
+    if escape and rest.rstrip("0123456789;:") in ("", "["):
+        return before, escape + rest
+    return (text[:-1], "\r") if text.endswith("\r") else (text, "")

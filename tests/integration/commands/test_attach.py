@@ -75,3 +75,21 @@ def test_daemon_without_a_pipe_is_refused(masters):
     masters.start("[daemon:app]\ncommand = sleep 1000\n")
     with connect(masters) as client, pytest.raises(ClientError, match="stdin = pipe"):
         client.send_input("app", "line\n")
+
+
+def test_exit_during_the_input_is_not_an_error(masters):
+    masters.start(daemon("head -c 100000", "log = null"))
+    assert attach(masters, b"\n" * 1_000_000).returncode == 0
+
+
+def test_terminal_shows_output_that_is_split_between_writes(masters):
+    script = r"printf 'one\303'; read x; printf '\251two\033[3'; read x; printf '1mend\r\n'; read x"
+    (masters.directory / "app.sh").write_text(script)
+    masters.start(daemon("sh app.sh"))
+    with Shell(masters.directory / ".run").terminal("attach", "app") as terminal:
+        for text in ("one", "\xe9two", r"end(\x1b\[m)?\r?\n"):
+            terminal.wait_text(text)
+            os.write(terminal.fd, b"\n")
+        code, output = terminal.wait()
+    assert code == 0
+    assert "\\" not in output
