@@ -50,7 +50,7 @@ _SPECIAL_VALUES = {
     "dependency": ("mount:{}",),
     "detail": ("{}" + log_events.PIDFILE_MISSING,),
     "domain_type": ("cgroup",),
-    "status": (-1, signal.SIGKILL),
+    "status": (-1, 0, signal.SIGKILL),
 }
 """Values, other than None, zero and the empty string, for which a message has a different form."""
 

@@ -271,7 +271,8 @@ def _format_exit(event: log_events.DaemonDied) -> str:
         part = "" if main_killed else "; one of its other processes was killed"
         summary = f"{summary}{part}: out of memory ({event.oom})"
     if event.has_processes:
-        return f"{summary} and left processes behind; stopping them"
+        advice = "" if event.status else " (a successor needs a pidfile or MAINPID=)"
+        return f"{summary} and left processes behind; stopping them{advice}"
     if event.control:
         return f"{summary}; shutting down because this is a control daemon"
     return f"{summary}; {_format_retry(event.retry_delay)}"

@@ -143,7 +143,10 @@ LINES = [
     ),
     (
         DaemonDied("web", 77, 0, 0, True, SECOND, False),
-        "web: pid 77 exited with 0 after 0 ms and left processes behind; stopping them",
+        (
+            "web: pid 77 exited with 0 after 0 ms and left processes behind; stopping them "
+            "(a successor needs a pidfile or MAINPID=)"
+        ),
     ),
     (
         DaemonDied("web", 77, 0, 0, False, None, True),
