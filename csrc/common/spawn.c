@@ -343,11 +343,15 @@ static int share_fds(struct lowsuper_spawn *spawn, const struct lowsuper_fd *fds
 {
 	int result = 0;
 
-	for (uint32_t i = 0; i < count; i++)
-		if (fds[i].fd > 2 && fcntl(fds[i].fd, F_SETFD, flags) && !result) {
+	for (uint32_t i = 0; i < count; i++) {
+		/* Standard output and standard error are usually the same descriptor. */
+		if (fds[i].fd <= 2 || (i && fds[i].fd == fds[i - 1].fd))
+			continue;
+		if (fcntl(fds[i].fd, F_SETFD, flags) && !result) {
 			spawn->call = "fcntl";
 			result = -errno;
 		}
+	}
 	return result;
 }
 
