@@ -34,7 +34,7 @@ struct task {
 	int reaper_fd;			/* socket to the reaper, or -1 */
 	int is_prepared;		/* child_prepare() has run */
 	int is_filtered;		/* the filter is already installed */
-	pid_t *successor;		/* shared with the shim; see step_join_pid() */
+	pid_t *successor;		/* shared with the shim; see join.c */
 	pid_t parent;			/* PID of the keeper, or 0 if the master is the parent */
 };
 
@@ -55,9 +55,6 @@ void child_prepare(struct task *task);
 
 /* steps.c: run the remaining setup steps and execute the daemon's program. */
 _Noreturn void child_run(struct task *task);
-
-/* steps.c: run the steps that follow step_join_pid(), and execute the program. */
-_Noreturn void child_finish(struct task *task);
 
 /* join.c: return whether the plan joins a daemon's namespace of the type CLONE_NEW*. */
 int task_joins(const struct task *task, uint32_t kind);

@@ -133,29 +133,17 @@ static int confine_now(struct task *task)
 	return (int)syscall(SYS_capset, &header, sets);
 }
 
-static int run_inside(void *data)
-{
-	struct task *const task = data;
-
-	if (setsid() < 0)
-		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
-	child_finish(task);
-}
-
 /*
- * Continue in a new process inside the PID namespace, and exit. CLONE_PARENT makes that process a
- * child of the shim, and the kernel stores its PID in the shim's memory before it runs.
+ * Call `run` in a new process inside the PID namespace, and exit. CLONE_PARENT makes that process
+ * a child of the shim, and the kernel stores its PID in the shim's memory before it runs.
  */
-int step_join_pid(struct task *task, int32_t *arg)
+int continue_in_pid_namespace(struct task *task, int (*run)(void *task))
 {
 	const int is_traceable = task->plan->flags & LOWSUPER_HAS_CAPS &&
 				 task->plan->caps[0] >> CAP_SYS_PTRACE & 1;
 	int kept[] = { STDIN_FILENO, STDOUT_FILENO, STDERR_FILENO, task->head.error_fd };
 	char *stack;
 
-	if (!task_joins(task, CLONE_NEWPID))
-		return 0;
-	*arg = CLONE_NEWPID;
 	stack = map_buffer(STACK_SIZE);
 	if (!stack || madvise(task->successor, sizeof *task->successor, MADV_DONTFORK) ||
 	    prctl(PR_SET_DUMPABLE, 0, 0, 0, 0))
@@ -165,7 +153,7 @@ int step_join_pid(struct task *task, int32_t *arg)
 	task->parent = 0; /* the shim is not visible from inside */
 	if (is_traceable && confine_now(task))
 		return -1;
-	if (clone(run_inside, stack + STACK_SIZE, CLONE_PARENT | CLONE_PARENT_SETTID | SIGCHLD, task,
+	if (clone(run, stack + STACK_SIZE, CLONE_PARENT | CLONE_PARENT_SETTID | SIGCHLD, task,
 		  task->successor) < 0)
 		return -1;
 	_exit(0);

@@ -163,7 +163,6 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_CAPS, step_keep_caps },
 	{ LOWSUPER_STEP_SETRESUID, step_setresuid },
 	{ LOWSUPER_STEP_CAPS, step_caps },
-	{ LOWSUPER_STEP_JOIN, step_join_pid },
 };
 
 static const struct step last_steps[] = {
@@ -194,16 +193,26 @@ void child_prepare(struct task *task)
 	task->is_prepared = 1;
 }
 
+static _Noreturn void finish(struct task *task)
+{
+	run_steps(task, last_steps, sizeof last_steps / sizeof *last_steps);
+	_exit(127);
+}
+
+static int finish_in_new_session(void *task)
+{
+	if (setsid() < 0)
+		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
+	finish(task);
+}
+
 void child_run(struct task *task)
 {
 	if (!task->is_prepared)
 		child_prepare(task);
 	run_steps(task, daemon_steps, sizeof daemon_steps / sizeof *daemon_steps);
-	child_finish(task);
-}
-
-void child_finish(struct task *task)
-{
-	run_steps(task, last_steps, sizeof last_steps / sizeof *last_steps);
-	_exit(127);
+	if (task_joins(task, CLONE_NEWPID) &&
+	    continue_in_pid_namespace(task, finish_in_new_session))
+		task_fail(task, LOWSUPER_STEP_JOIN, errno, CLONE_NEWPID);
+	finish(task);
 }

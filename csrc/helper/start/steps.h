@@ -38,7 +38,7 @@ int step_hostname(struct task *task, int32_t *arg);
 
 /* join.c */
 int step_join(struct task *task, int32_t *arg);
-int step_join_pid(struct task *task, int32_t *arg);
+int continue_in_pid_namespace(struct task *task, int (*run)(void *task));
 
 /* mounts.c */
 
