@@ -23,8 +23,9 @@ from tests.support.jails import make_root
 from tests.support.masters import Master, needs_root
 
 USER = 4321
+# "ADDRESS NAME" is a line of hosts(5). Any other address can be the path of a socket.
 PATH_TYPE = re.compile(
-    "(?i:path|directory|^address)|FILE$|PIDFILE|DEVICE|ROOT|SOURCE|REFERENCE|PROBE|^ADDRESS"
+    "(?i:path|directory|^address(?! name))|FILE$|PIDFILE|DEVICE|ROOT|SOURCE|REFERENCE|PROBE"
 )
 PATH_FIELDS = {"path", "source", "target"}
 DAEMON = "[daemon:app]\ncommand = sleep 60\n"
@@ -35,7 +36,7 @@ CLIENT = ETCD + "legion-etcd-cert = l {0}\nlegion-etcd-key = l {1}"
 
 class Example(NamedTuple):
     text: str  # with PATH for the path, PLACE for a directory and JAIL for a root of root's
-    kind: str = "file"  # what exists at the path: file, directory, root or nothing
+    kind: str = "file"  # what exists at the path: file, socket, directory, root or nothing
     starts: bool = True  # the daemon starts if the path is acceptable
     follows: bool = True  # a link in the last component is followed
 
@@ -52,8 +53,8 @@ KEY_EXAMPLES = {
     "expand_file": [Example("expand_file = PATH\nenv_expand = A=b")],
     "credential": [Example("credential = key:PATH")],
     "listen": [entry("listen = PATH")],
-    "ready": [Example("ready = unix:PATH", starts=False)],
-    "health": [Example("health = unix:PATH\nhealth_every = 50ms\nhealth_grace = 0")],
+    "ready": [Example("ready = unix:PATH", "socket", starts=False)],
+    "health": [Example("health = unix:PATH\nhealth_every = 50ms\nhealth_grace = 0", "socket")],
     "netns": [Example("netns = PATH", starts=False)],
     "image": [Example("image = oci-archive:PATH", starts=False)],
     "root": [Example("root = PATH", "root")],
@@ -176,6 +177,8 @@ class Layout:
             path.mkdir(parents=True)
         if example.kind == "root":
             make_root(target)
+        elif example.kind == "socket":
+            os.mknod(target, stat.S_IFSOCK | 0o644)
         elif example.kind != "nothing":
             target.touch() if example.kind == "file" else target.mkdir()
         self.link.symlink_to(self.other / component)

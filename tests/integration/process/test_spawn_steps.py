@@ -27,7 +27,15 @@ import pytest
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.process import spawn
-from lowsuper.process.plan import NAMESPACES, SHIM, FdSource, SpawnLimit, SpawnMount, add_terminal
+from lowsuper.process.plan import (
+    NAMESPACES,
+    NSINIT,
+    SHIM,
+    FdSource,
+    SpawnLimit,
+    SpawnMount,
+    add_terminal,
+)
 from lowsuper.process.spawn import SETTINGS, ExecOk, StepFailed
 from tests.support.spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, run_helper
 
@@ -106,6 +114,22 @@ def fail_netns(spawner, tmp_path):
 
 def fail_netns_of_another_kind(spawner, tmp_path):
     return outcome_of(spawner, make_plan("/bin/true", netns=b"/proc/self/ns/uts"))
+
+
+def fail_join(spawner, tmp_path):
+    directory = os.open(tmp_path, os.O_RDONLY)  # like /proc/PID of a process that has exited
+    os.set_inheritable(directory, True)
+    try:
+        plan = make_plan("/bin/true", role=SHIM, joins=NAMESPACES["net"], join_fd=directory)
+        return outcome_of(spawner, plan)
+    finally:
+        os.close(directory)
+
+
+def fail_reaper(spawner, tmp_path):
+    # The reaper follows the daemon with setns(2), which requires at least one namespace.
+    plan = make_plan("/bin/true", role=NSINIT, new_pid_ns=True, has_reaper=True)
+    return outcome_of(spawner, plan)
 
 
 def fail_fence(spawner, tmp_path):
@@ -312,6 +336,8 @@ CASES = (
     (fail_netns, StepFailed("netns", ENOENT, 0)),
     (fail_netns_of_another_kind, StepFailed("netns", EINVAL, 1)),
     (fail_netns_fifo, StepFailed("netns", EINVAL, 1)),
+    (fail_join, StepFailed("join", ENOENT, NAMESPACES["net"])),
+    (fail_reaper, StepFailed("reaper", EINVAL, 0)),
     (fail_fence, StepFailed("fence", ETIME, 0)),
     (fail_hostname, StepFailed("hostname", EINVAL, 0)),
     (fail_root, StepFailed("root", ENOTDIR, 0)),
@@ -351,6 +377,7 @@ CANNOT_FAIL = {
     "none": "is no step",
     "umask": "umask(2): this system call always succeeds",
     "no_new_privs": "prctl(2): EINVAL before Linux 3.5 only",
+    "ignore_sigpipe": "signal(2): EINVAL only for an invalid signal number",
     "signals": "sigaction(2): EINVAL only for SIGKILL, SIGSTOP and numbers that do not exist",
 }
 
