@@ -22,6 +22,7 @@ from lowsuper.jail import root
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
 from tests.support.masters import needs_root
+from tests.support.mounts import MountSnapshot
 
 pytestmark = needs_root
 
@@ -70,10 +71,6 @@ def run(function, *arguments):
     return answer
 
 
-def read_table():
-    return Path("/proc/self/mountinfo").read_bytes()
-
-
 def mount_tmpfs(path):
     fd = mount.create_filesystem("tmpfs")
     target = os.open(path, os.O_PATH)
@@ -97,7 +94,7 @@ def jail_and_compare(setup, jail, inside):
     """
     be_host()
     setup()
-    before = read_table()
+    before = MountSnapshot()
     read_fd, write_fd = os.pipe()
     native.set_child_subreaper()
     mount.unshare(mount.NEWPID)
@@ -119,13 +116,13 @@ def jail_and_compare(setup, jail, inside):
     os.close(write_fd)
     with os.fdopen(read_fd, "rb") as file:
         answer = json.loads(file.read())
-    during = read_table()
+    during = before.list_changes()
     os.waitpid(pid, 0)
-    assert during == before
-    assert read_table() == before
+    assert not during
+    assert not before.list_changes()
     places = [root.CreatedMountPoint(*values) for values in answer["places"]]
     answer["problems"] = root.remove_mount_points(jail.root, places)
-    assert read_table() == before
+    assert not before.list_changes()
     return answer
 
 
@@ -455,7 +452,7 @@ def test_nonempty_mount_point_is_kept_and_reported(tree):
 def make_many(jail, count):
     """Create a jail `count` times in sequence; return each result and any leftovers."""
     own = os.open("/proc/self/ns/pid", os.O_RDONLY)
-    before, entries = read_table(), names(jail.root)
+    before, entries = MountSnapshot(), names(jail.root)
     statuses = []
     for _ in range(count):
         read_fd, write_fd = os.pipe()
@@ -483,7 +480,7 @@ def make_many(jail, count):
             root.remove_mount_points(jail.root, [root.CreatedMountPoint(*row) for row in rows])
             == []
         )
-    assert read_table() == before
+    assert not before.list_changes()
     assert names(jail.root) == entries
     return statuses, len(names("/proc/self/fd"))
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from lowsuper.linux import mount, native
 from tests.support.masters import Master, children_of, need, status_of
+from tests.support.mounts import MountSnapshot
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,11 +49,6 @@ def is_namespace_init(pid: int) -> bool:
         return False
 
 
-def read_mounts() -> bytes:
-    """Return the mount table of this thread's namespace."""
-    return Path("/proc/thread-self/mountinfo").read_bytes()
-
-
 @contextlib.contextmanager
 def own_mounts() -> Iterator[None]:
     """Enter a new mount namespace and check afterwards that its mounts are unchanged.
@@ -70,9 +66,9 @@ def own_mounts() -> Iterator[None]:
         mount.make_private("/")
         result = native.lib.lowsuper_mount(b"none", b"/", b"", MS_REC | MS_SHARED, b"")
         assert result == 0, os.strerror(-result)
-        before = read_mounts()
+        before = MountSnapshot()
         yield
-        changed = {*read_mounts().splitlines()} ^ {*before.splitlines()}
+        changed = before.list_changes()
         assert not changed, f"mounts added or removed: {changed}"
 
 

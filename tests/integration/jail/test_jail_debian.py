@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import find_jail_init, read_mounts
+from tests.support.jails import find_jail_init
 from tests.support.masters import find_program, need, needs_root
+from tests.support.mounts import MountSnapshot
 
 pytestmark = [
     needs_root,
@@ -69,7 +70,7 @@ def list_tree(path: Path) -> set[str]:
 @pytest.mark.parametrize("users", ["true", "false"])
 @pytest.mark.parametrize("overlay", ["true", "false"])
 def test_debian_runs_in_a_jail_and_its_root_is_unchanged(masters, tree, overlay, users):
-    before, mounts = list_tree(tree), read_mounts()
+    before, mounts = list_tree(tree), MountSnapshot()
     show = "cat /etc/debian_version; dpkg-query -W -f '${Package}=${Status}\\n' dpkg; echo over"
     master = masters.start(
         f"namespace = {tree}:testns\n"
@@ -80,7 +81,7 @@ def test_debian_runs_in_a_jail_and_its_root_is_unchanged(masters, tree, overlay,
         "exec-as-root = test $(cat /proc/1/comm) != systemd && hostname\n"
         "attach-daemon2 = cmd=sh -c 'id; echo $$; exec sleep 1000',uid=www-data\n"
     )
-    assert read_mounts() == mounts
+    assert not mounts.list_changes()
     master.wait_output("^over$")
     assert "dpkg=install ok installed" in master.lines
     assert "testns" in master.lines
@@ -92,7 +93,7 @@ def test_debian_runs_in_a_jail_and_its_root_is_unchanged(masters, tree, overlay,
     assert "python" in exe  # the host's: the jail contains neither Python nor lowsuper
     assert not list(tree.glob("usr/bin/python*"))
     assert master.stop() == 0
-    assert read_mounts() == mounts
+    assert not mounts.list_changes()
     # Only the times of the directories in which a mount point came and went may differ.
     left = {line.split()[0] for line in list_tree(tree) ^ before}
     assert left <= {str(tree)}

@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.events import JAIL_RECREATING
-from tests.support.jails import find_jail_init, make_root, read_mounts
+from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import DEADLINE, ROOT, need, needs_root
+from tests.support.mounts import MountSnapshot
 from tests.support.polling import attempts
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -147,12 +148,12 @@ def master(masters, root, port, more):
     assert "namespace = /ns/001/:testns\n" in text
     assert " -p 1022 " in text
     text = text.replace("/ns/001/:testns", f"{root}/:testns").replace("1022", f"127.0.0.1:{port}")
-    before = read_mounts()
+    before = MountSnapshot()
     master = masters.start(text + more)
     wait_listening(port)
-    assert read_mounts() == before
+    assert not before.list_changes()
     yield master
-    assert read_mounts() == before
+    assert not before.list_changes()
 
 
 def wait_listening(port):

@@ -8,8 +8,9 @@ import signal
 import pytest
 
 from tests.support.events import JAIL_RELOADING
-from tests.support.jails import make_root, read_mounts
+from tests.support.jails import make_root
 from tests.support.masters import needs_root, wait_text
+from tests.support.mounts import MountSnapshot
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -43,7 +44,7 @@ def test_phases_run_in_order_outside_and_inside_the_jail(masters, root):
 
 
 def test_hook_actions_run_in_the_jail(masters, root):
-    before = read_mounts()
+    before = MountSnapshot()
     master = masters.start(
         f"namespace = {root}\n"
         "hook-pre-jail = create:{T}/outside\n"
@@ -62,9 +63,9 @@ def test_hook_actions_run_in_the_jail(masters, root):
     assert (root / "new").is_dir()
     assert not list((root / "new").iterdir())
     assert (masters.directory / "outside").exists()
-    assert read_mounts() == before
+    assert not before.list_changes()
     assert master.stop() == 0
-    assert read_mounts() == before
+    assert not before.list_changes()
 
 
 @pytest.mark.parametrize(

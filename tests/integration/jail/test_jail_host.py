@@ -16,6 +16,7 @@ from tests.support.effort import times
 from tests.support.events import JAIL_DIED, JAIL_RECREATING
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
+from tests.support.mounts import MountSnapshot
 
 pytestmark = needs_root
 
@@ -36,12 +37,7 @@ class Host:
         self.pid = self._keeper.pid
         place = f"/proc/{self.pid}"
         self.prefix = (find_program("nsenter"), f"--mount={place}/ns/mnt")
-        self._table = Path(place, "mountinfo")
-        assert b" shared:" in self.read()
-
-    def read(self) -> bytes:
-        """Return the mount table."""
-        return self._table.read_bytes()
+        assert b" shared:" in Path(place, "mountinfo").read_bytes()
 
     def close(self) -> None:
         self._keeper.communicate()
@@ -67,37 +63,37 @@ def jail(root, *lines):
 
 @pytest.mark.parametrize("overlay", ["true", "false"])
 def test_host_mount_table_is_unchanged(masters, host, root, overlay):
-    before = host.read()
+    before = MountSnapshot(host.pid)
     text = jail(root, f"namespace-overlay = {overlay}", "exec-as-root = ls '/host etc/ü'")
     master = masters.start(text, prefix=host.prefix)
     assert os.readlink(f"/proc/{master.pid}/ns/mnt") != os.readlink("/proc/self/ns/mnt")
-    assert host.read() == before
+    assert not before.list_changes()
     assert "passwd" in master.lines
     master.signal(signal.SIGHUP)
     master.wait_line(JAIL_RECREATING)
     master.wait_ready()
-    assert host.read() == before
+    assert not before.list_changes()
     os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line(JAIL_DIED)
-    assert host.read() == before
+    assert not before.list_changes()
     master.wait_ready()
     assert master.stop() == 0
-    assert host.read() == before
+    assert not before.list_changes()
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
 def test_host_mount_table_is_unchanged_when_the_outer_process_is_killed(masters, host, root):
-    before = host.read()
+    before = MountSnapshot(host.pid)
     master = masters.start(jail(root), prefix=host.prefix)
     first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     master.wait_family_gone()
-    assert host.read() == before
+    assert not before.list_changes()
     # The mount points remain, and the next master reuses them.
     master = masters.start(jail(root), prefix=host.prefix)
     assert master.stop() == 0
-    assert host.read() == before
+    assert not before.list_changes()
 
 
 CRASH = """
@@ -135,7 +131,7 @@ STEPS = {"false": range(1, 15), "true": range(2, 21)}
 def test_crash_at_a_mount_step_leaves_shared_host_mounts_unchanged(
     masters, host, root, users, step
 ):
-    before = host.read()
+    before = MountSnapshot(host.pid)
     path = masters.write(jail(root, f"namespace-user = {users}"))
     script = CRASH.replace("{step}", str(step))
     keywords = {"cwd": root.parent, "prefix": host.prefix}
@@ -144,9 +140,9 @@ def test_crash_at_a_mount_step_leaves_shared_host_mounts_unchanged(
         master.wait_line("jail died .*exited with 99")
     else:
         master.wait_ready()
-    assert host.read() == before
+    assert not before.list_changes()
     assert master.stop() == 0
-    assert host.read() == before
+    assert not before.list_changes()
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
@@ -169,7 +165,7 @@ def list_namespaces(pid: int) -> set[str]:
 @pytest.mark.parametrize("users", ["false", "true"])
 def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users):
     """Nine of every ten jails are created by a reload, and one by a new master."""
-    table = host.read()
+    table = MountSnapshot(host.pid)
     text = jail(root, "namespace-net = true", f"namespace-user = {users}")
     kinds: set[str] = set()
     own = read_kinds(os.getpid())
@@ -190,7 +186,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
         assert master.stop() == 0
         master.wait_family_gone()
         assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
-        assert host.read() == table
+        assert not table.list_changes()
     kinds -= list_namespaces(host.pid)
     assert len(kinds) > 10
     # Orphans are reparented to the test.

@@ -13,8 +13,9 @@ import pytest
 
 from tests.support.descriptors import read_idle_fds
 from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED, Event
-from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
+from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root
 from tests.support.masters import children_of, needs_root, wait_gone, wait_text
+from tests.support.mounts import MountSnapshot
 from tests.support.polling import wait_until
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -438,7 +439,7 @@ def test_crash_at_a_mount_step_leaves_the_host_unchanged(masters, root, step):
     path = masters.write(
         jail(root, "namespace-keep-mount = /dev:/a/dev", "attach-daemon = sleep 1000")
     )
-    before = read_mounts()
+    before = MountSnapshot()
     master = masters.adopt(
         PatchedMaster(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent)
     )
@@ -446,7 +447,7 @@ def test_crash_at_a_mount_step_leaves_the_host_unchanged(masters, root, step):
         master.wait_line("jail died .*exited with 99")
     else:
         master.wait_ready()
-    assert read_mounts() == before
+    assert not before.list_changes()
     assert master.stop() == 0
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 

@@ -16,6 +16,7 @@ from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.units import SECOND
 from tests.support.events import killed
 from tests.support.masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
+from tests.support.mounts import MountSnapshot
 
 
 def read_proc(pid, name):
@@ -356,14 +357,14 @@ def test_daemon_in_a_private_root_starts_again_and_stops(masters, root, domain_t
         prefix=("unshare", "--mount", "--propagation", "shared"),
     ).wait_ready()
     master.wait_output("i see /bin /proc /srv /srv/file$")
-    table = read_proc(master.pid, "mountinfo")
+    mounts = MountSnapshot(master.pid)
     first = master.pid_of("web")
     assert os.stat(f"/proc/{first}/root").st_ino == root.stat().st_ino
     os.kill(first, signal.SIGKILL)
     master.wait_event("DaemonDied", name="web", status=killed(signal.SIGKILL))
     second = master.wait_started("web")
     assert second != first
-    assert read_proc(master.pid, "mountinfo") == table
+    assert not mounts.list_changes()
     assert {"mnt", "uts"} <= namespaces_of(second)
     assert master.stop() == 0
     assert os.listdir(root / "srv") == ["secret"]

@@ -17,6 +17,7 @@ from lowsuper.process import spawn
 from lowsuper.process.plan import NAMESPACES, NSINIT, SHIM, FdSource, SpawnLimit, SpawnMount
 from lowsuper.process.spawn import ExecOk, StepFailed
 from tests.support.masters import need
+from tests.support.mounts import MountSnapshot
 from tests.support.spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, read_all
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -62,10 +63,6 @@ def output_of(spawner, script, **fields):
         run.wait()
     os.close(reader)
     return text.splitlines(), outcome
-
-
-def own_table():
-    return Path("/proc/self/mountinfo").read_bytes()
 
 
 def share_everything():
@@ -122,13 +119,13 @@ def test_mounts_do_not_propagate_to_or_from_the_host(spawner, tmp_path):
     def act():
         share_everything()
         own = spawn.Spawner()
-        before = own_table()
+        before = MountSnapshot()
         lines, outcome = output_of(
             own,
             f"mount -t tmpfs none {tmp_path} && touch {tmp_path}/file && echo mounted",
             namespaces=NEWNS,
         )
-        return lines, outcome, own_table() == before, os.listdir(tmp_path)
+        return lines, outcome, not before.list_changes(), os.listdir(tmp_path)
 
     assert in_child(act) == (["mounted"], ExecOk(), True, [])
 
@@ -157,7 +154,7 @@ def test_only_the_root_is_visible_and_the_host_is_unchanged(busybox, tmp_path, k
         if kind == "read-only":
             mount(None, root, None, 0x1000 | 0x20 | 1)  # MS_BIND, MS_REMOUNT, MS_RDONLY
         own = spawn.Spawner()
-        before = own_table()
+        before = MountSnapshot()
         lines, outcome = output_of(
             own,
             "pwd; echo /*; cat /etc/file; cd ..; pwd; wc -l < /proc/mounts; echo [0-9]*",
@@ -168,7 +165,7 @@ def test_only_the_root_is_visible_and_the_host_is_unchanged(busybox, tmp_path, k
             own_proc=role == NSINIT,
             mounts=() if role == NSINIT else (SpawnMount(b"/proc", b"/proc"),),
         )
-        return lines[:4], outcome, own_table() == before
+        return lines[:4], outcome, not before.list_changes()
 
     there = sorted(name for name in os.listdir(busybox))
     lines, outcome, same = in_child(act)
@@ -235,7 +232,7 @@ def test_mounts_are_recursive_and_private(places, busybox, read_only):
         assert libc.mount(b"none", os.fsencode(source / "sub"), b"tmpfs", 0, None) == 0
         (source / "sub/deep").write_text("deep\n")
         own = spawn.Spawner()
-        before = own_table()
+        before = MountSnapshot()
         lines, outcome = output_of(
             own,
             f"cd {target}; cat file sub/deep; echo x > new; echo x > sub/new",
@@ -243,7 +240,7 @@ def test_mounts_are_recursive_and_private(places, busybox, read_only):
             mounts=(SpawnMount(os.fsencode(source), os.fsencode(target), read_only),),
         )
         made = sorted(str(path.relative_to(source)) for path in source.rglob("new"))
-        return lines, outcome, made, own_table() == before, os.listdir(target)
+        return lines, outcome, made, not before.list_changes(), os.listdir(target)
 
     lines, outcome, made, same, below = in_child(act)
     assert outcome == ExecOk()
@@ -326,9 +323,9 @@ def test_step_that_fails_leaves_the_host_unchanged(places, busybox):
     def act():
         share_everything()
         own = spawn.Spawner()
-        before = own_table()
+        before = MountSnapshot()
         steps = [failure(own, **fields).step for fields in plans]
-        return steps, own_table() == before
+        return steps, not before.list_changes()
 
     steps = ["root", "proc", "mounts", "mounts", "chdir", "caps", "rlimits", "execve"]
     assert in_child(act) == (steps, True)
@@ -348,9 +345,10 @@ def test_hostname_that_is_too_long_is_reported(spawner):
     assert outcome_of(spawner, plan) == StepFailed("hostname", EINVAL, 0)
 
 
+@pytest.mark.usefixtures("own_mounts")
 def test_many_spawns_leak_nothing(spawner, places, busybox):
     source, _ = places
-    before = own_table(), sorted(os.listdir("/proc/self/fd"))
+    mounts, fds = MountSnapshot(), sorted(os.listdir("/proc/self/fd"))
     for _ in range(20):
         lines, outcome = output_of(
             spawner,
@@ -364,7 +362,8 @@ def test_many_spawns_leak_nothing(spawner, places, busybox):
             hostname=b"jail",
         )
         assert (lines, outcome) == (["2"], ExecOk())
-    assert (own_table(), sorted(os.listdir("/proc/self/fd"))) == before
+    assert not mounts.list_changes()
+    assert sorted(os.listdir("/proc/self/fd")) == fds
     with contextlib.suppress(FileNotFoundError):
         assert stat.S_ISDIR(os.stat(busybox / "data").st_mode)
     assert os.listdir(busybox / "data") == []
