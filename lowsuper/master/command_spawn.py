@@ -112,12 +112,29 @@ class CommandPlanner:
         streams = dict.fromkeys((spec, stderr_spec(spec)))
         for stream in streams:
             with suppress(LowsuperError, OSError):
+                if uid and self._has_foreign_output(stream, uid):
+                    continue
                 output = self._logs.tail(stream, MAX_OUTPUT_LINES // len(streams))
                 os.write(write_fd, output[-MAX_OUTPUT_BYTES // len(streams) :])
         with suppress(OSError):
             if uid is not None:
                 os.fchown(read_fd, uid, -1)  # allows the command to open /dev/stdin
         return read_fd
+
+    def _has_foreign_output(self, stream: DaemonSpec, uid: int) -> bool:
+        """Return whether another user's daemon or the master also writes to a log file."""
+        if stream.log is None or not stream.log.path or stream.log.is_syslog:
+            return False
+        context, status = self._context, os.stat(stream.log.path)
+        paths = {context.log.path} if uid != os.geteuid() else set()
+        for daemon in context.supervisor.specs.values():
+            if (daemon.log or daemon.log_stderr) and context.users.uid_of(daemon) != uid:
+                paths.update(each.path for each in (daemon.log, daemon.log_stderr) if each)
+        for path in filter(None, paths):
+            with suppress(OSError):
+                if os.path.samestat(status, os.stat(path)):
+                    return True
+        return False
 
 
 def _close_all(fds: list[int]) -> None:

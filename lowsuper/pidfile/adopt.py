@@ -479,7 +479,8 @@ class SmartDaemonManager:
             return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
         spec, daemon_run = entry.spec, entry.daemon_run
         is_launched = daemon_run is not None and daemon_run.launched_pid == named[1].id.pid
-        if is_launched or self._is_from_command(entry, named[1].id.pid):
+        is_command = not is_launched and self._is_from_command(entry, named[1].id.pid)
+        if is_launched or is_command:
             in_domain, other = True, ""
         else:
             in_domain, other = self._domain_finder.classify(spec.name, entry.record, named[1])
@@ -490,8 +491,8 @@ class SmartDaemonManager:
             entry.program = program.look_up_program(spec.command, self._search_path, directory)
         identity = self._identities.get(spec.name)
         # A pidfile owned by the daemon's user may select any process in the kill domain, but not
-        # another user's process outside it.
-        users = () if identity is None or not in_domain else (identity.uid,)
+        # another user's process outside it or in a privileged `reload_command`.
+        users = () if identity is None or not in_domain or is_command else (identity.uid,)
         return PidfileClaim(
             reading,
             os.getpid(),

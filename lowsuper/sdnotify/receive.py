@@ -411,7 +411,7 @@ class NotifyServer:
                 self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
             return
         if peer is not None:
-            self._apply_message(peer, data, is_truncated=len(data) > MAX_DATAGRAM)
+            self._apply_message(peer, uid, data, is_truncated=len(data) > MAX_DATAGRAM)
 
     def _retry_ready(self) -> None:
         senders, self._unidentified = self._unidentified, set()
@@ -458,7 +458,9 @@ class NotifyServer:
 
     # Message handling.
 
-    def _apply_message(self, peer: NotifyPeer, data: bytes, *, is_truncated: bool) -> None:
+    def _apply_message(
+        self, peer: NotifyPeer, uid: int, data: bytes, *, is_truncated: bool
+    ) -> None:
         if is_truncated:
             self._log_once(peer, "long", f"ignored a notification longer than {MAX_DATAGRAM} bytes")
             return
@@ -477,7 +479,7 @@ class NotifyServer:
             peer.extended_deadline = self._loop.now() + min(duration * 1000, MAX_EXTENSION)
         self._apply_watchdog(peer, fields)
         if b"MAINPID" in fields:
-            self._apply_main_pid(peer, fields[b"MAINPID"])
+            self._apply_main_pid(peer, uid, fields[b"MAINPID"])
         if b"FDSTORE" in fields:
             self._log_once(peer, "store", "FDSTORE is unsupported; descriptors were not stored")
         if (peer.status, peer.phase) != before:
@@ -512,11 +514,15 @@ class NotifyServer:
             case _:
                 pass
 
-    def _apply_main_pid(self, peer: NotifyPeer, value: bytes) -> None:
-        """Apply MAINPID= if the process is in the daemon's kill domain or `reload_command`."""
+    def _apply_main_pid(self, peer: NotifyPeer, uid: int, value: bytes) -> None:
+        """Apply MAINPID= if the process is in the daemon's kill domain or `reload_command`.
+
+        The sender, `uid`, must not take over a command that runs as another user.
+        """
         number = _parse_number(value) or 0
         daemon_run, pid = peer.daemon_run, number
-        if not is_from_command(daemon_run, number):  # commands may use the master's pid namespace
+        is_command = is_from_command(daemon_run, number)
+        if not is_command:  # commands may use the master's pid namespace
             pid = procfs.translate_pid(number, find_top_pid(daemon_run)) or number
         if pid == daemon_run.known_pid:
             return
@@ -527,7 +533,8 @@ class NotifyServer:
         if opened is not None:
             pidfd, process = opened
             try:
-                if self._is_own(peer, pid, pidfd) and procfs.is_alive(pidfd):
+                is_permitted = not is_command or uid in (0, process.uid)
+                if is_permitted and self._is_own(peer, pid, pidfd) and procfs.is_alive(pidfd):
                     self._peers.set_main(peer, pid, process.id.inode)
                     if self.on_main_pid is not None:
                         self.on_main_pid(peer.name, pidfd, process)

@@ -169,3 +169,15 @@ def test_only_a_prefixed_command_is_privileged(masters):
     master.wait_output("plus=0")
     master.wait_output("plain=65534")
     master.stop()
+
+
+@needs_root
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_alert_receives_no_output_of_another_user(open_masters, is_shared):
+    master = open_masters.begin(
+        "[daemon:root]\ncommand = echo secret\ntype = oneshot\n"
+        f"log = {{T}}/{'user' if is_shared else 'root'}.log\n"
+        "[daemon:user]\ncommand = echo own; exit 1\nrequires = root\nrestart = never\n"
+        "uid = 4321\ngid = 4321\nlog = {T}/user.log\non_failure = echo input: $(cat).\n"
+    )
+    assert master.wait_output("input: (.*)$")[1] == ("." if is_shared else "own.")

@@ -244,3 +244,35 @@ def test_failed_reload_shows_the_output_of_its_command(masters):
     result = Shell(masters.directory / ".run").pipe("reload", "d")
     assert result.returncode == 1
     assert "unknown directive" in result.stderr
+
+
+@needs_root
+@pytest.mark.parametrize("how", ["notify", "pidfile"])
+def test_unprivileged_daemon_cannot_name_a_privileged_command(open_masters, how):
+    directory = open_masters.directory / "home"
+    directory.mkdir()
+    os.chown(directory, 4321, 4321)
+    (directory / "app.py").write_text("""import os, socket, sys, time
+def announce(pid):
+    if sys.argv[1] == "pidfile":
+        print(pid, file=open("pid", "w"), flush=True)
+    else:
+        address = os.environ["NOTIFY_SOCKET"].replace("@", "\\0")
+        socket.socket(1, 2).sendto(b"READY=1\\nMAINPID=%d" % pid, address)
+announce(os.getpid())
+announce(int(open("command").read()))
+time.sleep(600)
+""")
+    os.mkfifo(directory / "command", 0o644)
+    key = "ready = notify" if how == "notify" else f"pidfile = {directory}/pid"
+    open_masters.allow_survivors()
+    master = open_masters.start(
+        f"[daemon:d]\ncommand = /usr/bin/python3 app.py {how}\n{key}\nchdir = {directory}\n"
+        "uid = 4321\ngid = 4321\nreload_command = +echo $$ >command; exec sleep 1\n"
+    )
+    with Client(socket_of(open_masters)) as client:
+        client.wait("ready", "d")
+        pid = client.daemon("d")["pid"]
+        client.done("reload", "d")
+        assert client.daemon("d")["pid"] == pid
+    stop(open_masters, master, pid)
