@@ -106,12 +106,11 @@ class DaemonTable:
     def split(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias`, and mark the daemon as down."""
         spec, state = self.specs[name], self.states[name]
-        # The old instance is never restarted or health-checked.
+        # The old instance is never restarted.
         self.specs[alias] = spec.replace(
             name=alias,
             restart="never",
             on_give_up="stop",
-            health=None,
             groups=(),
             original=spec.replace(generation=None),
         )

@@ -11,7 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.daemon.transitions import is_recycled
+from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
     AnnounceReady,
@@ -34,6 +34,7 @@ from lowsuper.core.events import (
     Exited,
     ExitMaster,
     FindRunning,
+    HealthCheckResult,
     HealthConfigChanged,
     HookFinished,
     KillHook,
@@ -218,6 +219,10 @@ class Supervisor:
                 continue
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
+            elif type(event) is HealthCheckResult and overlap.is_accompanied(
+                name, self.table.states
+            ):
+                self._postpone_check(name)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
 
@@ -438,6 +443,14 @@ class Supervisor:
         self._move(name)
         for each in (alias, name):
             self._effects.on_state_changed(each, self.table.states[each])
+        self._postpone_check(alias)
+
+    def _postpone_check(self, alias: str) -> None:
+        """Schedule the next health check of an old instance, which keeps its latest result."""
+        spec, run = self.table.specs[alias], self.table.states[alias].run
+        if spec.health is not None:
+            at = self._effects.now() + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
+            self._perform_daemon(alias, spec, ScheduleHealthCheck(run, at))
 
     def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
         """Do not leave a smart daemon running if the new configuration cannot adopt it."""

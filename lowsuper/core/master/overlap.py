@@ -10,7 +10,7 @@ to finish.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down, Up
+from lowsuper.core.daemon import Down, Stopping, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order, trials
 from lowsuper.core.master.conditions import is_healthy, is_serving
@@ -139,6 +139,13 @@ def find_old_instances(state: MasterState, names: Collection[str]) -> Names:
 def find_owner(state: MasterState, alias: str) -> str | None:
     """Return the daemon of which `alias` is an old instance, if it is one."""
     return next((name for name, each in state.deployment.old_instances if each == alias), None)
+
+
+def is_accompanied(alias: str, daemons: Daemons) -> bool:
+    """Return whether an old instance runs beside a new one, which may answer its health check."""
+    name, separator, _ = alias.rpartition("~")
+    is_running = bool(separator) and isinstance(daemons.get(alias), Up)
+    return is_running and isinstance(daemons.get(name), Up | Stopping)
 
 
 def stop_old_instances(

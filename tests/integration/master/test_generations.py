@@ -363,3 +363,16 @@ def test_try_restart_skips_a_daemon_whose_dependency_was_stopped(masters):
         client.stop("web")
         client.try_restart("*", timeout=DEADLINE)
         assert not any(pids(client).values())
+
+
+def test_old_instance_that_serves_alone_is_health_checked(masters):
+    sick = masters.directory / "sick"
+    keys = f"overlap = true\nhealth = exec:test ! -e {sick}\nhealth_every = 0.1s\n"
+    masters.start(f"{WEB}{keys}")
+    with connect(masters) as client:
+        (old,) = pids(client).values()
+        apply_badly(client, masters, f"{BROKEN}{keys}restart = never\n")
+        sick.touch()
+        wait_gone(old)
+        sick.unlink()
+        client.wait("web", "ready", timeout=DEADLINE)

@@ -35,7 +35,7 @@ from tests.sim.exploration.canonical import NOW, TICK, Shared, latest_run, pass_
 CLASSES = serialize.find_classes(MODULES)
 
 
-def _ignore(*_arguments) -> None:
+def _ignore(*_arguments, **_options) -> None:
     pass
 
 
@@ -109,7 +109,11 @@ class Master:
     # The parts of `control.context.MasterControl` that these systems do not use.
     histories = legions = devices = {}  # noqa: RUF012
     runs = SimpleNamespace(
-        leaf_of=_ignore, status_of=_ignore, find_changed_envfiles=dict, has_envfiles=False
+        leaf_of=_ignore,
+        status_of=_ignore,
+        find_changed_envfiles=dict,
+        has_envfiles=False,
+        starter=SimpleNamespace(require_sockets=_ignore),
     )
     next_run = _ignore
 
