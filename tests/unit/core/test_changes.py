@@ -25,7 +25,7 @@ def again(**texts):
 
 
 @pytest.mark.parametrize("name", ["main", "more"])
-@pytest.mark.parametrize("text", ["", " \n\n"])
+@pytest.mark.parametrize("text", ["", " \n\n", "[uwsgi]\n", "# shop\n[lowsuper]"])
 def test_newly_empty_file_is_reported(name, text):
     with pytest.raises(ConfigError) as caught:
         again(**{name: text})
@@ -54,3 +54,14 @@ def test_dhcp_client_of_an_earlier_release_is_not_restarted():
     started = {name: x.replace(command=parse_command("old")) for name, x in by_name.items()}
     assert len(started) == 2
     assert compare(after, started, after).restarted == ("a",)
+
+
+@pytest.mark.parametrize(
+    "text", ["; none\n", "[uwsgi]\n; attach-daemon = one\n", "[uwsgi]\nmaster = true\n"]
+)
+def test_last_daemon_can_be_removed(text):
+    assert not again(main=text).daemons
+
+
+def test_file_without_daemons_may_consist_of_a_header():
+    assert len(again(spare="[uwsgi]\n").daemons) == 2
