@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
+
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.serialize import CLASS, to_plain
+from lowsuper.core.spec.model import Generation
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import listener
+from lowsuper.process.plan import MASTER_PREFIX, build_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -121,6 +126,11 @@ def _upgrade_to_4(fields: Fields) -> None:
         if state.get(CLASS) in ("Backoff", "Over") or state.get("spawns", 0) > 1
     }
     old = fields["master"]
+    lagging = {name for _, names in old.get("failed_rollouts", ()) for name in names}
+    lagging.update(name for names, _, _ in old.get("rollouts", ()) for name in names)
+    lagging.update(alias for _, alias in old.get("aside", ()))
+    for name in lagging & started.keys():
+        _recover_generation(started[name], fields)
     modes: dict[str, list[str]] = {}
     for name, mode in old.get("ending", ()):
         modes.setdefault(mode, []).append(name)
@@ -163,6 +173,34 @@ def _collapse_replica_sets(spec: Fields) -> None:
         parts = (name.rpartition("-") for name in spec[key])
         nodes = (x[0] if x[0] in sets and x[2].isdecimal() else "".join(x) for x in parts)
         spec[key] = list(dict.fromkeys(nodes))
+
+
+def _recover_generation(daemon: Fields, fields: Fields) -> None:
+    """Give a daemon a generation if its environment shows an earlier `env` of the master."""
+    saved = fields["runs"].get("environments", {}).get(daemon["name"])
+    if saved is None or daemon.keys() & {"clean_env", "image"}:
+        return
+    master, surroundings = fields["spec"], fields["surroundings"]
+    pairs = (os.fsdecode(each.encode("latin-1")).partition("=") for each in saved)
+    running = build_environment({name: value for name, _, value in pairs}, ()).variables
+    inherited = build_environment(os.environ, ()).variables
+    configured = {each["name"]: each["value"] for each in master.get("env", ())}
+    overridden = {"HOME", "USER", "LOGNAME", "REPLICA"}
+    overridden.update(each["name"] for each in daemon.get("env", ()))
+    overridden.update(name for name, _ in surroundings["variables"])
+    names = configured.keys() - overridden
+    if not daemon.keys() & {"envfile", "env_default", "env_expand"}:  # else their source is unknown
+        names |= (running.keys() | inherited.keys()) - overridden
+    names = {name for name in names if not name.startswith(MASTER_PREFIX)}
+    changed = sorted(x for x in names if running.get(x) != configured.get(x, inherited.get(x)))
+    if changed:
+        env = {name: value for name, value in configured.items() if name not in changed}
+        env |= {x: running.get(x) for x in changed if running.get(x) != inherited.get(x)}
+        daemon["generation"] = {
+            CLASS: Generation.wire_name,
+            **{key: master[key] for key in master.keys() & Generation.__match_args__},
+            "env": to_plain(tuple(EnvChange(*each) for each in env.items())),
+        }
 
 
 def _convert_deployment(

@@ -122,3 +122,25 @@ def test_sockets_of_an_earlier_release_stay_usable(masters, tmp_path, start_earl
         client.done("apply")
         wait_until(lambda: client.daemon("web-1")["state"] == "running")
         assert {name: client.daemon(name)["pid"] for name in before} == before
+
+
+def test_skipped_replica_keeps_the_environment_of_an_earlier_release(
+    masters, tmp_path, start_earlier
+):
+    web = (
+        "[daemon:web]\nreplicas = 2\nbackoff = 20ms..20ms\n"
+        'command = sh -c \'echo "replica $REPLICA: $OLD,$BAD"; [ "$BAD" ] || exec sleep 1000\'\n'
+    )
+    master = start_earlier("e581b87", f"env = OLD=1\n{web}")
+    with Client(socket_of(masters)) as client:
+        masters.write(f"env = BAD=1\n{web}")
+        client.done("apply")
+        master.wait_output("replica 1: ,1")
+        master.wait_output("replica 1: ,1")
+        install(tmp_path)
+        client.done("reexec")
+        master.wait_line(REEXECUTED)
+        kill_all([client.daemon("web-2")["pid"]])
+        assert master.wait_output("replica 2: (.*)")[1] == "1,"
+        masters.write(f"env = OLD=1\n{web}")
+        assert list(client.done("diff")["changes"]["changed"]) == ["web-1"]
