@@ -5,8 +5,8 @@ exited.
 
 The jail sends `place PATH DEVICE INODE KIND` (a mount point was created), `hold` (a descriptor to
 keep open until the jail exits), `entered`, `accepted` (the hooks have succeeded), `ready`,
-`reloadable FLAG`, `reload`, `applied NUMBER`, `stopped NAME FLAG`, `failed CODE TEXT`,
-`finished CODE` and `front FIELDS`.
+`reloadable FLAG`, `reload`, `applied NUMBER`, `deployed` (it has reached every daemon),
+`stopped NAME FLAG`, `failed CODE TEXT`, `finished CODE` and `front FIELDS`.
 
 The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
 `jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and `diff` (a
@@ -79,6 +79,7 @@ class InnerChannel:
     __slots__ = (
         "_channel",
         "_daemons",
+        "_is_deploying",
         "_may_start",
         "_offer",
         "_previews",
@@ -102,6 +103,7 @@ class InnerChannel:
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
         self.reload_failed = False  # this jail replaces one whose configuration failed
+        self._is_deploying = False
         self._previews: list[bytes] = []
         self._may_start, self._daemons, self._offer = False, b"", ""
 
@@ -126,6 +128,13 @@ class InnerChannel:
     def confirm_daemons(self) -> None:
         """Report that the daemons from `take_daemons` are now the active configuration."""
         self.send("applied", self._offer)
+        self._is_deploying = True
+
+    def report_deployed(self) -> None:
+        """Report that no daemon is on trial or keeps an earlier configuration."""
+        if self._is_deploying:
+            self._is_deploying = False
+            self.send("deployed")
 
     def wait_for_start(self) -> None:
         """Block until the outer process allows the master to start."""

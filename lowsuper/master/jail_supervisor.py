@@ -96,6 +96,7 @@ class JailSupervisor:
     _pending_exit: tuple[JailProcess, lifecycle.JailExited] | None = None
     _joiner: NamespaceClient | None = None
     _previous: tuple[MasterSpec, SavedEnvironment]  # before the reload that may still fail
+    _proven: MasterSpec | None = None  # before the `apply` that has not reached every daemon
     _overlays: OverlayManager | None = None
     _jail_network: JailNetwork | None = None
     _cgroups: OuterCgroups | None = None
@@ -304,7 +305,10 @@ class JailSupervisor:
             case ["reload"]:
                 self._queue.append(lifecycle.JailReloadRequested())
             case ["applied", number]:  # a restarted jail must use the applied configuration too
-                self._spec = dict(self._offers).get(number, self._spec)
+                if (offered := dict(self._offers).get(number)) is not None:
+                    self._proven, self._spec = self._proven or self._spec, offered
+            case ["deployed"]:
+                self._proven = None
             case ["failed", code, text]:
                 jail_process.failure, jail_process.code = text, int(code)
             case ["finished", code]:
@@ -355,6 +359,9 @@ class JailSupervisor:
 
     def _post_exit(self, exit_event: lifecycle.JailExited) -> None:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
+        if self._proven is not None and self._state.goal == lifecycle.RUN:
+            self._log.put("apply had not reached every daemon; using the previous configuration")
+            self._spec, self._proven = self._proven, None
         self._runtime.exec_context.restore(self._spec.env)
         self._queue.append(exit_event)
         if self._cgroups is not None:
@@ -555,7 +562,7 @@ class JailSupervisor:
         if self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(spec, None, [])
         if not self._state.may_revert:
-            self._previous = self._spec, self._runtime.exec_context.save_state()
+            self._previous = self._proven or self._spec, self._runtime.exec_context.save_state()
         self._reconfigure(spec)
         self._queue.append(ConfigReloaded())
 
@@ -570,6 +577,7 @@ class JailSupervisor:
 
     def _reconfigure(self, spec: MasterSpec) -> None:
         self._offers.clear()
+        self._proven = None
         self._configure(spec)
         self._interfaces.configure(spec)
         self._interfaces.follow_paths(spec)

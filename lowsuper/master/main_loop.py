@@ -98,6 +98,8 @@ class MainLoop:
         channel, state = self._context.jail_channel, self._supervisor.master
         assert channel is not None
         channel.report_stopped(state.manually_stopped)
+        if not (state.tasks or state.deployment.is_active or state.deployment.pinned):
+            channel.report_deployed()
         if not self._is_accepted and state.phase in (BOOTING, RUNNING) and state.hook is None:
             self._is_accepted = True
             channel.send("accepted")

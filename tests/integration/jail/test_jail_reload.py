@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, needs_root, quote, wait_file
+from tests.support.masters import DEADLINE, children_of, kill_all, needs_root, quote, wait_file
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -118,4 +118,34 @@ def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
     assert changes["envfiles"] == {"db": ["/env"]}
     write("/bin/sleep 1000")
     assert "web-2" not in json.loads(ctl(masters, "diff", "--json").stdout)["changes"]["changed"]
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "command", "cause", "survivor"),
+    [
+        ("replicas = 2", "exit 1", "reload", "old"),
+        ("overlap = true\nready = exec:/bin/true", "exit 1", "reload", "old"),
+        ("replicas = 2", "exit 1", "crash", "old"),
+        ("replicas = 2", "exec /bin/sleep 1000", "reload", "new"),
+    ],
+)
+def test_jail_is_rebuilt_from_the_last_complete_deployment(
+    masters, jail, keys, command, cause, survivor
+):
+    def text(release, rest, option=""):
+        daemon = f"command = /bin/sh -c 'echo runs {release}; {rest}'\nmin_uptime = 1s\n{keys}\n"
+        return f"{jail}exec-pre-jail = echo built\n{option}\n[daemon:web]\n{daemon}"
+
+    master = masters.start(text("old", "exec /bin/sleep 1000"))
+    master.wait_output("^built")
+    masters.write(text("new", command))
+    assert ctl(masters, "apply").returncode == (survivor == "old")
+    if cause == "reload":
+        masters.write(text("third", command, "exec-pre-jail = exit 7"))
+        assert ctl(masters, "reload").returncode == 1
+    else:
+        kill_all(children_of(master.pid))
+    master.wait_output("^built")
+    assert master.wait_output(r"runs (\w+)$")[1] == survivor
     assert master.stop() == 0
