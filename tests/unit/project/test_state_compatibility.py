@@ -31,6 +31,7 @@ def test_only_the_same_protocol_version_is_accepted(difference):
 def upgrade(master, configured=(), started=()):
     fields = {
         "version": 3,
+        "runs": {},
         "master": {"class": "Master", **master},
         "spec": {"daemons": list(configured)},
         "daemons": [(each, {}) for each in started],
