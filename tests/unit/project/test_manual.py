@@ -151,6 +151,12 @@ def test_reference_pages_stay_short():
     assert [page.name for page in GENERATOR.PAGES if page.stat().st_size > 35_000] == []
 
 
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/*.[0-9].rst")), ids=lambda page: page.name)
+def test_reference_page_ends_with_notes(page):
+    sections = re.findall(r"^(.+)\n=+$", page.read_text(), re.MULTILINE)
+    assert sections[-2:] == ["NOTES", "SEE ALSO"]
+
+
 def test_readme_shows_the_quickstart_example():
     lines = (ROOT / "lowsuper" / "examples" / "quickstart.ini").read_text().splitlines()
     settings = [f"    {line}" for line in lines if line and not line.startswith(";")]
