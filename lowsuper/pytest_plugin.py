@@ -40,7 +40,6 @@ _parser: pytest.Parser
 _remote_masters: list[Launched] = []
 _services: list[Launched] = []  # the active values of the `services` fixture
 _monitors: dict[Launched, CrashMonitor] = {}
-_expected: dict[Launched, list[str]] = {}  # the daemons to restore after the current test
 _crashes: list[str] = []  # not reported yet
 _excused: set[str] = set()  # the ID of the current test, if it has failed
 
@@ -110,7 +109,7 @@ def pytest_configure(config: pytest.Config) -> None:
         # In native TOML tables, pytest 9 requires the value to have the registered type.
         _parser.addini(TIMEOUT, TIMEOUT_HELP, type="float", default=60)
     if config.getini(ISOLATE):
-        config.pluginmanager.register(IsolationPlugin(), ISOLATE)
+        config.pluginmanager.register(IsolationPlugin(config), ISOLATE)
     if any(config.getoption(option, None) is not None for option in (VAGRANT, SSH_CONFIG)):
         from lowsuper.pytest_remote.plugin import MachinePlugin
 
@@ -120,29 +119,54 @@ def pytest_configure(config: pytest.Config) -> None:
 class IsolationPlugin:
     """Provides the fixture behind `lowsuper_isolate`."""
 
-    def __init__(self) -> None:
+    def __init__(self, config: pytest.Config) -> None:
         """Import the implementation now, since tests may patch what an import needs."""
-        from lowsuper.client.isolation import list_expected, restore
+        from lowsuper.client.isolation import Baseline
 
-        self.list_expected, self._restore = list_expected, restore
+        self._create_baseline, self._config = Baseline, config
+        self._baselines: dict[Launched, Baseline] = {}  # of the current test
+        self._restored: dict[Launched, Baseline] = {}  # of the previous test
+
+    def record(self, master: Launched) -> None:
+        """Record the state to which a master's daemons return after the current test."""
+        self._baselines[master] = self._create_baseline(master, _monitors[master])
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_fixture_setup(self, fixturedef: Any) -> None:  # noqa: ANN401  # private in pytest 6
+        """Undo late effects of the previous test before a wider fixture changes the daemons."""
+        if fixturedef.scope != "function":
+            self._restart_exited()
 
     @pytest.fixture(autouse=True)
-    def lowsuper_isolation(self, pytestconfig: pytest.Config) -> Iterator[None]:
+    def lowsuper_isolation(self) -> Iterator[None]:
         """After a test and its fixtures, restore the daemons that were running before them."""
-        _update_monitors()
-        _expected.clear()
-        _expected.update({master: self.list_expected(master) for master in _monitors})
+        _collect_crashes()
+        self._baselines.clear()
+        for master in _monitors:
+            self.record(master)
+        for master, states in self._restart_exited().items():
+            self._baselines[master].states.update(states)
         yield
         _collect_crashes()
         for master, monitor in _monitors.items():
+            if master not in self._baselines:  # launched during the test
+                self.record(master)
             if not monitor.has_master_exited():
                 try:
-                    self._restore(
-                        master, monitor, _expected.get(master, []), _read_timeout(pytestconfig)
-                    )
+                    self._baselines[master].restore(_read_timeout(self._config))
                 except lowsuper.ClientError as error:
                     text = f"cannot restore the daemons: {error}"
                     raise pytest.fail.Exception(text, pytrace=False) from None
+                self._restored[master] = self._baselines[master]
+
+    def _restart_exited(self) -> dict[Launched, dict[str, str]]:
+        """Return the previous states of the restarted daemons."""
+        restored, self._restored = self._restored, {}
+        return {
+            master: baseline.restart_exited(_read_timeout(self._config))
+            for master, baseline in restored.items()
+            if master in _monitors
+        }
 
 
 def _read_timeout(config: pytest.Config) -> float:
@@ -185,7 +209,7 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
             _services.append(master)
             # The test may have requested this fixture dynamically, after the isolation fixture.
             if isolation := config.pluginmanager.get_plugin(ISOLATE):
-                _expected[master] = isolation.list_expected(master)
+                isolation.record(master)
             yield master
             _services.remove(master)
             _collect_crashes()
@@ -226,6 +250,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         _monitors[master].has_master_exited() for master in _services
     ):
         _crashes.append("the master exited before this test; no daemon is running")
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown() -> Generator[None, Any, None]:
+    """Keep the signals that a test has sent from excusing a crash in a later test."""
+    yield
+    _collect_crashes()
+    for monitor in _monitors.values():
+        monitor.settle_signals()
 
 
 @pytest.hookimpl(hookwrapper=True)  # wrapper=True would require pluggy 1.2

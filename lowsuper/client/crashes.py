@@ -20,7 +20,7 @@ from signal import (
     SIGTERM,
     SIGTSTP,
 )
-from time import monotonic
+from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError, NoMasterError
 from lowsuper.core.base.errors import escape_output, suppress
@@ -29,12 +29,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
-    from lowsuper.client.daemon import Fields
+    from lowsuper.client.daemon import Daemon, Fields
     from lowsuper.client.master import Client
 
 STOP_SIGNALS = frozenset((SIGINT, SIGKILL, SIGQUIT, SIGTERM))
 FAULT_SIGNALS = frozenset((SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV))
+SUSPEND_SIGNALS = frozenset((SIGSTOP, SIGTSTP))
 SHELL_SIGNAL_BASE = 128
+EXIT_TIMEOUT = 3.0  # seconds for a signalled daemon to exit
+POLL_INTERVAL = 0.02
 MAX_POLL_TIME = 2.0  # seconds; a busy master may never stop sending events
 
 
@@ -46,16 +49,19 @@ def is_fault(status: int | None, signals: AbstractSet[int]) -> bool:
     return (-code if code < 0 else code - SHELL_SIGNAL_BASE) in FAULT_SIGNALS - signals
 
 
-def is_crash(status: int | None, signals: AbstractSet[int]) -> bool:
-    """Return whether a wait status is a failure that the requested signals do not explain."""
+def is_crash(status: int | None, signals: AbstractSet[int], recent: AbstractSet[int]) -> bool:
+    """Return whether a wait status is a failure that the requested signals do not explain.
+
+    Any of `signals` explains a status that names it. Only `recent` ones explain other statuses.
+    """
     if status is None:
-        return not signals
+        return not recent
     if os.WIFSIGNALED(status):
         return os.WTERMSIG(status) not in signals
     if is_fault(status, signals):
         return True
     code = os.WEXITSTATUS(status)
-    return bool(code) and code - SHELL_SIGNAL_BASE not in signals and not signals & STOP_SIGNALS
+    return bool(code) and code - SHELL_SIGNAL_BASE not in signals and not recent & STOP_SIGNALS
 
 
 class CrashMonitor:
@@ -65,7 +71,9 @@ class CrashMonitor:
         """Subscribe to the events of a master, if it is running. Its connection is not used."""
         self._master = master
         self._signals: dict[int, set[int]] = {}  # sent at a client's request, by pid
-        self._suspended: set[int] = set()  # by a client's signal
+        self._recent: dict[int, set[int]] = {}  # those that the process may not survive
+        self.suspended: set[int] = set()
+        """The pids that a client's signal had suspended at the last `poll`."""
         self._last_failure: dict[str, int] = {}  # the pid, by daemon name
         self._crashes: list[str] = []
         self._events: Client | None = None
@@ -99,13 +107,24 @@ class CrashMonitor:
         crashes, self._crashes = self._crashes, []
         return crashes
 
-    def is_dying(self, pid: int) -> bool:
-        """Return whether a client's signal had yet to end a process at the last `poll`."""
-        return bool(self._signals.get(pid, set()) & (STOP_SIGNALS | FAULT_SIGNALS))
+    def settle_signals(self, *, waits_for_all: bool = False) -> list[str]:
+        """Give signalled daemons time to exit. A later exit is not attributed to those signals.
 
-    def is_suspended(self, pid: int) -> bool:
-        """Return whether a client's signal had suspended a process at the last `poll`."""
-        return pid in self._suspended
+        Args:
+            waits_for_all: Also wait after a signal such as SIGUSR1, which need not request an exit.
+
+        Returns:
+            The daemons that have survived a request to exit.
+        """
+        fatal = {p for p, sent in self._recent.items() if sent & (STOP_SIGNALS | FAULT_SIGNALS)}
+        awaited = set(self._recent) if waits_for_all else fatal
+        deadline = monotonic() + EXIT_TIMEOUT
+        while self._select_running(awaited) and monotonic() < deadline:
+            sleep(POLL_INTERVAL)
+        survivors = self._select_running(set(self._recent))
+        for each in survivors:
+            del self._recent[each.pid or 0]
+        return [each.name for each in survivors if each.pid in fatal]
 
     def has_master_exited(self) -> bool:
         """Return whether the master had exited by the time of the last `poll`."""
@@ -116,6 +135,13 @@ class CrashMonitor:
         except (ClientError, OSError) as error:
             return isinstance(error, NoMasterError)
         return False
+
+    def _select_running(self, pids: AbstractSet[int]) -> list[Daemon]:
+        if pids:
+            with suppress(ClientError, OSError), self._master.open_another() as connection:
+                daemons = connection.status().values()
+                return [d for d in daemons if d.pid in pids and d.state != "stopping"]
+        return []
 
     def _subscribe(self) -> None:
         self.close()
@@ -145,29 +171,39 @@ class CrashMonitor:
             self._subscribe()  # recreating a jail also closes the stream
         return has_read
 
-    def _record_signal(self, pid: int, signal: int) -> None:
+    def _record_signal(self, pid: int, signal: int, reason: str | None) -> None:
         self._signals.setdefault(pid, set()).add(signal)
-        if signal in (SIGSTOP, SIGTSTP):
-            self._suspended.add(pid)
+        if signal in SUSPEND_SIGNALS:
+            self.suspended.add(pid)
         elif signal == SIGCONT:
-            self._suspended.discard(pid)
+            self.suspended.discard(pid)
+        elif reason != "reload":
+            self._recent.setdefault(pid, set()).add(signal)
+
+    def _pop_signals(self, pid: int) -> tuple[set[int], set[int]]:
+        """Forget a process; return all its signals and the recent ones."""
+        self.suspended.discard(pid)
+        return self._signals.pop(pid, set()), self._recent.pop(pid, set())
 
     def _handle(self, event: Fields) -> None:
         match event.get("event"):
-            case "DaemonSignalled" | "DaemonEnding":
-                self._record_signal(event["pid"], event["signal"])
+            case "DaemonSignalled":
+                self._record_signal(event["pid"], event["signal"], event.get("why"))
+            case "DaemonEnding":
+                self._record_signal(event["pid"], event["signal"], None)
             case "DaemonGone":
-                signals = self._signals.pop(event["pid"], set())
+                signals, _ = self._pop_signals(event["pid"])
                 is_handled = self._last_failure.pop(event["daemon"], None) == event["pid"]
                 if not is_handled and is_fault(event["status"], signals):
                     self._crashes.append(escape_output(event["line"]))
             case "DaemonDied":
                 self._last_failure[event["daemon"]] = event["pid"]
-                if is_crash(event["status"], self._signals.pop(event["pid"], set())):
+                if is_crash(event["status"], *self._pop_signals(event["pid"])):
                     self._crashes.append(escape_output(event["line"]))
             case "DaemonUnwell" | "DaemonSilent":
                 self._last_failure[event["daemon"]] = event["pid"]
-                if SIGSTOP not in self._signals.pop(event["pid"], ()):
+                if event["pid"] not in self.suspended:
                     self._crashes.append(escape_output(event["line"]))
+                self._pop_signals(event["pid"])
             case "lost":
                 self._crashes.append(f"{event['count']} events were lost and may include crashes")

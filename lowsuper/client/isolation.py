@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+from signal import SIGCONT, SIGKILL, SIGSTOP
 from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError
+from lowsuper.client.crashes import EXIT_TIMEOUT, POLL_INTERVAL
 from lowsuper.core.base.errors import suppress
+from lowsuper.linux import proc
+from lowsuper.process.signals import list_descendants
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -15,63 +20,114 @@ if TYPE_CHECKING:
 
 SERVING_STATES = ("ready", "running", "listening")
 EXPECTED_STATES = (*SERVING_STATES, "starting", "backoff")
-EXIT_TIMEOUT = 3.0  # seconds for a signalled daemon to exit, before it is restarted
-POLL_INTERVAL = 0.02
+EXITED_STATES = ("failed", "done", "backoff", "starting")  # after an exit without a stop request
 
 
-def list_expected(master: Client) -> list[str]:
-    """Return the daemons that are meant to be running now, other than jobs."""
-    with suppress(ClientError, OSError), master.open_another() as connection:
-        daemons = connection.status().values()
-        return [d.name for d in daemons if d.state in EXPECTED_STATES and d.type != "oneshot"]
-    return []
+class Baseline:
+    """The state of a master's daemons before a test, which includes the work of wider fixtures."""
+
+    def __init__(self, master: Client, monitor: CrashMonitor) -> None:
+        """Record the current state. The monitor must have just been polled."""
+        self._master, self._monitor = master, monitor
+        self.states: dict[str, str] = {}
+        """The state of each daemon that is meant to be running, other than jobs."""
+        self._pauses = list(master.pauses)
+        self._suspended = set(monitor.suspended)
+        with suppress(ClientError, OSError), master.open_another() as connection:
+            for name, each in connection.status().items():
+                if each.state in EXPECTED_STATES and each.type != "oneshot":
+                    self.states[name] = each.state
+            self._suspended |= _find_stopped(connection)
+
+    def restore(self, timeout: float) -> None:
+        """Return to the recorded state. The monitor must have just been polled.
+
+        Raises:
+            ClientError: A daemon did not become ready.
+        """
+        for pause in [each for each in self._master.pauses if each not in self._pauses]:
+            pause.end()
+        with self._master.open_another() as connection:
+            self._continue_processes(connection)
+            survivors = self._monitor.settle_signals(waits_for_all=True)
+            if names := [name for name in survivors if name in self.states]:
+                connection.restart(names, timeout=timeout)
+            self._wait_for_killed(connection)
+            down = [each for each in self._select(connection) if each.state not in SERVING_STATES]
+            self._start(connection, down, timeout)
+            daemons = self._select(connection)
+            if unready := [d.name for d in daemons if not d.ready and d.state != "listening"]:
+                connection.wait(unready, timeout=timeout)
+
+    def restart_exited(self, timeout: float) -> dict[str, str]:
+        """Start the daemons that have exited since `restore`, as after a slow reaction to a signal.
+
+        Return their part of `states`. A failure is left to the next test's `restore`.
+        """
+        exited: list[Daemon] = []
+        with suppress(ClientError, OSError), self._master.open_another() as connection:
+            exited = [each for each in self._select(connection) if each.state in EXITED_STATES]
+            self._start(connection, exited, timeout)
+        return {each.name: self.states[each.name] for each in exited}
+
+    def _select(self, connection: Client) -> list[Daemon]:
+        """Return the status of the expected daemons that the test has not removed."""
+        return [each for name, each in connection.status().items() if name in self.states]
+
+    def _continue_processes(self, connection: Client) -> None:
+        for each in self._select(connection):
+            if each.pid in self._monitor.suspended and each.pid not in self._suspended:
+                with suppress(ClientError):  # it may just have exited
+                    connection.signal(each.name, "CONT")
+        for pid in _find_stopped(connection) - self._suspended:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, SIGCONT)
+
+    def _wait_for_killed(self, connection: Client) -> None:
+        """Wait until the master has noticed the exits that `os.kill` has caused."""
+        deadline = monotonic() + EXIT_TIMEOUT
+        while connection.sees(connection.hello()) and monotonic() < deadline:
+            if not any(each.pid and _is_dying(each.pid) for each in self._select(connection)):
+                return
+            sleep(POLL_INTERVAL)
+
+    def _start(self, connection: Client, daemons: list[Daemon], timeout: float) -> None:
+        on_demand = [each.name for each in daemons if self.states[each.name] == "listening"]
+        if on_demand:
+            # Unlike a name, a pattern makes a daemon wait for its trigger again.
+            connection.start([f"[{name[0]}]{name[1:]}" for name in on_demand], wait=False)
+            after = connection.status(on_demand).values()
+            on_demand = [each.name for each in after if each.state == "listening"]
+        if names := [each.name for each in daemons if each.name not in on_demand]:
+            connection.start(names, timeout=timeout)
 
 
-def restore(master: Client, monitor: CrashMonitor, names: list[str], timeout: float) -> None:
-    """Make the named daemons ready again. The monitor must have just been polled.
-
-    Raises:
-        ClientError: A daemon did not become ready.
-    """
-    for pause in list(master.pauses):
-        pause.end()
-    with master.open_another() as connection:
-        daemons = _settle_signals(connection, monitor, names, timeout)
-        if down := [each.name for each in daemons if each.state not in SERVING_STATES]:
-            connection.start(down, timeout=timeout)
-        daemons = _select(connection, names)
-        if unready := [d.name for d in daemons if not d.ready and d.state != "listening"]:
-            connection.wait(unready, timeout=timeout)
+def _find_stopped(master: Client) -> set[int]:
+    """Return the local processes below a master that are stopped, or are about to stop."""
+    instance = master.hello()
+    if not (master.sees(instance) or master.find_jail(instance)):
+        return set()
+    stopped = set()
+    for pid in list_descendants(master.pid):
+        with suppress(OSError):
+            status = proc.status(pid)
+            if status["State"].startswith("T") or _read_pending(status) & 1 << SIGSTOP - 1:
+                stopped.add(pid)
+    return stopped
 
 
-def _select(master: Client, names: list[str]) -> list[Daemon]:
-    """Return the status of those daemons that the test has not removed."""
-    return [each for name, each in master.status().items() if name in names]
+def _is_dying(pid: int) -> bool:
+    """Return whether a local process has exited, or has a pending signal that may terminate it."""
+    try:
+        status = proc.status(pid)
+    except OSError:
+        return True
+    if status["State"].startswith("T"):
+        return bool(_read_pending(status) & 1 << SIGKILL - 1)
+    is_dead = status["State"].startswith(("Z", "X")) or status.get("CoreDumping") == "1"
+    return is_dead or bool(_read_pending(status))
 
 
-def _settle_signals(
-    master: Client, monitor: CrashMonitor, names: list[str], timeout: float
-) -> list[Daemon]:
-    """Undo stop signals and let fatal signals take effect; return the resulting status."""
-    daemons = _select(master, names)
-    for each in daemons:
-        if each.pid and (monitor.is_suspended(each.pid) or _is_stopped(master, each.pid)):
-            with suppress(ClientError):  # it may just have exited
-                master.signal(each.name, "CONT")
-    # The master still reports a daemon as ready while a fatal signal is on its way.
-    dying = {each.pid for each in daemons if each.pid and monitor.is_dying(each.pid)}
-    deadline = monotonic() + EXIT_TIMEOUT
-    while survivors := [each.name for each in daemons if each.pid in dying and each.is_active]:
-        if monotonic() >= deadline:
-            master.restart(survivors, timeout=timeout)
-            dying.clear()
-        sleep(POLL_INTERVAL)
-        daemons = _select(master, names)
-    return daemons
-
-
-def _is_stopped(master: Client, pid: int) -> bool:
-    """Return whether a local process is stopped, as after `os.kill` with SIGSTOP."""
-    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b") ")[2].startswith(b"T") and master.sees(master.hello())
-    return False
+def _read_pending(status: dict[str, str]) -> int:
+    """Return the mask of pending signals that are not blocked; see proc_pid_status(5)."""
+    return (int(status["SigPnd"], 16) | int(status["ShdPnd"], 16)) & ~int(status["SigBlk"], 16)

@@ -58,6 +58,8 @@ def _is_excluded(directory: Path) -> bool:
 def _add(archive: tarfile.TarFile, path: Path, version: Version) -> None:
     entry = tarfile.TarInfo(str(path).lstrip("/"))
     entry.mode = version.mode & ~(stat.S_ISUID | stat.S_ISGID)  # root owns the copy
+    if not version.mode & stat.S_IWOTH:
+        entry.mode &= ~stat.S_IWGRP  # the owner's private group is not the group of the copy
     if stat.S_ISREG(version.mode):
         with path.open("rb") as file:
             status = os.fstat(file.fileno())

@@ -335,6 +335,13 @@ def test_faults_are_isolated(project, where):
     assert output.index("\nbooted\n") < output.index(MARK) < output.index("response:200")
 
 
+def test_envfile_that_was_created_with_umask_002(project):
+    project.write("env", "A=1\n")
+    (project.path / "env").chmod(0o664)
+    project.write("services.ini", "[daemon:a]\ncommand = sleep 1000\nenvfile = %denv\n")
+    project.run(NOTHING)
+
+
 def test_patches_and_special_characters_in_paths(project):
     project.path = project.path.rename(project.path.with_name("a%2Fb:c"))
     redis = "command = redis-server --port 0 --unixsocket %%r:s --save ''\nready = unix:%%r:s"

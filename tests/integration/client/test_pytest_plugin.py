@@ -362,3 +362,137 @@ def test_automatic_loading_causes_no_warning(tmp_path):
     (tmp_path / "test_a.py").write_text(test)
     command = [sys.executable, "-m", "pytest"]
     subprocess.run(command, cwd=tmp_path, env={}, timeout=3 * DEADLINE, check=True)
+
+
+SURVIVOR = r"""
+trap : QUIT
+trap 'sleep 0.3; exit 0' USR2
+echo up
+until rm "$1/exit" 2>/dev/null; do sleep 0.05; done
+exit 3
+"""
+AFTERMATH = {
+    "survivor.sh": SURVIVOR,
+    "services.ini": """
+[daemon:app]
+command = exec env --default-signal sh survivor.sh %(run-dir)
+ready = log:up
+restart = never
+[daemon:family]
+command = sh -c 'setsid sleep 1000 & echo child $!; wait'
+ready = log:child
+[daemon:plain]
+command = sleep 1000
+restart = never
+[daemon:checked]
+command = sleep 1000
+health = exec:test ! -e %(run-dir)/sick
+health_every = 100ms
+health_fails = 1
+restart = never
+[daemon:lazy]
+command = sleep 1000
+listen = %(run-address):7000
+start = on-demand
+""",
+}
+AFTERMATH_HEADER = """
+import os, signal, pytest
+from pathlib import Path
+from lowsuper.linux import proc
+
+def provoke(services, name, file):
+    Path(services.directory, file).touch()
+    services.wait(name, "stopped", timeout=60)
+
+def find_family(services):
+    pid = services.status()["family"].pid
+    return pid, int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+
+def count_stopped(services):
+    return sum(proc.stat(pid).state == "T" for pid in find_family(services))
+"""
+
+
+def test_signals_of_an_earlier_test_excuse_no_crash(project, tmp_path):
+    tests = """
+def test_signals(services):
+    services.signal("app", "QUIT")
+    services.signal("checked", "STOP")
+    services.signal("checked", "CONT")
+
+def test_exit(services): provoke(services, "app", "exit")
+def test_health(services): provoke(services, "checked", "sick")
+
+def test_requested(services):
+    services.start("app")
+    services.signal("app", "QUIT")
+    provoke(services, "app", "exit")
+"""
+    files = {**AFTERMATH, "test_a.py": AFTERMATH_HEADER + tests}
+    project(files, "--lowsuper-on-crash=fail", "--junitxml=junit.xml", code=1)
+    assert read_failures(tmp_path) == {"test_exit", "test_health"}
+
+
+ISOLATED = {
+    "wider fixture": """
+@pytest.fixture(scope="class", params=["pause", "signal"])
+def hung(services, request):
+    if request.param == "pause":
+        with services.paused("family"):
+            yield
+    else:
+        services.signal("family", "STOP")
+        while not count_stopped(services): pass
+        yield
+        services.signal("family", "CONT")
+
+class TestHung:
+    def test_first(self, services, hung): assert count_stopped(services)
+    def test_second(self, services, hung): assert count_stopped(services)
+
+@pytest.fixture(scope="class")
+def killed(services):
+    services.signal("plain", "KILL")
+    services.wait("plain", "stopped", timeout=60)
+
+class TestKilled:
+    def test_first(self, services, killed): assert not services.status()["plain"].pid
+    def test_second(self, services, killed): assert not services.status()["plain"].pid
+""",
+    "stopped child": """
+def test_stop(services): os.kill(find_family(services)[1], signal.SIGSTOP)
+def test_next(services): assert not count_stopped(services)
+""",
+    "kill": """
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM] * 10)
+def test_kill(services, number):
+    assert services.status()["plain"].ready
+    os.kill(services.status()["plain"].pid, number)
+""",
+    "slow exit": """
+def test_signal(services): services.signal("app", "USR2")
+def test_next(services): assert services.wait("app", past={"app": 1}, timeout=10)
+""",
+    "exit between tests": """
+@pytest.fixture(scope="class")
+def late_exit(services):
+    yield
+    provoke(services, "app", "exit")
+
+class TestEarlier:
+    def test_nothing(self, late_exit): pass
+
+def test_next(services): assert services.status()["app"].ready
+""",
+    "on demand": """
+def test_stop(services): services.stop("lazy")
+def test_next(services): assert services.status()["lazy"].state == "listening"
+""",
+}
+
+
+@pytest.mark.parametrize("case", ISOLATED)
+def test_isolation_restores_the_state_before_the_test(project, case):
+    files = {**AFTERMATH, "test_a.py": AFTERMATH_HEADER + ISOLATED[case]}
+    project(files, "-olowsuper_isolate=true", "--lowsuper-on-crash=ignore")
