@@ -8,7 +8,7 @@
 #   update-root confirm NAME...  Keep the new root if the named daemons become ready within
 #                                UPDATE_TIMEOUT (default: 5m) and stay ready, without a restart,
 #                                for UPDATE_SETTLE seconds (default: 30). Otherwise reboot into
-#                                the old root.
+#                                the old root, unless that root has repeatedly failed to boot.
 #   update-root status           Show the active root, the confirmed root and the update's state.
 
 set -eu
@@ -174,19 +174,45 @@ are_healthy() {
   run_lowsuper wait "$@" --stable "$settle" --timeout "$sum"
 }
 
-{ read -r good _ state && read -r mark; } <<END || mark=''
+read_record() {
+  { read -r good _ state && read -r mark; } <<END || mark=''
 $(read_sector 0)
 END
-read -r failed failures <<END || :
+  read -r failed failures <<END || :
 $(read_sector 1)
 END
-[ "$failed $failures" = "$other 3" ] && abandoned=$other || abandoned=''
-good=${good:-a}
+  [ "$failed $failures" = "$other 3" ] && abandoned=$other || abandoned=''
+  good=${good:-a}
+}
+
+is_unconfirmed() {
+  [ "$state" = tried ] && [ "$used" != "$good" ]
+}
+
+confirm_root() {
+  # An earlier release's installation leaves the failures of the image that it replaces.
+  [ "$failed" != "$used" ] || write_record '' 1
+  if [ -n "$abandoned" ]; then
+    write_record "$used"
+  else
+    write_record "$(printf '%s\nconfirmed %s' "$used" "$good")"
+  fi
+  echo "update-root: root $used confirmed" || :
+}
+
+roll_back() {
+  [ -z "$abandoned" ] ||
+    die "root $used is unhealthy; not rolling back: root $abandoned repeatedly failed to boot"
+  echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
+  run_lowsuper reboot
+}
+
+read_record
 case ${1:-} in
 install)
   shift
   parse_install "$@"
-  if [ "$state" = tried ] && [ "$used" != "$good" ]; then
+  if is_unconfirmed && [ -z "$abandoned" ]; then
     die 'the active root is unconfirmed; confirm it first'
   fi
   [ -e "$target" ] || die "root device $target does not exist"
@@ -200,25 +226,19 @@ install)
   ;;
 confirm)
   shift
-  if [ "$state" != tried ] || [ "$used" = "$good" ]; then
-    exit 0
-  fi
-  if are_healthy "$@"; then
-    if [ -n "$abandoned" ]; then
-      write_record "$used"
-    else
-      write_record "$(printf '%s\nconfirmed %s' "$used" "$good")"
-    fi
-    echo "update-root: root $used confirmed" || :
-  else
-    echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
-    run_lowsuper reboot
-  fi
+  is_unconfirmed || exit 0
+  are_healthy "$@" && action=confirm_root || action=roll_back
+  read_record # another command may have changed it during the wait
+  if is_unconfirmed; then "$action"; fi
   ;;
 status)
   echo "in use: $used; good: $good; the other one: ${state:-not to be tried}"
   [ "$mark" != "confirmed $other" ] || echo "root $other is confirmed, and is tried if $used fails"
-  [ -z "$abandoned" ] || echo "root $abandoned repeatedly failed to boot"
+  if [ -n "$abandoned" ]; then
+    echo "root $abandoned repeatedly failed to boot"
+  elif [ "$used" != "$good" ] && ! is_unconfirmed; then
+    echo "root $good is missing or damaged"
+  fi
   ;;
 *) usage ;;
 esac

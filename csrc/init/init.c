@@ -286,6 +286,8 @@ static _Noreturn void exec_master(const struct init *init, int channel)
 		{ init->options.program ? init->options.program : "lowsuper", "boot", NULL };
 	int early;
 
+	if (init->root.record >= 0 && !init->had_master)
+		set_starting(&init->root, 0);
 	if (init->is_system)
 		prepare_dev();
 	attach_console(init);
@@ -629,8 +631,12 @@ int main(int argc, char **argv)
 	if (init.is_system && init.options.roots) {
 		sigprocmask(SIG_SETMASK, &init.mask, NULL);
 		enter_root(init.options.roots, argv, init.envp);
+		/* If only the exec failed, this is now --root, and we take that program's place. */
+		parse_system_option(&init.options, init.options.roots);
 		sigprocmask(SIG_SETMASK, &all, NULL);
 	}
+	if (!init.is_system && argc == 2 && !strcmp(argv[1], PROBE_OPTION))
+		return 0;
 	if (!init.is_system)
 		parse_arguments(&init.options, &command, argv + 1);
 	if (command.command)

@@ -61,12 +61,16 @@ struct container_options {
  */
 void enter_root(char *arg, char **argv, char **envp);
 
+/* enter_root() first runs a root's lowsuper-init with this option. Earlier releases reject it. */
+#define PROBE_OPTION "--probe"
+
 /* record.c: the contents of the boot record. Roots are 0 for A and 1 for B. */
 struct record {
 	int good;			/* the confirmed root */
-	enum { UPDATE_NONE, UPDATE_NEW, UPDATE_TRIED } update;	/* of the other root */
+	enum { UPDATE_NONE, UPDATE_NEW, UPDATE_TRIED, UPDATE_FAILED } update; /* the other root */
 	int has_spare;			/* the other root is also marked as confirmed */
 	int failures;			/* failed boots of the confirmed root in a row */
+	int is_starting;		/* its lowsuper-init has not got as far as the master */
 };
 
 /* Returns 0, or -1 with the record of a new system if `fd` is -1 or cannot be read. */
@@ -75,19 +79,25 @@ int read_record(int fd, struct record *record);
 /* Set the state of the other root, which loses its mark, and sync. Returns 0, or -1 on failure. */
 int write_record(int fd, int good, const char *update);
 
+/* Mark the spare root again if its trial has ended unconfirmed, as after a power cut. */
+void restore_spare(int fd);
+
 /* The root that the initramfs has selected. */
 struct active_root {
 	int which;
 	int record;			/* descriptor of the boot record, or -1 */
-	int is_trial;
+	int is_trial;			/* unconfirmed, and a reboot returns to a working root */
 	int has_failed;			/* the record counts failed boots of this root */
 };
 
-/* The following three functions access a disk, so the event loop calls them in a child process. */
+/* The following functions access a disk, so the event loop calls them in a child process. */
 void open_active_root(struct active_root *root, int which);
 void reset_failed_boots(const struct active_root *root);
 
-/* Count a boot in which the master could not start. The third one selects the other root. */
+/* Set or clear `is_starting` for the confirmed root. It is set only if there is a spare root. */
+void set_starting(const struct active_root *root, int is_starting);
+
+/* Count a failed boot. The third one in a row, and each further one, selects the other root. */
 void count_failed_boot(const struct active_root *root, int output);
 
 /*

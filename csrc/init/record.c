@@ -6,6 +6,9 @@
  * "confirmed" is the second line of that sector, so every installation clears it. The number of
  * failed boots is in the second sector, where it survives a trial boot and where counting cannot
  * undo a concurrent installation.
+ *
+ * A damaged lowsuper-init cannot count its own failure. The initramfs therefore appends STARTING to
+ * the number, and counts the boot afterwards if the root's lowsuper-init has not removed that word.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -23,6 +26,7 @@
 #define FAILURES_MAX 3
 #define OPTION " --roots="
 #define MARK "confirmed "
+#define STARTING " starting"
 
 static int write_sector(int fd, int index, const char *head, const char *tail)
 {
@@ -51,13 +55,47 @@ int read_record(int fd, struct record *record)
 		record->update = UPDATE_NEW;
 	else if (text[1] == ' ' && text[4] == 't')
 		record->update = UPDATE_TRIED;
+	else if (text[1] == ' ' && text[4] == 'f')
+		record->update = UPDATE_FAILED;
 	while (mark < failures - sizeof MARK && *mark++ != '\n')
 		;
 	record->has_spare = !strncmp(mark, MARK, sizeof MARK - 1) &&
 		mark[sizeof MARK - 1] == 'b' - record->good;
-	if (failures[0] == 'a' + record->good && failures[2] >= '1' && failures[2] <= '9')
+	if (failures[0] == 'a' + record->good && failures[2] >= '0' && failures[2] <= '9') {
 		record->failures = failures[2] - '0';
+		record->is_starting = !strncmp(failures + 3, STARTING, sizeof STARTING - 1);
+	}
 	return size < 0 ? -1 : 0;
+}
+
+static int write_failures(int fd, const struct record *record)
+{
+	const char count[] = { (char)('a' + record->good), ' ', (char)('0' + record->failures), 0 };
+
+	if (record->is_starting)
+		return write_sector(fd, FAILURES_SECTOR, count, STARTING);
+	return write_sector(fd, FAILURES_SECTOR, record->failures ? count : "", "");
+}
+
+void set_starting(const struct active_root *root, int is_starting)
+{
+	struct record record;
+
+	if (read_record(root->record, &record) || record.good != root->which ||
+	    record.is_starting == is_starting || (is_starting && !record.has_spare))
+		return;
+	record.is_starting = is_starting;
+	write_failures(root->record, &record);
+}
+
+void restore_spare(int fd)
+{
+	struct record record;
+
+	if (!read_record(fd, &record) && record.update == UPDATE_FAILED &&
+	    record.failures >= FAILURES_MAX)
+		write_sector(fd, STATE_SECTOR, record.good ? "b\n" : "a\n",
+			     record.good ? MARK "a" : MARK "b");
 }
 
 int write_record(int fd, int good, const char *update)
@@ -93,8 +131,10 @@ void open_active_root(struct active_root *root, int which)
 	*root = (struct active_root){ .which = which, .record = open_from_command_line() };
 	if (read_record(root->record, &record))
 		return;
-	root->is_trial = record.update == UPDATE_TRIED && record.good != which;
+	root->is_trial = record.update == UPDATE_TRIED && record.good != which &&
+		record.failures < FAILURES_MAX;
 	root->has_failed = record.failures && record.good == which;
+	restore_spare(root->record); /* the initramfs of an earlier release has not done it */
 }
 
 void reset_failed_boots(const struct active_root *root)
@@ -112,11 +152,11 @@ void count_failed_boot(const struct active_root *root, int output)
 		return;
 	if (record.failures < FAILURES_MAX)
 		record.failures++;
-	failed = write_sector(root->record, FAILURES_SECTOR, record.good ? "b " : "a ",
-			      format_number(record.failures));
+	record.is_starting = 0;
+	failed = write_failures(root->record, &record);
 	if (!failed && record.failures >= FAILURES_MAX) {
-		log_line(output, "the master failed to start in ", format_number(record.failures),
-			 " boots in a row; trying root ", record.good ? "a" : "b", NULL);
+		log_line(output, format_number(record.failures),
+			 " boots in a row have failed; trying root ", record.good ? "a" : "b", NULL);
 		failed = write_record(root->record, record.good, "new");
 	}
 	if (failed)

@@ -13,6 +13,7 @@
 #include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "common/syscalls.h"
@@ -21,6 +22,7 @@
 #define DEVICE_TIMEOUT_MS 20000		/* maximum wait for block devices to appear */
 #define RECORD_TIMEOUT_MS 2000		/* maximum wait for the record once both roots exist */
 #define RETRY_MS 50
+#define PROBE_TIMEOUT_S 60
 #define RESOLVE_IN_ROOT 0x10		/* see openat2(2) */
 #define ROOT "/root"
 #define PROGRAM "/sbin/lowsuper-init"
@@ -33,6 +35,12 @@ struct roots {
 	const char *devices[2];		/* devices of roots A and B */
 	int output;
 	int64_t until_ms;
+};
+
+enum probe_result {
+	PROBE_DAMAGED,
+	PROBE_UNKNOWN,			/* such as an earlier release */
+	PROBE_SUPPORTED			/* the program will call set_starting() */
 };
 
 static void make_directory(const char *path)
@@ -152,11 +160,32 @@ static int has_program(void)
 	return program >= 0;
 }
 
+/* Run PROGRAM in a child process, since a crash of PID 1 is a kernel panic. */
+static enum probe_result probe_program(void)
+{
+	static char *const argv[] = { PROGRAM, PROBE_OPTION, NULL };
+	const pid_t pid = fork();
+	int status;
+
+	if (pid == 0) {
+		close(STDERR_FILENO);
+		alarm(PROBE_TIMEOUT_S);
+		if (!syscall(SYS_chroot, ROOT) && !chdir("/"))
+			execve(PROGRAM, argv, argv + 2);
+		_exit(127);
+	}
+	if (pid < 0 || waitpid(pid, &status, 0) != pid)
+		return PROBE_UNKNOWN;
+	if (WIFSIGNALED(status))
+		return PROBE_DAMAGED;
+	return status ? PROBE_UNKNOWN : PROBE_SUPPORTED;
+}
+
 /*
  * Wait for a root device and mount it read-only, so that a trial boot does not modify it. Returns
- * -1 if it cannot be mounted or does not contain PROGRAM.
+ * -1 if it cannot be mounted or does not contain a working PROGRAM.
  */
-static int mount_root(const struct roots *roots, int which)
+static int mount_root(const struct roots *roots, int which, int record)
 {
 	static const char *const types[] = { "ext4", "squashfs", "erofs", "f2fs", "btrfs", "xfs" };
 	const char *const device = roots->devices[which];
@@ -168,10 +197,14 @@ static int mount_root(const struct roots *roots, int which)
 	for (int i = 0; i < (int)(sizeof types / sizeof *types); i++) {
 		if (mount(device, ROOT, types[i], MS_RDONLY, NULL))
 			continue;
-		if (has_program())
+		const enum probe_result result = has_program() ? probe_program() : PROBE_DAMAGED;
+
+		if (result == PROBE_SUPPORTED)
+			set_starting(&(struct active_root){ .which = which, .record = record }, 1);
+		if (result != PROBE_DAMAGED)
 			return 0;
 		umount2(ROOT, MNT_DETACH);
-		log_line(roots->output, device, " does not contain " PROGRAM, NULL);
+		log_line(roots->output, device, " does not contain a working " PROGRAM, NULL);
 		return -1;
 	}
 	log_line(roots->output, device, ": cannot mount the root file system", NULL);
@@ -179,9 +212,8 @@ static int mount_root(const struct roots *roots, int which)
 }
 
 /* Select and mount a root file system. Returns 0 for A, 1 for B, or -1. */
-static int select_root(const struct roots *roots)
+static int select_root(const struct roots *roots, int fd)
 {
-	const int fd = open_record(roots);
 	struct record record;
 	int good, other;
 
@@ -189,13 +221,19 @@ static int select_root(const struct roots *roots)
 		log_line(roots->output, roots->record, ": ", strerror(errno), NULL);
 	good = record.good;
 	other = !good;
+	if (record.is_starting) {
+		const struct active_root previous = { .which = good, .record = fd };
+
+		count_failed_boot(&previous, roots->output);
+		read_record(fd, &record);
+	}
 	if (record.update == UPDATE_NEW) {
 		/* Record the attempt first, or a broken root would be retried on every boot. */
 		if (write_record(fd, good, "tried"))
 			log_line(roots->output,
 				 "skipping the new root: cannot write the boot record: ",
 				 strerror(errno), NULL);
-		else if (!mount_root(roots, other))
+		else if (!mount_root(roots, other, fd))
 			return other;
 		else
 			record.update = UPDATE_TRIED;
@@ -205,16 +243,16 @@ static int select_root(const struct roots *roots)
 			 roots->devices[good], NULL);
 		write_record(fd, good, "failed");
 	}
-	close(fd);
-	if (!mount_root(roots, good))
+	restore_spare(fd);
+	if (!mount_root(roots, good, fd))
 		return good;
-	return mount_root(roots, other) ? -1 : other;
+	return mount_root(roots, other, fd) ? -1 : other;
 }
 
 void enter_root(char *arg, char **argv, char **envp)
 {
 	struct roots roots = { .until_ms = now_ms() + DEVICE_TIMEOUT_MS };
-	int which;
+	int record, which;
 
 	make_directory("/dev");
 	make_directory(ROOT);
@@ -225,7 +263,9 @@ void enter_root(char *arg, char **argv, char **envp)
 		log_line(roots.output, "invalid --roots; expected RECORD,A,B", NULL);
 		return;
 	}
-	which = select_root(&roots);
+	record = open_record(&roots);
+	which = select_root(&roots, record);
+	close(record);
 	if (which < 0)
 		return;
 	/* Show the selected root in /proc/1/cmdline. */

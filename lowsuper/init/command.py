@@ -28,7 +28,7 @@ from lowsuper.init.fallback import (
     require_daemons,
     select_config,
 )
-from lowsuper.init.roots import find_abandoned_root, is_trial_boot
+from lowsuper.init.roots import describe_failed_root, is_trial_boot
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
 from lowsuper.log.master import MasterLog
 from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
@@ -166,7 +166,7 @@ def boot_system(
 
 
 def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
-    """Report an abandoned root or a crashed master, and find the completed oneshots.
+    """Report a failed root or a crashed master, and find the completed oneshots.
 
     Raises:
         RebootRequiredError: The master of an update keeps crashing, so it cannot confirm it.
@@ -178,8 +178,8 @@ def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
         boot.report_failure(f"cannot record the start of the master: {error}")
     if crashes >= MAX_TRIAL_CRASHES and is_trial_boot():
         raise RebootRequiredError("the master of the updated system keeps crashing")
-    if root := find_abandoned_root():
-        channel.notices.append(f"root {root} repeatedly failed to boot; running the other root")
+    if notice := describe_failed_root():
+        channel.notices.append(notice)
     if crashes:
         channel.notices.append(
             f"lowsuper-init restarted the master after a crash ({crashes} so far)"

@@ -13,12 +13,23 @@ MAX_FAILURES = "3"
 
 
 def is_trial_boot() -> bool:
-    """Return whether the active root is an unconfirmed update."""
+    """Return whether the active root is unconfirmed, and a reboot returns to a working one."""
     words = _read_words(STATE)
-    return words[2:] == ["tried"] and _is_active(words[1])
+    return words[2:] == ["tried"] and _is_active(words[1]) and not _find_abandoned_root()
 
 
-def find_abandoned_root() -> str:
+def describe_failed_root() -> str:
+    """Return why the system has left its confirmed root, or "" if it has not."""
+    if root := _find_abandoned_root():
+        return f"root {root} repeatedly failed to boot; running the other root"
+    words = _read_words(STATE)
+    good, other = "ba" if words[:1] == ["b"] else "ab"
+    if _is_active(other) and words[2:] != ["tried"]:
+        return f"root {good} is missing or damaged; running the other root"
+    return ""
+
+
+def _find_abandoned_root() -> str:
     """Return the root that lowsuper-init has switched away from, or ""."""
     words = _read_words(FAILURES)
     return words[0] if words[1:] == [MAX_FAILURES] and not _is_active(words[0]) else ""

@@ -53,7 +53,9 @@ def old_programs(tmp_path_factory):
 class Device:
     """Two identical roots and a boot record."""
 
-    def __init__(self, images, directory: Path, first_stage: Path, record: str, init=PACKAGE):
+    def __init__(
+        self, images, directory: Path, first_stage: Path, record: str, *, init=PACKAGE, failures=""
+    ):
         self._kernel, self._directory = images.kernel, directory
         write_first_stage(
             SimpleNamespace(compiled=first_stage, modules=find_kernel()[1]), directory
@@ -72,13 +74,22 @@ class Device:
         self._record, first, second = (directory / name for name in ROOTS)
         subprocess.run(("/sbin/mke2fs", "-qt", "ext4", "-d", tree, first, "16M"), check=True)
         shutil.copyfile(first, second)
-        self._record.write_bytes(f"{record:511}\n".encode() + bytes(3584))
+        self._record.write_bytes(f"{record:511}\n{failures}".encode().ljust(4096, b"\0"))
 
     @property
     def record(self) -> str:
         """The words of both sectors, with a semicolon between lines."""
         lines = self._record.read_text().replace("\0", "").split("\n")
         return "; ".join(" ".join(line.split()) for line in lines if line.strip())
+
+    def replace_init(self, text: str) -> None:
+        """Replace the lowsuper-init of root b with a shell script."""
+        (program := self._directory / "program").write_text(f"#!/bin/sh\n{text}\n")
+        program.chmod(0o755)
+        path = "/usr/sbin/lowsuper-init"  # debugfs does not follow the link /sbin
+        for request in (f"rm {path}", f"write {program} {path}"):
+            command = ("/sbin/debugfs", "-wR", request, self._directory / ROOTS[2])
+            subprocess.run(command, check=True, capture_output=True)
 
     def boot(self, script: str) -> str:
         """Run a script as the master; return the root, how the boot ended, and the record."""
@@ -104,16 +115,31 @@ def test_hanging_trial_is_rolled_back(images, tmp_path):
     assert device.boot("sleep 200") == "a off: a b failed"  # other boots have no deadline
 
 
-def test_earlier_initramfs_switches_once_to_the_other_confirmed_root(
-    images, tmp_path, old_programs
-):
+def test_earlier_initramfs_switches_to_the_other_confirmed_root(images, tmp_path, old_programs):
     device = Device(images, tmp_path, old_programs, "a b new")
     assert device.boot(f"extend; sleep 200; up; sleep 200; {CONFIRM}") == "b off: b; confirmed a"
     assert device.boot(FAIL) == "b reboot: b; confirmed a; b 1"
     assert device.boot(FAIL) == "b reboot: b; confirmed a; b 2"
     assert device.boot(FAIL) == "b reboot: b a new; b 3"
+    assert device.boot("sleep 200") == "a off: b a tried; b 3"  # no deadline, no confirmation
+    assert device.boot(FAIL) == "b reboot: b a new; b 3"
     assert device.boot(CONFIRM) == "a off: a; b 3"
     assert device.boot(FAIL) == "a reboot: a; b 3"
+
+
+def test_damaged_lowsuper_init_leads_to_the_other_root(images, tmp_path):
+    device = Device(images, tmp_path, PACKAGE, "b\nconfirmed a", failures="b 2")
+    device.replace_init("kill -SEGV $$")
+    assert device.boot("up") == "a off: b; confirmed a; b 2"
+    device.replace_init("[ $$ != 1 ] || echo booted root=b")  # only PID 1 fails
+    assert device.boot("up") == "b reboot: b; confirmed a; b 2 starting"
+    assert device.boot("up") == "a off: b a tried; b 3"
+    assert device.boot("up") == "b reboot: b; confirmed a; b 3 starting"
+
+
+def test_boot_that_reaches_the_master_does_not_count(images, tmp_path):
+    device = Device(images, tmp_path, PACKAGE, "b\nconfirmed a", failures="b 2")
+    assert device.boot("reboot -f") == "b reboot: b; confirmed a; b 2"  # like a power cut
 
 
 @on_demand
@@ -125,7 +151,7 @@ def test_only_failed_starts_in_a_row_count(images, tmp_path):
     for _ in range(3):
         device.boot(FAIL)
     assert device.boot(FAIL) == "a reboot: b a tried; b 3"
-    assert device.boot(FAIL) == "b reboot: b a failed; b 3"
+    assert device.boot("up") == "b off: b; confirmed a"
     assert device.boot(INSTALL) == "b off: b a new"
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.init import roots
 from tests.support.releases import read_release
 
 pytestmark = pytest.mark.skipif(
@@ -162,3 +163,61 @@ def test_mark_and_failures_are_cleared_before_the_root_is_written():
     Path("record").write_text("a\nconfirmed b\n".ljust(512) + "b 3\n")
     assert install("--sha256", DIGEST, "-", stdin=IMAGE[:1000]).returncode == 1
     assert read_record() == ["a"]
+
+
+def confirm(wait):
+    """Run `confirm` with a shell command in place of `lowsuper wait`; return the exit status."""
+    stub = f'lowsuper() {{ if [ "$1" = wait ]; then {wait}; else touch "$1"; fi; }}\n'
+    Path("script").write_text(stub + SCRIPT.read_text())
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", "confirm", "app")
+    return subprocess.run(command, capture_output=True, check=False, timeout=120).returncode
+
+
+def test_unhealthy_root_is_kept_and_can_replace_one_that_does_not_boot():
+    Path("record").write_text("b a tried\n".ljust(512) + "b 3\n")
+    assert confirm("false") == 1
+    assert not Path("reboot").exists()
+    assert read_record() == ["b", "a", "tried", "b", "3"]
+    assert install("image").returncode == 0
+    assert read_record() == PENDING
+
+
+def test_unconfirmed_update_cannot_replace_a_root_that_boots():
+    Path("record").write_text("b a tried\n".ljust(512) + "b 2\n")
+    assert install("image").returncode == 1
+    assert Path("b").read_bytes() == OLD
+
+
+@pytest.mark.parametrize("result", ["true", "false"])
+def test_confirmation_leaves_an_update_that_was_installed_during_its_wait(result):
+    Path("record").write_text("b a tried\n")
+    assert confirm(f"echo a b new >record; {result}") == 0
+    assert read_record() == PENDING
+    assert not Path("reboot").exists()
+
+
+def test_confirmed_update_does_not_inherit_the_failures_of_the_image_before_it():
+    Path("record").write_text("b a tried\n".ljust(512) + "a 3\n")
+    assert confirm("true") == 0
+    assert read_record() == ["a", "confirmed", "b"]
+
+
+@pytest.mark.parametrize(
+    ("state", "failures", "has_failed", "is_trial"),
+    [
+        ("", "", False, False),
+        ("a b failed", "", False, False),
+        ("b a tried", "b 2", False, True),
+        ("b a tried", "b 3", True, False),
+        ("a", "b 3", True, False),
+        ("b\nconfirmed a", "", True, False),  # the initramfs could not use b
+        ("b a failed", "", True, False),
+    ],
+)
+def test_script_and_master_report_a_failed_root(monkeypatch, state, failures, has_failed, is_trial):
+    Path("record").write_text(f"{state}\n".ljust(512) + failures)
+    monkeypatch.setattr(roots, "boot_record_path", lambda: "record")
+    monkeypatch.setattr(roots, "read_file", lambda _: Path("init-arguments").read_text())
+    assert ("root b " in run_script(SCRIPT, "status")) == has_failed
+    assert ("root b " in roots.describe_failed_root()) == has_failed
+    assert roots.is_trial_boot() == is_trial
