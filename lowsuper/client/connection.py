@@ -73,6 +73,8 @@ class ControlConnection:
         """Connect to the socket. See `Client` for the arguments and exceptions."""
         self._buffer = b""
         self._is_last = False  # true once no further request may be sent
+        self.is_pending = False
+        """Whether a response is outstanding, as after a timeout or a KeyboardInterrupt."""
         self._timeout: float | None = None
         self._deadline = deadline
         try:
@@ -96,10 +98,11 @@ class ControlConnection:
         Raises:
             ClientError: Sending timed out, or the connection is no longer usable.
         """
-        if self._is_last:
+        if self._is_last or self.is_pending:  # a late response would be taken for the next one
             text = f"cannot reuse the connection to {self._peer_label}"
-            raise ClientError("gone", f"{text} after a shutdown, stream or timeout; connect again")
-        self._is_last = is_last
+            cause = "a shutdown, stream, timeout or interruption"
+            raise ClientError("gone", f"{text} after {cause}; connect again")
+        self._is_last, self.is_pending = is_last, not is_last
         payload = {name: value for name, value in fields.items() if value is not None}
         data = jsonline.encode({"do": do, **payload}).encode() + b"\n"
         if self._deadline is not None:
@@ -151,6 +154,7 @@ class ControlConnection:
                     raise self._time_out()
                 on_tick()
         line = self.read()
+        self.is_pending = False
         if line is None:
             text = f"{self._peer_label} closed the connection without responding"
             raise ClientError("gone", text)

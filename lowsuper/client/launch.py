@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from typing import TypeAlias
 
+    from lowsuper.client.daemon import Fields
     from lowsuper.client.master import Names
 
     Value: TypeAlias = str | int | float | Sequence[str] | Mapping[str, str]
@@ -87,6 +88,15 @@ class Launched(Client):
     keep_directory: bool = False
     """Set this to keep `directory` after the exit."""
     _marks: Mapping[str, list[str]] = {}  # each daemon's last lines at the time of `mark_output`
+
+    def _send(
+        self, do: str, fields: Fields, timeout: float | None, *, is_last: bool = False
+    ) -> None:
+        """Reconnect after an interrupted request, since many tests may share this client."""
+        if self._connection.is_pending and self.fileno() >= 0:
+            with self.open_another() as other:
+                self._connection, other._connection = other._connection, self._connection
+        super()._send(do, fields, timeout, is_last=is_last)
 
     def signal(self, names: Names, signal: str | int) -> None:
         """Send a signal to daemons. If they exit, their restart delay does not grow."""

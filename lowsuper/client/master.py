@@ -125,13 +125,18 @@ class Client:
         Raises:
             ClientError: The master rejected the request, exited or did not respond.
         """
-        self._connection.send(do, fields, patience)
+        self._send(do, fields, patience)
         return self.parse(self._connection.read_response(meanwhile))
 
     def request_line(self, do: str, *, patience: float | None = TIMEOUT, **fields: object) -> str:
         """Send a request and return the raw response line, without checking it for errors."""
-        self._connection.send(do, fields, patience)
+        self._send(do, fields, patience)
         return self._connection.read_response()
+
+    def _send(
+        self, do: str, fields: Fields, timeout: float | None, *, is_last: bool = False
+    ) -> None:
+        self._connection.send(do, fields, timeout, is_last=is_last)
 
     def parse(self, line: str) -> Fields:
         """Decode a response line.
@@ -159,7 +164,7 @@ class Client:
 
     def stream_lines(self, do: str, *, end: float | None = None, **fields: object) -> Iterator[str]:
         """Send a streaming request and iterate over the raw response lines."""
-        self._connection.send(do, fields, TIMEOUT, is_last=True)
+        self._send(do, fields, TIMEOUT, is_last=True)
         return self._connection.read_until(end)
 
     def listen(self, names: Names = (), *, end: float | None = None) -> Iterator[str]:

@@ -211,6 +211,7 @@ class CommandRunner:
                 self._on_packets()
                 self._loop.unwatch(self._channel.fileno())
                 self._queue.append(MasterExited(exit_code(status)))
+                self._master_pid = 0
 
     def _on_packets(self) -> None:
         """Read and handle the pending messages from the master."""
@@ -306,8 +307,11 @@ class CommandRunner:
                 assert_never(action)
 
     def _stop_master(self, *, now: bool) -> None:
+        if not self._master_pid:
+            return  # Race: it has been reaped, and MasterExited is in the queue.
+        os.kill(self._master_pid, _signal.SIGCONT)  # an unreaped child's PID cannot be reused
         if not self._is_up:
-            os.kill(self._master_pid, _signal.SIGTERM)  # an unreaped child's PID cannot be reused
+            os.kill(self._master_pid, _signal.SIGTERM)
         elif self._is_jailed:
             # A second signal kills the daemons and a third kills the jail. Use different signals,
             # because identical pending signals are merged.

@@ -149,3 +149,30 @@ def test_directory_of_a_failed_launch_can_be_kept():
 )
 def test_position_of_the_mark(before, after, count):
     assert count_old_lines(before.split(), after.split()) == count
+
+
+def interrupt_request(client):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        client.wait("db", "stopped", tell=interrupt)
+
+
+def test_response_to_an_interrupted_request_is_not_taken_for_the_next():
+    with lowsuper.launch({"db": "sleep 1000"}) as master, master.open_another() as plain:
+        interrupt_request(master)
+        interrupt_request(plain)
+        with master.open_another() as other:
+            other.stop("db")
+        assert master.logs("db") == []
+        with pytest.raises(lowsuper.ClientError) as error:
+            plain.status()
+        assert error.value.code == "gone"
+
+
+def test_stopped_master_is_shut_down():
+    with lowsuper.launch({"db": "sleep 1000"}) as master:
+        pid = master.status()["db"].pid
+        os.kill(master.pid, signal.SIGSTOP)
+    assert not proc.start_time(pid)
