@@ -132,9 +132,12 @@ static void reap(struct keeper_state *state)
 	left = !(pid < 0 && errno == ECHILD);
 	if (left && daemon && !state->daemon && state->reaper_fd >= 0)
 		left = reaper_has_orphans(state->reaper_fd, state->fence.fd);
-	/* Only a successful exit that was not requested can be a handover. Never delay a fence. */
+	/*
+	 * Only a successful exit that was not requested can be a handover. Never delay a fence.
+	 * The reaper is our child, and would be mistaken for an orphan.
+	 */
 	if (!left && !status && !state->last_signal && !state->killing && state->fence.fd < 0 &&
-	    state->keeper->await_orphan)
+	    state->reaper_fd < 0 && state->keeper->await_orphan)
 		left = state->keeper->await_orphan();
 	if (daemon && !state->daemon)
 		notify_master(state,
