@@ -21,7 +21,7 @@ from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
-from lowsuper.linux import mount, native, passwd
+from lowsuper.linux import mount, native, null_device, passwd
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
@@ -126,6 +126,8 @@ def _enter_and_run(
         importer.seal()
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
+    if jail.has_separate_root:
+        null_device.make_private(null_fd)
     if jail.net or jail.netns is not None:
         namespace.join_netns(jail)
 

@@ -26,6 +26,7 @@ class ConfigApplier:
     """Passes a configuration to the master's components."""
 
     _sources: SourceWatcher | None = None  # created on first use
+    _has_private_null = False
 
     def __init__(
         self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
@@ -56,6 +57,11 @@ class ConfigApplier:
     def configure_daemons(self, spec: MasterSpec) -> None:
         """Provide the users, sockets and images of a configuration and of earlier generations."""
         in_effect = self._context.supervisor.table.in_effect(spec)
+        if not self._has_private_null and [each for each in spec.daemons if each.root]:
+            from lowsuper.linux.null_device import make_private
+
+            make_private(self._context.null_fd)
+            self._has_private_null = True
         self._context.users.configure(spec, in_effect)
         self._runs.configure(spec, in_effect)
 

@@ -502,6 +502,8 @@ void relay_run(struct task *task)
 			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
 	if (!relay.is_capturing)
 		prepare_to_run_ahead(&relay);
+	/* Without capabilities, any process of this user could otherwise open our descriptors. */
+	prctl(PR_SET_DUMPABLE, 0, 0, 0, 0);
 	/* The receiver's socket may belong to another user. */
 	drop_capabilities(relay.syslog.queue ? 1u << CAP_DAC_OVERRIDE : 0);
 	writer_open(&relay.log, destination);

@@ -133,6 +133,8 @@ static void set_up(struct task *task)
 	self.memory_fd = fds[1];
 	fds[4] = self.epoll_fd;
 	close_fds_except(fds, sizeof fds / sizeof *fds);
+	/* Without capabilities, any process of this user could otherwise open our descriptors. */
+	prctl(PR_SET_DUMPABLE, 0, 0, 0, 0);
 	drop_capabilities(0);
 	epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, self.control_fd, &event);
 }

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import stat
 
 import pytest
 
+from lowsuper.process.signals import list_descendants
 from tests.support.images import build_image
 from tests.support.jails import make_root, own_mounts
-from tests.support.masters import needs_root, wait_text
+from tests.support.masters import name_of, needs_root, wait_text
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -105,4 +108,31 @@ def test_mode_of_logto2_is_set_outside_a_jail(masters, tmp_path):
     master = launch(masters, log, f"{options}\n{LAYOUTS['namespace']}\n{keys}")
     expect_reports(log, "main")
     assert stat.S_IMODE(log.stat().st_mode) == 0o604
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_input_is_not_the_null_device_of_the_host(masters, layout):
+    master = masters.start(
+        f"[uwsgi]\nimage-dir = {{T}}/images\n{LAYOUTS[layout]}\ncommand = sleep 1000\n"
+    )
+    (pid,) = wait_until(lambda: [x for x in list_descendants(master.pid) if name_of(x) == "sleep"])
+    path, host = f"/proc/{pid}/fd/0", os.stat("/dev/null")
+    assert os.stat(path).st_rdev == host.st_rdev
+    assert not os.path.samestat(os.stat(path), host)
+    assert os.statvfs(path).f_flag & os.ST_RDONLY
+    assert master.stop() == 0
+
+
+def test_daemon_without_capabilities_cannot_inspect_the_tee_or_a_relay(masters):
+    script = (
+        "for p in /proc/[0-9]*; do grep -q lowsuper-[tr] $p/comm || continue; "
+        "stat -L $p/exe >/dev/null && echo open || echo closed; done | grep -c closed"
+    )
+    master = masters.start(
+        f"[uwsgi]\nimage-dir = {{T}}/images\n{LAYOUTS['namespace-image']}\ncaps = none\n"
+        f"command = sleep 0.5; {script}\nbackoff = 50ms\n"
+        "[daemon:other]\ncommand = sleep 1000\nlog = /tmp/other.log\n"
+    )
+    master.wait_output("^2$")
     assert master.stop() == 0
