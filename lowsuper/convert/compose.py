@@ -189,6 +189,7 @@ class _Service:
         self._daemon = DaemonSection(name, project.config)
         directory = os.path.dirname(name.path if isinstance(name, Scalar) else project.path)
         self._values = ServiceValues(self._daemon, directory, project.find_variables(directory))
+        self._values.main_directory = os.path.dirname(project.path)
         self._has_image = project.uses_images and bool(service.get("image"))
         self._dependencies: list[tuple[str, str]] = []  # condition and service
         self._optional: set[str] = set()  # dependencies with `required: false`
@@ -238,7 +239,9 @@ class _Service:
             daemon.set("env_default", "PATH=${PATH:-/usr/local/bin:/usr/bin:/bin}")
         for key, value in values.items(self._service):
             if key == "healthcheck" and self.name not in self._project.oneshots:
-                compose_command.convert_healthcheck(values, value, is_restarted=is_restarted)
+                compose_command.convert_healthcheck(
+                    values, value, is_restarted=is_restarted, has_image=self._has_image
+                )
             elif value and key not in (*_HANDLED_KEYS, "profiles", "cap_add", "cap_drop"):
                 self._convert_key(key, value)
         if values.needs_dotenv:
@@ -253,8 +256,10 @@ class _Service:
         daemon, values = self._daemon, self._values
         image = values.resolve("image", self._get("image"))
         daemon.set("image", compose_container.image_reference(image))
-        if self._project.host_names and self._get("network_mode") != "none":
-            daemon.set("hosts", f"{compose_network.LOOPBACK} {self._project.host_names}")
+        overridden = compose_network.list_extra_hosts(self._service)
+        names = " ".join(x for x in self._project.host_names.split() if x not in overridden)
+        if names and self._get("network_mode") != "none":
+            daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
         if not self._service.keys() & {"network_mode", "ports", "expose"}:
             values.report("image", self._get("image"), _HOST_PORTS)
 

@@ -114,15 +114,38 @@ def convert_stdin(values: ServiceValues, value: Value) -> None:
         values.daemon.set("stdin", "pipe")
 
 
-def _probe_argument(values: ServiceValues, number: int, word: str) -> str:
+def _avoid_temporary_server(words: list[str]) -> list[str]:
+    """Make the usual health checks of databases connect over TCP.
+
+    Their entry points initialize the data with a temporary server that has only a UNIX socket.
+    Compose misses that server because it waits for one interval, but a readiness probe finds it.
+    """
+    is_script = words[:2] == ["sh", "-c"] and len(words) == 3
+    parts = words[2].split(" ") if is_script else list(words)
+    names = [part.rpartition("/")[2] for part in parts]
+    if "pg_isready" in names:  # a host in the command comes later, and takes precedence
+        parts.insert(names.index("pg_isready") + 1, "--host=127.0.0.1")
+    elif "ping" in names and {"mysqladmin", "mariadb-admin"} & {*names}:
+        parts.insert(names.index("ping"), "--protocol=tcp")
+    return [*words[:2], " ".join(parts)] if is_script else parts
+
+
+def _format_probe(values: ServiceValues, words: list[str], prefix: str = "HEALTHCHECK") -> str:
+    numbered = enumerate(words)
+    return "exec:" + " ".join(_probe_argument(values, f"{prefix}_ARG{n}", x) for n, x in numbered)
+
+
+def _probe_argument(values: ServiceValues, variable: str, word: str) -> str:
     """Quote an argument of a probe, which has no templates but has the daemon's environment."""
     if not find_variables(word):
         return quote(expand(word, {}))
-    values.daemon.set("env_expand", f"HEALTHCHECK_ARG{number}={values.template(word)}")
-    return f'"$HEALTHCHECK_ARG{number}"'
+    values.daemon.set("env_expand", f"{variable}={values.template(word)}")
+    return f'"${variable}"'
 
 
-def convert_healthcheck(values: ServiceValues, value: Value, *, is_restarted: bool) -> None:
+def convert_healthcheck(
+    values: ServiceValues, value: Value, *, is_restarted: bool, has_image: bool
+) -> None:
     """Convert `healthcheck` to `ready` and `health` settings.
 
     `health` is omitted for a service without a restart policy: a failed check would stop the daemon
@@ -138,8 +161,9 @@ def convert_healthcheck(values: ServiceValues, value: Value, *, is_restarted: bo
     if words[:1] != ["CMD"] or len(words) < 2:
         values.report("healthcheck", value, "the test command is defined by the image")
         return
-    probe = "exec:" + " ".join(_probe_argument(values, *each) for each in enumerate(words[1:]))
-    daemon.set("ready", probe)
+    probe = _format_probe(values, words[1:])
+    ready = _avoid_temporary_server(words[1:]) if has_image else words[1:]
+    daemon.set("ready", probe if ready == words[1:] else _format_probe(values, ready, "READY"))
     if not is_restarted:
         reason = "used for readiness only, because a failed check would stop the daemon permanently"
         values.report("healthcheck", value, reason)

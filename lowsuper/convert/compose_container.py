@@ -141,7 +141,7 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
             continue
         is_copied = not is_bind and not _has_nocopy(entry)
         if not is_bind:
-            parent = os.path.join(values.directory, ".volumes")
+            parent = os.path.join(values.main_directory, ".volumes")  # volumes are shared by name
             name = source or values.daemon.name + target
             source = os.path.join(parent, name if "\0" in name else sanitize_name(name))
             reason = f"stored in {source}; copy the data of an existing volume there"

@@ -45,6 +45,13 @@ def list_names(name: str, service: Mapping) -> list[str]:
     return names
 
 
+def list_extra_hosts(service: Mapping) -> set[str]:
+    """Return the names in `extra_hosts`, which take precedence over those of services."""
+    with suppress(ValueError):  # the conversion reports an invalid value
+        return {name.partition(":")[0] for name in as_mapping(service.get("extra_hosts"))}
+    return set()
+
+
 def convert_extra_hosts(values: ServiceValues, value: Value) -> None:
     """Convert `extra_hosts`, whose entries are NAME=ADDRESS or NAME:ADDRESS."""
     for name, addresses in as_mapping(value).items():

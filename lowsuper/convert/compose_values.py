@@ -60,6 +60,7 @@ class ServiceValues:
     def __init__(self, daemon: DaemonSection, directory: str, variables: Mapping[str, str]) -> None:
         self.daemon = daemon
         self.directory = directory
+        self.main_directory = directory  # differs for a service of an included file
         self.needs_dotenv = False
         self._variables = variables
 

@@ -135,6 +135,35 @@ def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
     assert losses == {"compose.yaml:5", "compose.yaml:6"}
 
 
+def test_extra_hosts_take_precedence_over_services(convert):
+    text = "services: {web: {image: a, extra_hosts: ['db:10.0.0.1']}, db: {image: b}}"
+    web, _ = convert({"compose.yaml": text}, images=True)[0].daemons
+    assert web.hosts == ("127.0.0.1 web", "10.0.0.1 db")
+
+
+def test_named_volume_is_shared_with_an_included_file(convert):
+    files = {
+        "compose.yaml": "include: [sub/c.yaml]\nservices: {a: {image: a, volumes: ['v:/v']}}",
+        "sub/c.yaml": "services: {b: {image: b, volumes: ['v:/v']}}",
+    }
+    first, second = convert(files, images=True)[0].daemons
+    assert first.mounts == second.mounts != ()
+
+
+@pytest.mark.parametrize(
+    ("test", "ready"),
+    [
+        ("[CMD, pg_isready]", "pg_isready --host=127.0.0.1"),
+        ("pg_isready -U a", "sh -c 'pg_isready --host=127.0.0.1 -U a'"),
+        ("[CMD, mysqladmin, ping, -h, localhost]", "mysqladmin --protocol=tcp ping -h localhost"),
+    ],
+)
+def test_database_is_not_ready_during_its_initialization(convert, test, ready):
+    text = f"services: {{db: {{image: a, healthcheck: {{test: {test}}}}}}}"
+    (db,) = convert({"compose.yaml": text}, images=True)[0].daemons
+    assert db.ready.target == ready
+
+
 def test_services_with_images_get_each_others_names_and_new_volumes(convert):
     text = """services:
       web: {image: a, links: ['db:sql'], extra_hosts: ['mail:10.0.0.1', 'host=host-gateway']}
