@@ -173,8 +173,12 @@ def _choose(outer: _ProcessInfo, candidates: list[_ProcessInfo]) -> _ProcessInfo
     text = f"process {pid} ({outer.name}) is not in a jail and has not created one"
     if chosen:
         text = f"process {pid} ({outer.name}) has several jails"
-    if candidates:
-        names = ", ".join(f"{each.target.pid} ({each.name})" for each in candidates)
+    # A keeper has the host's root directory and privileges, whatever its daemon has.
+    children = [each for each in candidates if each.name != "lowsuper-nsinit"]
+    if len(children) < len(candidates):
+        text += "; to run a command in the context of a daemon, use lowsuper exec"
+    if children:
+        names = ", ".join(f"{each.target.pid} ({each.name})" for each in children)
         text += f"; to enter the namespaces of a child, specify its pid: {names}"
     raise NoJailError(text)
 

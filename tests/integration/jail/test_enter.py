@@ -317,7 +317,8 @@ def test_daemon_with_private_namespaces_is_suggested_but_not_entered(masters):
     pid = master.wait_started("a")
     result = enter(master.pid, "true")
     assert result.returncode == 125
-    assert "specify its pid: " in result.stderr
+    assert "lowsuper exec" in result.stderr
+    assert "nsinit" not in result.stderr  # it is outside the daemon's container
     assert enter(pid, "sh", "-c", "echo $PPID").stdout == "0\n"
 
 
