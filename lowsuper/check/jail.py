@@ -16,6 +16,7 @@ from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_j
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.image import exposure
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import native, passwd
@@ -46,9 +47,11 @@ def validate_jail_root(spec: MasterSpec) -> None:
     The check is skipped if a hook runs before the jail is entered, because it may create them.
 
     Raises:
-        ConfigError: The root directory does not exist.
+        ConfigError: The root directory does not exist, or a jail has redirected a host path.
         PlanError: A user or group is unknown in the jail.
     """
+    if problems := exposure.check_master(spec):
+        raise ConfigError(problems)
     jail = spec.jail
     if jail is None or jail.root is None or any(hook.phase in OUTER_PHASES for hook in spec.hooks):
         return

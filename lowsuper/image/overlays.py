@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import ENOENT
+from errno import ENOENT, EPERM
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
+from lowsuper.image import exposure
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
 from lowsuper.linux import mount
@@ -46,9 +47,11 @@ class OverlayManager:
         self._pins: dict[str, int] = {}  # by root
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
+        self._exposed: set[str] = set()
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin all others."""
+        self._exposed = exposure.list_exposed(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
         previous = dict(self._pins)
@@ -84,7 +87,12 @@ class OverlayManager:
         assert root is not None
         for each in self._overlays:
             if each.is_current and (each.name, each.root) == (name, root):
+                if not os.path.exists(f"{each.path}/hosts"):  # an earlier release has mounted it
+                    _write_hosts(f"{each.path}/hosts", daemon)
                 return f"{each.path}/merged"
+        if problem := exposure.check_daemon(daemon, self._exposed):
+            origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
+            raise KernelError(origin.key, EPERM, origin.value, advice)
         path = self.create_scratch(name, root)
         try:
             _write_hosts(f"{path}/hosts", daemon)

@@ -20,6 +20,7 @@ from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
+from lowsuper.image import exposure
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
@@ -40,11 +41,13 @@ if TYPE_CHECKING:
 _UNQUOTED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_@%+=:,./-")
 
 
-def resolve_images(spec: MasterSpec, *, fetch: bool, is_check: bool = False) -> MasterSpec:
+def resolve_images(
+    spec: MasterSpec, *, fetch: bool, is_check: bool = False, active: Sequence[DaemonSpec] = ()
+) -> MasterSpec:
     """Return the configuration with its images applied.
 
     Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
-    With `fetch`, new volumes are also filled.
+    With `fetch`, volumes are also filled, unless the `active` daemons already use them.
     With `is_check`, the wrong architecture is an error. A master only warns, because some images
     are mislabeled.
 
@@ -57,8 +60,10 @@ def resolve_images(spec: MasterSpec, *, fetch: bool, is_check: bool = False) -> 
     else:
         spec = spec.replace(daemons=tuple(map(resolver.resolve_daemon, spec.daemons)))
     resolver.check_ports()
+    if spec.jail is None:  # see `check.jail` otherwise
+        resolver.problems += exposure.check_master(spec)
     if fetch and not any(problem.is_error for problem in resolver.problems):
-        resolver.problems += _fill_volumes(spec.daemons)
+        resolver.problems += _fill_volumes(spec.daemons, active)
     if any(problem.is_error for problem in resolver.problems):
         raise ConfigError(resolver.problems, spec)
     return spec.replace(notices=(*spec.notices, *resolver.problems))
@@ -256,10 +261,15 @@ class _Resolver:
         return daemon.replace(bounding_caps=CONTAINER_CAPS)
 
 
-def _fill_volumes(daemons: Iterable[DaemonSpec]) -> Iterator[ConfigProblem]:
+def _fill_volumes(
+    daemons: Iterable[DaemonSpec], active: Iterable[DaemonSpec]
+) -> Iterator[ConfigProblem]:
     """Prepare the mounts that have the `copy` option; yield an error for each failure."""
+    in_use = {(daemon.root, each) for daemon in active for each in daemon.mounts}
     for daemon in daemons:
         for volume in (each for each in daemon.mounts if each.is_volume):
+            if (daemon.root, volume) in in_use and os.path.lexists(volume.source):
+                continue  # its daemon may have emptied it
             try:
                 fill_volume(volume, daemon.root or IMAGE_ROOT)
             except (ImageError, OSError) as error:

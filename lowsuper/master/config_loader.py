@@ -86,6 +86,7 @@ class ConfigLoader:
         self.environ = dict(os.environ)
         self._log_path: str | None = None
         self._is_jailed = False
+        self.active_daemons: tuple[DaemonSpec, ...] = ()  # set before each reload
 
     @property
     def has_controller(self) -> bool:
@@ -162,7 +163,7 @@ class ConfigLoader:
             if uses_images(spec):
                 from lowsuper.image.resolve import resolve_images
 
-                spec = resolve_images(spec, fetch=fetch)
+                spec = resolve_images(spec, fetch=fetch, active=self.active_daemons)
             spec = apply_defaults(spec)
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
                 spec = without_machine_section(spec)
@@ -292,6 +293,7 @@ class ConfigReloader:
             self.restore(undo)
             self._on_loaded(undo, True)
         elif isinstance(self._source, ConfigLoader):
+            self._source.active_daemons = current.daemons
             if self._reader is None:
                 from lowsuper.control.config_reader import ConfigReader
 

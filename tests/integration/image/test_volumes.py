@@ -57,3 +57,30 @@ def test_images_that_expose_the_same_port_cause_a_warning(host):
     for keys, count in (("", 1), ("command = id -u", 0), ("namespaces = net", 0)):
         host.write(f"{LAYOUTS['daemon']}[daemon:other]\nimage = {IMAGE}\n{keys}")
         assert host.output("lowsuper check app.ini").count("5432") == count
+
+
+def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
+    host.build(files={"/data/job": "sample"}, Cmd=["sleep", "1000"])
+    host.start(VOLUME)
+    host.output("rm /run/volumes/data/job && lowsuper apply")
+    assert host.output("ls /run/volumes/data") == ""
+    host.stop()
+
+
+def test_link_of_a_container_does_not_redirect_a_mount(host):
+    host.build(Cmd=["sleep", "1000"])
+    host.output("mkdir /run/private /run/out/v1; chmod 755 /run/out; ln -s v1 /run/out/conf")
+    host.start(LAYOUTS["daemon"] + "mounts = /run/out/conf:/conf:ro\nrestart = never")
+    host.output("ln -sfn /run/private /run/out/conf")
+    assert "/run/out/conf" in host.output("! lowsuper restart app")
+    host.stop()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+def test_link_of_a_container_does_not_redirect_the_log(host, layout):
+    host.build(Cmd=["id"])
+    host.output("mkdir /run/private; touch /run/private/file; chmod 755 /run/out")
+    host.output("ln -s /run/private/file /run/out/log")
+    host.write(f"logto = /run/out/log\n{layout}control = true")
+    host.output("lowsuper app.ini", 78)
+    assert host.output("cat /run/private/file") == ""
