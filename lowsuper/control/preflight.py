@@ -21,6 +21,8 @@ from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
+from lowsuper.process.namespaces import host_path
+from lowsuper.process.plan import build_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.sockdiag import BoundSocket
 
 _HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
-_PATH_FIELDS = ("command", "chdir", "envfile")
+_PATH_FIELDS = ("command", "chdir", "envfile", "root")
 
 
 class Preflight:
@@ -164,13 +166,29 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
 def _find_missing_files(daemon: DaemonSpec, directory: str) -> Iterator[str]:
     """Describe the missing files without which a daemon cannot start."""
     paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
-    if not (daemon.root or daemon.mounts or has_private_mounts(daemon)):
+    if daemon.image is not None:
+        paths += _list_container_files(daemon)
+    elif not (daemon.root or daemon.mounts or has_private_mounts(daemon)):
         directory = os.path.join(directory, daemon.chdir or "")
         if daemon.chdir:
             paths.append(("chdir", directory))
         if "/" in daemon.command.argv[0] and not daemon.expand_command:
             paths.append(("program", os.path.join(directory, daemon.command.argv[0])))
     return (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
+
+
+def _list_container_files(daemon: DaemonSpec) -> Iterator[tuple[str, str]]:
+    """Yield the keys and host paths of the directory and the program of a daemon with an image."""
+    directory, program = daemon.chdir or "/", daemon.command.argv[0]
+    if not (path := host_path(daemon, directory)).startswith(f"{daemon.root}/"):
+        yield "chdir", path  # it is created only in the overlay, not in a mount
+    has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand
+    if daemon.expand_command or ("/" not in program and has_unknown_path):
+        return
+    candidates = build_environment({}, (*daemon.image_env, *daemon.env)).locate(program)
+    paths = [host_path(daemon, os.path.join(directory, os.fsdecode(x))) for x in candidates]
+    if paths and all(map(_is_missing, paths)):
+        yield "program", paths[-1]
 
 
 def _is_missing(path: str) -> bool:

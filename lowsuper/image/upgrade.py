@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.config.daemon.keys import normalize
+from lowsuper.config.daemon.images import stops_group_by_default
+from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.keyval import parse_items
 from lowsuper.core.base.errors import suppress
+from lowsuper.core.spec.command import parse_command
 from lowsuper.image.cache import ImageError
 from lowsuper.image.settings import read_settings
 
@@ -25,22 +27,27 @@ def upgrade_daemon(daemon: Fields, master: Fields) -> None:
     """Convert a daemon's plain specification in place; `master` is that of its master."""
     keys = _list_keys(daemon["origin"])
     if "stop_group" not in keys:
-        daemon["stop_group"] = False
+        text = None if "expand_command" in daemon else keys.get("command")
+        daemon["stop_group"] = text is not None and stops_group_by_default(parse_command(text))
+        if daemon["stop_group"]:
+            del daemon["stop_group"]  # a saved record omits the defaults
     default_home, *env = daemon["image_env"]
     homes = [default_home, *(each for each in env if each["name"] == "HOME")]
     daemon["image_env"] = [*env, homes[-1]]
     uid, gid, *groups = daemon["image_ids"]
-    is_configured = keys & {"uid", "user"} or ("user" in master and not keys & {"gid", "group"})
+    is_configured = "user" in keys or ("user" in master and "group" not in keys)
     if not is_configured and _names_group(daemon["root"]):
         groups = []
     daemon["image_ids"] = [uid, gid, *(groups or [gid])]
 
 
-def _list_keys(origin: Fields) -> set[str]:
-    """Return the keys that a section or an `attach-daemon2` line sets."""
+def _list_keys(origin: Fields) -> dict[str, str]:
+    """Return the values that a section or an `attach-daemon2` line sets, by field name."""
     if "settings" in origin:
-        return {each["key"] for each in origin["settings"]}
-    return {normalize(each.key) for each in parse_items(origin["value"])}
+        pairs = [(each["key"], each["value"]) for each in origin["settings"]]
+    else:
+        pairs = [(each.key, each.value or "") for each in parse_items(origin["value"])]
+    return {key.field: value for name, value in pairs if (key := find_key(name))}
 
 
 def _names_group(root: str) -> bool:

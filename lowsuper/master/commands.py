@@ -35,7 +35,7 @@ from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
 from lowsuper.process.exec_session import ExecOptions, ExecSession
-from lowsuper.process.namespaces import NamespaceView
+from lowsuper.process.namespaces import NamespaceView, find_reaper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -94,8 +94,10 @@ class LifecycleCommands:
         """Start the commands of a key; CommandsFinished follows."""
         self.kill(spec.name)
         key = action.key
-        if key == PRE_START:
+        if key == PRE_START:  # it must not see the files of the previous run
             self._planner.shared_tmp.discard(spec.name)
+            if self._preparer.overlays is not None:
+                self._preparer.overlays.retire(spec.name)
         batch = CommandBatch(spec, action.run, key, getattr(spec, key), action.deadline, action.pid)
         environment = self._stop_environments.pop(spec.name, None)
         if key != PRE_START and spec.name in self._table.current:
@@ -277,9 +279,11 @@ class LifecycleCommands:
             job.batch = checked
         batch, name = job.batch, job.batch.spec.name
         daemon_run = self._table.current.get(name)
-        if batch.pid and (daemon_run is None or _has_lost_main(daemon_run)):
-            batch = batch.replace(pid=0)  # the process has exited, so its pid may be reused
-        elif batch.pid and daemon_run is not None:
+        if daemon_run is None:
+            batch = batch.replace(pid=0)
+        elif batch.pid and _has_lost_main(daemon_run):  # its pid may be reused
+            batch = batch.replace(pid=find_reaper(batch.spec, daemon_run))
+        elif batch.pid:
             batch = batch.replace(pid=daemon_run.known_pid)  # it may have handed over
         job.error, process = "", self._create_process(job)
         # Until the process enforces it, the deadline covers an internal error in its start.

@@ -25,9 +25,21 @@ from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, e
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
+    from typing import Protocol
 
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import SpawnPlan
+
+    class ProcessSet(Protocol):
+        """The processes of one run."""
+
+        @property
+        def over(self) -> bool:
+            """Whether all of them have exited."""
+
+        def members(self) -> list[int]:
+            """Return their pids."""
+
 
 DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
 MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
@@ -40,7 +52,7 @@ class NamespaceView:
     __slots__ = ("_spec", "pid")
 
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
-        """`pid` is the daemon's main process, or 0 if it has none."""
+        """`pid` is the daemon's main process, the result of `find_reaper`, or 0."""
         self._spec, self.pid = spec, pid
 
     # Commands.
@@ -65,7 +77,8 @@ class NamespaceView:
             plan = self._join(plan)
             is_inside = plan.joins & NEWPID
             pid = proc.status(self.pid)["NSpid"].split()[-1] if is_inside else self.pid
-            values["MAINPID"] = str(pid)
+            if not _is_reaper(self._spec, self.pid):
+                values["MAINPID"] = str(pid)
         environment = Environment(values)
         return plan.replace(
             role=NSINIT if plan.new_pid_ns else SHIM,
@@ -176,6 +189,25 @@ class NamespaceView:
                 return _socket.socket(family, kind, protocol)
             finally:
                 mount.setns(ours.fileno(), NEWNET)
+
+
+def find_reaper(spec: DaemonSpec, daemon_run: ProcessSet) -> int:
+    """Return the PID 1 of a daemon's image, or 0.
+
+    It provides the context of a daemon that has forked into the background.
+    """
+    pids = () if spec.image is None or daemon_run.over else daemon_run.members()
+    return next((pid for pid in pids if _is_reaper(spec, pid)), 0)
+
+
+def _is_reaper(spec: DaemonSpec, pid: int) -> bool:
+    if spec.image is not None:
+        with suppress(OSError):  # the process has exited
+            status = proc.status(pid)
+            # Its namespace is two levels below ours; see reaper.c.
+            depth = len(proc.status("self")["NSpid"].split())
+            return status["NSpid"].split()[depth + 1 :] == ["1"]
+    return False
 
 
 def is_contained(spec: DaemonSpec) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.command import ends_with_exec, parse_command
 from lowsuper.core.spec.model import EARLY
 from lowsuper.core.spec.values import Command, ConfigProblem
 
@@ -24,8 +24,14 @@ IMAGE_COMMAND = Command("", ("image",))
 IMAGE_SIGNAL = -1
 IMAGE_ROOT = "/nonexistent/image"
 
-_IMAGE_DEFAULTS = (("stopsignal", "stop_signal", IMAGE_SIGNAL), ("stop_group", "stop_group", False))
-"""The keys that have another default in an image, with their fields and that default."""
+
+def stops_group_by_default(command: Command) -> bool:
+    """Return the default of `stop_group` in an image for a command that is not a template.
+
+    Container engines signal only the main process. That is useless if the main process is a shell
+    which lowsuper has added, and which does not forward signals.
+    """
+    return command.compound and not ends_with_exec(command)
 
 
 def split_digest(reference: str) -> tuple[str, str]:
@@ -111,11 +117,11 @@ def add_images(
             origins.append(find_origin(daemon.name, "image").replace(value=daemon.image))
             fields["root"] = IMAGE_ROOT
         if in_image or daemon.image:
-            fields |= {
-                field: value
-                for key, field, value in _IMAGE_DEFAULTS
-                if find_origin(daemon.name, key) == daemon.origin
-            }
+            if find_origin(daemon.name, "stopsignal") == daemon.origin:
+                fields["stop_signal"] = IMAGE_SIGNAL
+            if find_origin(daemon.name, "stop_group") == daemon.origin:
+                is_literal = not daemon.expand_command
+                fields["stop_group"] = is_literal and stops_group_by_default(daemon.command)
         daemons.append(daemon.replace(**fields))
     return spec.replace(daemons=tuple(daemons), origins=tuple(origins))
 

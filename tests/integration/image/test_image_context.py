@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import tarfile
@@ -11,7 +12,7 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.images import build_image, require
 from tests.support.jails import own_mounts
-from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, needs_root, status_of
+from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, needs_root, status_of, wait_text
 
 pytestmark = needs_root
 
@@ -68,3 +69,47 @@ def test_main_pid_is_a_number_in_the_container(masters, tmp_path, number, main):
         client.wait("ready", "app")
         assert status_of(client.daemon("app")["pid"])["NSpid"].split()[-1] == main
     assert master.stop() == 0
+
+
+def test_successful_exit_is_not_taken_for_a_fork(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "0.1"])
+    master = start_image(masters, "restart = on-failure")
+    with Client(socket_of(masters)) as client:
+        client.wait("stopped", "app")
+    master.expect_no_event("DaemonInBackground")
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize("keys", ["command = /bin/slep 1", "command = slep 1", "chdir = /out/none"])
+def test_apply_keeps_a_container_whose_replacement_cannot_start(masters, tmp_path, keys):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"])
+    master = start_image(masters, "mounts = {T}:/out")
+    with Client(socket_of(masters)) as client:
+        pid = client.daemon("app")["pid"]
+        with (tmp_path / "test.ini").open("a") as file:
+            file.write(f"{keys}\n")
+        client.refused("apply")
+        assert client.daemon("app")["pid"] == pid
+    assert master.stop() == 0
+
+
+def test_program_below_the_shell_of_a_command_list_gets_the_stop_signal(masters, tmp_path):
+    server = "#!/bin/sh\ntrap 'echo clean; exit' TERM\necho up\nwhile :; do sleep 0.1; done\n"
+    build_image(tmp_path / "app.tar", files={"/server": server})
+    master = start_image(masters, "command = trap : TERM; /server; true\nstop_timeout = 10m")
+    master.wait_output("^up$")
+    master.signal(signal.SIGTERM)
+    master.wait_output("^clean$")
+    assert master.wait() == 0
+
+
+def test_pre_start_does_not_see_the_files_of_the_previous_run(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sh", "-c", "touch /lock; exec sleep 1000"])
+    keys = f"mounts = {tmp_path}:/out\npre_start = ls /lock /etc/group >>/out/seen; true"
+    master = start_image(masters, f"ready = file:/lock\n{keys}")
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "app")
+        client.done("restart", "app")
+    wait_text(tmp_path / "seen", r"(?s)group.*group")
+    assert master.stop() == 0
+    assert "lock" not in (tmp_path / "seen").read_text()

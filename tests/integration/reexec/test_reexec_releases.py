@@ -9,7 +9,9 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
+from tests.support.images import build_image
 from tests.support.installed import install
+from tests.support.jails import own_mounts
 from tests.support.masters import DEADLINE, RUNTIME, free_port, kill_all, needs_root
 from tests.support.polling import wait_until
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
@@ -71,6 +73,47 @@ def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlie
         assert not client.done("diff")["changes"]["changed"]
         assert client.daemon("proxy")["pid"] == before["proxy"]
     assert master.stop() == 0
+
+
+@pytest.mark.parametrize("options", ["", "master-as-root = true\nuid = app\n"])
+def test_apply_after_an_upgrade_leaves_containers_alone(masters, tmp_path, start_earlier, options):
+    images = {
+        "plain": {},
+        "home": {"Env": ["HOME=/tmp", "A=1"], "User": "app"},
+        "group": {"User": "app:app"},
+        "number": {"User": "77"},
+    }
+    lines = []
+    for name, config in images.items():
+        build_image(tmp_path / f"{name}.tar", Cmd=["sleep", "1000"], **config)
+        image = f"image=oci-archive:{{T}}/{name}.tar"
+        variants = ("", "stop_group=true", "user=app", "group=extra", "command=sleep 1000; true")
+        for number, keys in enumerate(variants):
+            lines.insert(0, f"attach-daemon2 = name={name}_{number},{image},{keys}".rstrip(","))
+            lines.append(f"[daemon:{name}{number}]\n{image}\n{keys}")
+    with own_mounts():
+        master = start_earlier("e581b87", f"image-dir = {{T}}/images\n{options}" + "\n".join(lines))
+        with Client(socket_of(masters)) as client:
+            install(tmp_path)
+            client.done("reexec")
+            master.wait_line(REEXECUTED)
+            assert not client.done("diff")["changes"]["changed"]
+            assert not client.done("apply")["changes"]["changed"]
+        assert master.stop() == 0
+
+
+def test_commands_in_a_container_of_an_earlier_release_have_hosts(masters, tmp_path, start_earlier):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"])
+    keys = "image = oci-archive:{T}/app.tar\npost_stop = grep localhost /etc/hosts"
+    with own_mounts():
+        master = start_earlier("e581b87", f"image-dir = {{T}}/images\n[daemon:app]\n{keys}\n")
+        with Client(socket_of(masters)) as client:
+            install(tmp_path)
+            client.done("reexec")
+            master.wait_line(REEXECUTED)
+            client.done("stop", "app")
+        master.wait_output("127.0.0.1 localhost")
+        assert master.stop() == 0
 
 
 @pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
