@@ -67,7 +67,12 @@ wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
   exit 2
   ;;
 esac
-[ "$(id -u)" -eq 0 ] || die "must be run as root: sudo sh $0 $command"
+if [ "$(id -u)" -ne 0 ]; then
+  inform "must be run as root: sudo sh $0 $command"
+  [ "$command" != test ] || inform 'to run the tests that do not require root:' \
+    "python3 -m venv .venv && .venv/bin/pip install -e '.[test]' && .venv/bin/pytest tests/unit"
+  exit 1
+fi
 if [ "$command" = test ] && [ $# -eq 0 ] && [ -z "$host_settings" ]; then
   test_in_fresh_root
 fi

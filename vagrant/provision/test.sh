@@ -1,12 +1,50 @@
 # The full test run. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
+# has_capability NUMBER: see capabilities(7).
+has_capability() {
+  [ $((0x$(sed -n 's/^CapEff:[[:space:]]*//p' /proc/self/status) >> $1 & 1)) -eq 1 ]
+}
+
+has_writable_cgroup() {
+  hierarchy=$(awk '$3 == "cgroup2" {print $2; exit}' /proc/self/mounts)
+  [ -n "$hierarchy" ] && [ -w "$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)" ]
+}
+
+# Print the missing privileges that the tests with real processes take for granted, one per line.
+list_missing_privileges() {
+  unshare --mount --pid --uts --ipc --net --cgroup --fork --mount-proc true 2>/dev/null ||
+    echo 'permission to create namespaces and mounts'
+  unshare --user true 2>/dev/null || echo 'user namespaces'
+  for capability in NET_ADMIN=12 SYS_CHROOT=18 SYS_PTRACE=19 MKNOD=27; do
+    has_capability "${capability#*=}" || echo "CAP_${capability%=*}"
+  done
+}
+
+# Print the missing kernel features that only some tests need, one per line.
+list_missing_features() {
+  has_writable_cgroup || echo 'a writable cgroup v2 hierarchy'
+  for device in /dev/fuse /dev/net/tun; do
+    # A container can have the device file without permission to open it.
+    (: <"$device") 2>/dev/null || echo "$device"
+  done
+}
+
+# Exit if the full suite cannot pass on this host, before anything is installed.
+require_test_host() {
+  command="LOWSUPER_TIER=any sh $0 test"
+  missing=$(list_missing_privileges)
+  [ -z "$missing" ] || command="sh $0 unit tests/property tests/sim"
+  missing=$(printf '%s\n' "$missing" "$(list_missing_features)" | sed '/^$/d; s/^/  - /')
+  [ -z "$missing" ] || die "the full test suite requires what this host lacks:
+$missing
+To run the tests that are possible here: $command"
+}
+
 # The tests mount over /tmp and /srv, and run Python as other users. In a fresh root, they depend
 # neither on the location of the checkout nor on the software of the host.
 test_in_fresh_root() {
-  unshare --mount --pid --fork --uts --ipc true ||
-    die 'this host does not allow namespaces, which most tests need; to run the others:' \
-      "sh $0 unit"
+  require_test_host
   exec sh "$root/vagrant/fresh-root.sh" env LOWSUPER_TIER=root sh vagrant/provision.sh test
 }
 

@@ -1,14 +1,16 @@
-"""The test runner retries only timing-sensitive tests and rejects unlisted skips."""
+"""The test runner retries only timing-sensitive tests and rejects unlisted skips and hosts."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.masters import ROOT
+from tests.support.masters import ROOT, needs_root
+from tests.support.polling import DEADLINE
 
 RUNNER = """
 . "$root/vagrant/provision/common.sh"
@@ -88,3 +90,34 @@ def test_unit_test_is_never_retried(run):
 )
 def test_only_listed_skips_are_allowed(run, source, status):
     assert run(source) == status
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("restriction", "missing", "command"),
+    [
+        ("setpriv --bounding-set=-sys_admin", "namespaces", "provision.sh unit"),
+        ("setpriv --bounding-set=-sys_ptrace", "CAP_SYS_PTRACE", "provision.sh unit"),
+        ("mount -t tmpfs -o ro none /sys/fs/cgroup &&", "cgroup", "LOWSUPER_TIER=any"),
+        ("mount -t tmpfs none /dev && mknod /dev/null c 1 3 &&", "/dev/fuse", "LOWSUPER_TIER=any"),
+        ("setpriv --reuid=65534", "root", "pytest tests/unit"),
+    ],
+)
+def test_restricted_host_is_refused_with_another_command(
+    open_directory, restriction, missing, command
+):
+    scripts = open_directory / "checkout/vagrant"
+    shutil.copytree(ROOT / "vagrant/provision", scripts / "provision", dirs_exist_ok=True)
+    shutil.copy(ROOT / "vagrant/provision.sh", scripts)  # without fresh-root.sh, nothing is set up
+    result = subprocess.run(
+        ["unshare", "--mount", "sh", "-c", f"{restriction} sh provision.sh test"],
+        cwd=scripts,
+        env={"PATH": os.environ["PATH"]},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
+        check=False,
+    )
+    assert result.returncode == 1
+    assert missing in result.stderr
+    assert command in result.stderr
