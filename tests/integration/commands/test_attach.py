@@ -59,7 +59,7 @@ def test_input_larger_than_the_pipe_arrives_unchanged(masters):
     masters.start(daemon("sh -c 'sleep 0.3; exec cat > {T}/copy'", "log = null"))
     assert attach(masters, data).returncode == 0
     copy = masters.directory / "copy"
-    wait_until(lambda: copy.exists() and copy.read_bytes() == data, "the input has arrived")
+    wait_until(lambda: copy.exists() and copy.read_bytes() == data, "the input has not arrived")
 
 
 def test_daemon_that_does_not_read_blocks_only_the_client(masters):

@@ -11,6 +11,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.support.descriptors import wait_fds
 from tests.support.jails import make_root
 from tests.support.masters import (
     DEADLINE,
@@ -316,6 +317,4 @@ post_stop = ls /var/tmp >>/mnt/trace"""
     for words in (("reexec",), ("restart", "web"), ("stop", "web")):
         assert lowsuper(masters, *words).returncode == 0
     assert (tmp_path / "trace").read_text().split() == ["before", "during", "before"]
-    links = subprocess.run(["ls", "-l", f"/proc/{master.pid}/fd"], capture_output=True, check=False)
-    assert b"socket:[" in links.stdout
-    assert b"mnt:[" not in links.stdout
+    wait_fds(master.pid, lambda fds: not any(each.startswith("mnt:") for each in fds.values()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import shutil
 import time
@@ -17,6 +18,7 @@ from lowsuper.linux import native, tree_watcher
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import EventLoop
 from tests.support.masters import DEADLINE
+from tests.support.polling import attempts
 
 
 class Project:
@@ -184,12 +186,23 @@ def test_tree_is_polled_without_watches(project, monkeypatch):
         project.loop.run_once(lambda: None)
         assert project.settle() == {"src/lib/a.py"}
     assert ["max_user_watches" in line for line in project.warnings] == [True]
-    while project.loop.timer_deadline(tree_watcher.POLL_TIMER):  # until there are watches again
+    for _ in attempts("the tree is still polled"):
+        if not project.loop.timer_deadline(tree_watcher.POLL_TIMER):
+            break
         project.loop.run_once(lambda: None)
         project.settle()
 
 
+@pytest.fixture
+def without_collector():
+    """Disable the garbage collector as the master does. It would scan the objects of every test."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
 @pytest.mark.timing
+@pytest.mark.usefixtures("without_collector")
 def test_large_tree_is_handled_in_short_steps(project):
     original = project.directory / "src/lib/a.py"
     for number in range(10_000):

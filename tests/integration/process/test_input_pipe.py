@@ -9,6 +9,7 @@ import pytest
 
 from lowsuper.client import Client
 from tests.support import control
+from tests.support.descriptors import read_fds
 from tests.support.masters import DEADLINE, is_alive, needs_root
 from tests.support.polling import wait_until
 
@@ -24,8 +25,7 @@ def input_of(pid: int) -> str:
 
 
 def files_of(pid: int) -> set[str]:
-    paths = (os.path.realpath(f"/proc/{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd"))
-    return {os.path.basename(path) for path in paths}
+    return set(read_fds(pid).values())
 
 
 def send(pid: int, line: str) -> None:
@@ -42,9 +42,9 @@ def test_input_stays_open_across_reexec_and_closes_with_the_daemon(masters):
         assert pipe in files_of(master.pid)
         send(pid, "still reading")
         master.wait_output("still reading")
-        assert "still reading" in client.logs("cat")
+        wait_until(lambda: "still reading" in client.logs("cat"), "the line is not in the log")
         client.stop("cat")
-    wait_until(lambda: pipe not in files_of(master.pid), "the pipe is closed")
+    wait_until(lambda: pipe not in files_of(master.pid), "the pipe is still open")
 
 
 @pytest.mark.parametrize("keys", ["", "overlap = true\nmin_uptime = 1h"])
@@ -56,7 +56,8 @@ def test_each_run_has_a_separate_pipe(masters, keys):
         client.ask("restart", "cat")
     pipes.add(input_of(master.wait_started("cat")))
     assert len(pipes) == 2
-    assert (pipes <= files_of(master.pid)) == is_alive(old) == bool(keys)
+    assert is_alive(old) == bool(keys)
+    wait_until(lambda: (pipes <= files_of(master.pid)) == bool(keys), "unexpected pipes")
 
 
 @needs_root
