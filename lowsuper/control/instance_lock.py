@@ -137,13 +137,18 @@ class InstanceLock:
             "daemons"
         )
 
-    @property
-    def persistent_name(self) -> str:
-        """A name that identifies this instance across reboots, whichever others are running."""
-        path = self._unresolved_path or self._file
-        if self._has_explicit_name:
-            return self.name
-        return f"{os.path.basename(path)[:64]}-{_hash(path):08x}" if path else "command-line"
+    def persistent_name(self, spec: MasterSpec, directory: str, arguments: Sequence[str]) -> str:
+        """Return a name that identifies this instance across reboots, whichever others run.
+
+        The next master with this configuration, initial directory and command line gets the same
+        name, even if a reload has changed `instance`.
+        """
+        if _sets_instance(spec):
+            return spec.name
+        if path := self._unresolved_path or self._file:
+            return f"{os.path.basename(path)[:64]}-{_hash(path):08x}"
+        command_line = "\0".join((directory, *arguments))
+        return f"command-line-{_hash(command_line):08x}"
 
     def save_state(self) -> SavedInstance:
         """Return the state that `resume` needs after a re-exec."""
@@ -299,6 +304,10 @@ def _already_running(subject: str, pid: int) -> AlreadyRunningError:
     )
 
 
+def _sets_instance(spec: MasterSpec) -> bool:
+    return any(origin.key == "instance" for origin in spec.origins)
+
+
 def _find_typed_path(file: str, argv: Sequence[str], directory: str) -> str:
     """Return the command-line path that leads to `file` through symlinks, or "".
 
@@ -327,7 +336,7 @@ def lock_instance(
     Raises:
         AlreadyRunningError: Another master uses the configuration or instance name.
     """
-    has_explicit_name = any(origin.key == "instance" for origin in spec.origins)
+    has_explicit_name = _sets_instance(spec)
     file = spec.files[0] if spec.files else ""
     unresolved_path = _find_typed_path(file, argv, start_directory) if file else ""
     lock = InstanceLock(

@@ -96,6 +96,8 @@ if TYPE_CHECKING:
         def preview(self) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
+        disabled: tuple[str, ...]  # the names that the record should contain
+
         def find_disabled_record(self) -> DisabledRecord:
             """Return the record of disabled daemons; raise an error if there is none."""
 
@@ -317,7 +319,10 @@ class OuterRequestHandler:
         spec, record = self._outer.spec, self._outer.find_disabled_record()
         names = yield from resolve_names(request.names, {each.name: each for each in spec.daemons})
         change = change_names(spec, request, names)
-        yield from self._record_writer.update(connection, record, change)
+        yield from self._record_writer.update(
+            connection, record, lambda old: change((*old, *self._outer.disabled))
+        )
+        self._outer.disabled = change(self._outer.disabled)
         _amend_request(connection, stored=True)
         yield from self._forward()
 

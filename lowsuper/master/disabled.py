@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.control.disabled_record import find_record
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.linux import proc
@@ -14,6 +14,8 @@ from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
@@ -26,6 +28,33 @@ class NoRecordError(LowsuperError):
     """The master neither reads nor writes a record."""
 
 
+class RecordMover:
+    """Keeps the record where the next master will look, when a reload changes that place."""
+
+    def __init__(self, find: Callable[[MasterSpec], DisabledRecord]) -> None:
+        """`find` returns the record of a configuration, or raises NoRecordError."""
+        self._find = find
+        self.spec: MasterSpec | None = None  # accepted by a reload, but perhaps not active yet
+
+    def switch(self, active: MasterSpec, spec: MasterSpec) -> None:
+        """Move the record to its place in a new configuration. This blocks only if it moves.
+
+        Raises:
+            LowsuperError: The record cannot be stored there. Nothing has changed.
+        """
+        with suppress(NoRecordError):
+            old, new = self._find(self.spec or active), self._find(spec)
+            is_moved = os.path.realpath(old.path) != os.path.realpath(new.path)
+            if is_moved and (names := old.load(lambda _: None)):
+                try:
+                    new.save({*names, *new.load(lambda _: None)})
+                except KernelError as error:
+                    raise LowsuperError(f"cannot move the disabled daemons: {error}") from None
+                with suppress(KernelError):  # the old disk may have become read-only
+                    old.save(())
+        self.spec = spec
+
+
 def keeps_record(context: MasterContext) -> bool:
     """Return false in a jail, and for the temporary master of `lowsuper run`."""
     loader = context.config_source
@@ -34,15 +63,17 @@ def keeps_record(context: MasterContext) -> bool:
     return not loader.has_controller or context.init_channel is not None
 
 
-def locate(context: MasterContext, *, must_persist: bool = False) -> DisabledRecord:
-    """Return the record of a master that is not in a jail.
+def locate(
+    context: MasterContext, spec: MasterSpec | None = None, *, must_persist: bool = False
+) -> DisabledRecord:
+    """Return the record of a master that is not in a jail, by default for its active `spec`.
 
     Raises:
         NoRecordError: There is none or, with `must_persist`, a reboot would lose it.
     """
-    lock, spec = context.instance_lock, context.spec
+    lock, loader, spec = context.instance_lock, context.config_source, spec or context.spec
     is_machine = context.init_channel is not None
-    if lock is None or not keeps_record(context):
+    if lock is None or not isinstance(loader, ConfigLoader) or not keeps_record(context):
         raise NoRecordError(UNDER_RUN)
     if is_machine and _is_fallback(spec):
         raise NoRecordError(
@@ -50,7 +81,8 @@ def locate(context: MasterContext, *, must_persist: bool = False) -> DisabledRec
         )
     identity = None if context.dropped else resolve_master(spec)
     uid = os.geteuid() if context.dropped else None if identity is None else identity.uid
-    record = find_record(spec, lock.persistent_name, uid)
+    name = lock.persistent_name(spec, loader.start_directory, loader.arguments)
+    record = find_record(spec, name, uid)
     if must_persist and is_machine and not spec.state_dir and proc.is_in_memory(record.directory):
         raise NoRecordError(f"{record.directory} is in memory; set state-dir to a path on a disk")
     return record

@@ -48,7 +48,7 @@ from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.statedir import close_all
 from lowsuper.master.config_loader import ConfigReloader
-from lowsuper.master.disabled import UNDER_RUN, NoRecordError
+from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.jail_output import JailOutput
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
@@ -146,12 +146,14 @@ class JailSupervisor:
         self._directory.set_start(loader.start_directory)
         self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)
         self._is_loading = False
+        self._loader, self._record_mover = loader, RecordMover(self._find_record)
+        self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
         self._reloader = ConfigReloader(
             self._runtime,
             self._interfaces,
             loader,
             validate=self._validate_reload,
-            prepare=lambda spec: update_master_cgroup(self._cgroup, spec),
+            prepare=self._prepare_reload,
             on_loaded=self._on_config_loaded,
         )
         self._configure(spec)
@@ -464,7 +466,8 @@ class JailSupervisor:
         outer_pid = os.getpid()
         ids_fd = -1
         opened = [each.fd for each in joined]
-        disabled = () if self.relay else self.find_disabled_record().load(self._log.put)
+        stored = () if self.relay else self.find_disabled_record().load(self._log.put)
+        self.disabled = tuple(sorted({*self.disabled, *stored}))
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
             for pipe in pipes:
@@ -473,7 +476,7 @@ class JailSupervisor:
                 os.environ.clear()
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
-            inner.cgroup_fd, inner.disabled = cgroup_fd, disabled
+            inner.cgroup_fd, inner.disabled = cgroup_fd, self.disabled
             inner.stopped = tuple(x.name for x in self._spec.daemons if x.name in self._stopped)
             inner.reload_failed = self._reload_failed
             run_jail(
@@ -698,9 +701,18 @@ class JailSupervisor:
 
     def find_disabled_record(self) -> DisabledRecord:
         """Return the record of disabled daemons, or raise NoRecordError."""
+        return self._find_record(self._record_mover.spec or self._spec)
+
+    def _find_record(self, spec: MasterSpec) -> DisabledRecord:
         if self.relay is not None:
             raise NoRecordError(UNDER_RUN)
-        return find_record(self._spec, self._instance_lock.persistent_name, None)
+        loader = self._loader
+        name = self._instance_lock.persistent_name(spec, loader.start_directory, loader.arguments)
+        return find_record(spec, name, None)
+
+    def _prepare_reload(self, spec: MasterSpec) -> None:
+        update_master_cgroup(self._cgroup, spec)
+        self._record_mover.switch(self._spec, spec)
 
     def post_master(self, event: Event) -> None:
         """Queue an event for the jail's state machine."""

@@ -99,12 +99,13 @@ class MasterProcess:
         self.runs = DaemonRunner(context)
         self.subsystems: OptionalSubsystems = OptionalSubsystems(context, self.runs, self)
         self.config = ConfigApplier(context, self.runs, self.subsystems)
+        self._record_mover = disabled.RecordMover(lambda spec: disabled.locate(context, spec))
         self.reloader = ConfigReloader(
             context,
             self.interfaces,
             config_source,
             validate=self._validate_change,
-            prepare=self.config.prepare_reload,
+            prepare=self._prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
         self.runs.starter.on_address_lost = self._undo_change
@@ -209,7 +210,11 @@ class MasterProcess:
 
     def find_disabled_record(self, *, must_persist: bool) -> DisabledRecord:
         """Return the record of disabled daemons; see `disabled.locate`."""
-        return disabled.locate(self.context, must_persist=must_persist)
+        return disabled.locate(self.context, self._record_mover.spec, must_persist=must_persist)
+
+    def _prepare_reload(self, spec: MasterSpec) -> None:
+        self.config.prepare_reload(spec)
+        self._record_mover.switch(self.context.spec, spec)
 
     def _on_status_text(self, name: str) -> None:
         """Notify observers that a daemon has sent a new status text."""

@@ -302,3 +302,53 @@ def test_enable_covers_replicas_that_are_absent(masters, typed):
         client.apply(wait=True, timeout=DEADLINE)
         client.enable(typed)
     assert not list((masters.directory / "state").glob("*.disabled"))
+
+
+@pytest.mark.parametrize("option", ["state-dir = {T}/moved", "instance = test"])
+def test_record_follows_a_reload_that_changes_its_place(masters, option):
+    master = masters.start(TWO + daemon("c"))
+    with connect(masters) as client:
+        client.disable("a")
+        masters.write(f"{TWO}{daemon('c')}[uwsgi]\n{option}\n")
+        client.reload(wait=True)
+        master.wait_event("ReloadCompleted")
+        client.reexec()
+        client.disable("b")
+    replace(masters, master)
+    assert list(states(masters).values()) == ["stopped, disabled", "stopped, disabled", "running"]
+
+
+def test_reload_is_refused_if_the_record_cannot_follow(masters):
+    masters.start(TWO)
+    (masters.directory / "file").touch()
+    with connect(masters) as client:
+        client.disable("a")
+        masters.write(TWO + "[uwsgi]\nstate-dir = {T}/file/state\n")
+        with pytest.raises(ClientError):
+            client.reload(wait=True)
+    assert "\na\n" in record_of(masters).read_text()
+
+
+def test_masters_without_a_file_do_not_share_a_record(masters):
+    shell = Shell(masters.directory / ".run")
+    options = "--state-dir", str(masters.directory / "state"), "--attach-daemon"
+    for command, is_disabled in (("sleep 1000", False), ("sleep 999", False), ("sleep 1000", True)):
+        master = masters.launch(*options, command).wait_ready()
+        assert ("disabled" in shell.pipe("status").stdout) == is_disabled
+        assert shell.pipe("disable", "sleep").returncode == 0
+        assert master.stop() == 0
+
+
+@needs_root
+def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
+    root = make_root(masters.directory / "root")
+    text = f"{TWO}[uwsgi]\nnamespace = {root}\nnamespace-overlay = true\n"
+    master = masters.start(text)
+    ask(masters, "disable", "a")
+    record_of(masters).write_text("damaged")
+    ask(masters, "disable", "b")
+    masters.write(text + "state-dir = {T}/moved\n")
+    with connect(masters) as client:
+        client.reload(wait=True)
+    replace(masters, master)
+    assert set(states(masters).values()) == {"stopped, disabled"}
