@@ -404,6 +404,13 @@ class _CgroupProbe:
             "cgroup_no_v1=all); under systemd, set Delegate=yes; or use the rlimit_* "
             "settings instead"
         )
+        parent = os.path.dirname(self.path)
+        if parent and {"cpu", "memory"} <= {*_read_words(f"{parent}/cgroup.controllers")}:
+            effect += " under a master that runs in this cgroup"
+            advice = (
+                f"enable them in {parent}/cgroup.subtree_control (systemd: Delegate=yes); "
+                "a master in another cgroup is not affected"
+            )
         return ReportRow(name, DEGRADED, observed, effect, advice)
 
 
