@@ -106,7 +106,8 @@ class DisableHandler:
         runs: dict[str, RunId] = {}  # of the daemons that are about to start
         after = change(supervisor.master.disabled)
         if request.command == "disable":
-            context.post(connection, "stop", *names)
+            # A completed oneshot keeps its outcome, on which its running dependents rely.
+            context.post(connection, "stop", *(x for x in names if not has_finished(states[x])))
             supervisor.post(DisabledChanged(after))
         else:
             starting = [name for name in names if self._starts_when_enabled(name)]

@@ -352,3 +352,14 @@ def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
         client.reload(wait=True)
     replace(masters, master)
     assert set(states(masters).values()) == {"stopped, disabled"}
+
+
+def test_disabling_a_completed_oneshot_leaves_its_dependents_running(masters):
+    oneshot = "[daemon:migrate]\ncommand = true\ntype = oneshot\n"
+    master = masters.start(STATE + oneshot + daemon("app", "requires = migrate"))
+    ask(masters, "disable", "migrate")
+    master.expect_no_event("DaemonStopped", name="app")
+    assert states(masters) == {"migrate": "done, disabled", "app": "running"}
+    master = replace(masters, master)
+    assert states(masters) == {"migrate": "stopped, disabled", "app": "waiting"}
+    assert master.stop() == 0
