@@ -20,6 +20,7 @@ from lowsuper.core.spec.model import (
     has_smart_daemons,
     needs_monitoring,
 )
+from lowsuper.linux.pidfd import has_exited
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.run_table import RunTable
 from lowsuper.master.signaller import RunSignaller
@@ -177,6 +178,10 @@ class DaemonRunner:
         """Return the PID of a daemon's main process, and a function that returns its plan."""
         daemon_run = self.table.current.get(spec.name)
         pid = 0 if daemon_run is None or daemon_run.run != run else daemon_run.known_pid
+        if pid and spec.image and daemon_run is not None and has_exited(daemon_run.known_pidfd):
+            from lowsuper.process.namespaces import find_reaper
+
+            pid = find_reaper(spec, daemon_run) or pid
         return pid, lambda: self._directory.visit(spec, lambda: self.preparer.plan_of(spec))
 
     def find_running(

@@ -113,3 +113,14 @@ def test_pre_start_does_not_see_the_files_of_the_previous_run(masters, tmp_path)
     wait_text(tmp_path / "seen", r"(?s)group.*group")
     assert master.stop() == 0
     assert "lock" not in (tmp_path / "seen").read_text()
+
+
+def test_program_in_the_background_is_probed_and_stopped_in_its_container(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sh", "-c", "sleep 1000 & echo $! >/pid"])
+    keys = "health = exec:echo $MAINPID- >>/out/probed\nhealth_every = 200ms\nmounts = {T}:/out"
+    stop = "stop_command = echo found $(cat /proc/$(cat /pid)/comm)"
+    master = start_image(masters, f"{keys}\n{stop}")
+    wait_text(tmp_path / "probed", "(?m)^-$")
+    master.signal(signal.SIGTERM)
+    master.wait_output("^found sleep$")
+    assert master.wait() == 0
