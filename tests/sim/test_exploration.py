@@ -10,7 +10,7 @@ from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.reload import changes
 from lowsuper.core.supervisor import Supervisor
 from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, RESULT
-from tests.sim.exploration.search import Bound, Counterexample, Exploration
+from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
 
 BY_NAME = {each.name: each for each in SYSTEMS}
@@ -28,6 +28,7 @@ BOUNDS = {  # commands, faults, races; about a minute in total
 }
 
 
+@rare_collections()
 def explore(name: str, bound: tuple[int, int, int], commands=()) -> Counterexample | None:
     """Return a shortest counterexample, if any. `commands` replaces those of the system."""
     system = BY_NAME[name]._replace(commands=tuple(commands) or BY_NAME[name].commands)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import sys
 from itertools import islice
 from time import process_time
 
-from tests.sim.exploration.search import Bound, Exploration
+from tests.sim.exploration.search import Bound, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
 
 
+@rare_collections()
 def main() -> int:
     systems = {each.name: each for each in SYSTEMS}
     parser = argparse.ArgumentParser(description=__doc__)
@@ -21,8 +21,6 @@ def main() -> int:
     parser.add_argument("--races", type=int, default=0, help="commands or delays amid other events")
     parser.add_argument("--problems", type=int, default=1, help="counterexamples per system")
     options = parser.parse_args()
-    gc.freeze()
-    gc.set_threshold(100_000)
     code = 0
     for name in options.system or systems:
         began = process_time()

@@ -45,6 +45,12 @@ def share(value: Record) -> Shared:
     return shared
 
 
+def clear_caches() -> None:
+    """Release the cached states, which every later garbage collection would have to scan."""
+    for function in (pass_time, _find_runs, _renumber):
+        function.cache_clear()
+
+
 def latest_run(name: str) -> int:
     """Return the ID that a daemon's latest run has in a canonical state."""
     return (DAEMONS.index(name) + 1) * RUNS_PER_DAEMON + RUNS_PER_DAEMON // 2

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from heapq import heappop, heappush
 from itertools import count
 from traceback import format_exception
 from typing import NamedTuple
 
 from tests.sim.exploration import properties
+from tests.sim.exploration.canonical import clear_caches
 from tests.sim.exploration.model import (
     DELAYED,
     FAULT,
@@ -58,6 +60,18 @@ class Counterexample(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.problem}\n{self.trace}"
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Keep the garbage collector from scanning the visited states over and over."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(100_000, 10, 1_000_000)
+    try:
+        yield
+    finally:
+        clear_caches()
+        gc.set_threshold(*thresholds)
 
 
 class Exploration:
