@@ -7,13 +7,12 @@ import signal
 import socket
 import stat
 import sys
-from pathlib import Path
 
 import pytest
 
 from lowsuper.client import ClientError
 from tests.integration.master.test_replicas import SLEEP, connect, pids
-from tests.support.masters import DEADLINE, wait_gone, wait_text
+from tests.support.masters import DEADLINE, name_of, read_environ, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 
@@ -108,7 +107,7 @@ def test_failed_migration_stops_no_replica_and_prevents_no_restart(masters):
         assert pids(client, "web") == before
         os.kill(before["web-1"], signal.SIGKILL)
         pid = wait_replaced(client, "web-1", before["web-1"])
-        assert b"V=1" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        assert b"V=1" in read_environ(pid).split(b"\0")
 
 
 def test_unhealthy_release_reaches_one_replica_and_does_not_end_the_master(masters):
@@ -222,7 +221,7 @@ def test_rolling_restart_spares_the_last_replica_of_a_broken_set(masters):
     masters.start(f"[daemon:web]\ncommand = test -e {base}/bad && exit 1; exec sleep 1000\n{keys}")
     with connect(masters) as client:
         before = pids(client, "web-2")
-        wait_until(lambda: "sleep" in Path(f"/proc/{before['web-2']}/comm").read_text())
+        wait_until(lambda: all(name_of(pid) == "sleep" for pid in pids(client).values()))
         (base / "bad").touch()
         for names in ("web", "web-2"):
             with pytest.raises(ClientError):
