@@ -33,7 +33,7 @@ from image import (
     unpack_kernel,
 )
 from once import make_once
-from qemu import QUICK, Qemu
+from qemu import MINIMAL, Qemu
 
 HERE = Path(__file__).resolve().parent
 
@@ -268,7 +268,9 @@ class Guest(Qemu):
         if early is not None:
             append_plan(initrd, images.base.stat().st_size)
             append_files(initrd, early)
-        command_line = f"console=ttyS0 quiet panic=-1 no_timer_check {QUICK} rdinit={init} {append}"
+        command_line = (
+            f"console=ttyS0 quiet panic=-1 no_timer_check {MINIMAL} rdinit={init} {append}"
+        )
         boot = ["-initrd", str(initrd)]
         if disk is not None:
             if not disk.exists():

@@ -26,6 +26,14 @@ PROCESSOR = "max,erms=off,la57=off"
 QUICK = "mitigations=off cryptomgr.notests"
 """Kernel parameters that skip CPU mitigations and crypto self-tests for speed."""
 
+_UNUSED_INITCALLS = (
+    *("trace_eval_init", "tracer_init_tracefs", "init_blk_tracer"),
+    *("ftrace_check_for_weak_functions", "bpf_tcp_ca_kfunc_init", "bpf_dummy_struct_ops_init"),
+    "jent_mod_init",
+)
+MINIMAL = f"{QUICK} initcall_blacklist={','.join(_UNUSED_INITCALLS)}"
+"""Also skip the setup of tracing and of the jitter RNG, which takes a fifth of an emulated boot."""
+
 
 class Qemu:
     """A virtual machine that runs until it powers off or `close` is called."""

@@ -16,7 +16,7 @@ from builder import write_first_stage
 from emulator import ROOTS, disk_options, roots_option
 from image import Archive, find_kernel
 from machine import ROOT, on_demand
-from qemu import QUICK, Qemu
+from qemu import MINIMAL, Qemu
 from target import PACKAGE
 
 from tests.support.releases import read_release
@@ -94,7 +94,7 @@ class Device:
     def boot(self, script: str) -> str:
         """Run a script as the master; return the root, how the boot ended, and the record."""
         directory = self._directory
-        line = f'console=ttyS0 quiet panic=-1 no_timer_check {QUICK} script="{script}"'
+        line = f'console=ttyS0 quiet panic=-1 no_timer_check {MINIMAL} script="{script}"'
         line += f" -- {roots_option(directory)} --on-crash=reboot /master"
         options = ["-m", "128", "-icount", "shift=3,sleep=off", "-append", line]
         options += ("-kernel", str(self._kernel), "-initrd", str(directory / "initrd"))
