@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import sys
 from pathlib import Path
 
 from lowsuper.linux import mount, native
-from tests.support.masters import Master, children_of, need, status_of
+from tests.support.events import JAIL_DIED, Event
+from tests.support.masters import Master, Masters, children_of, need, status_of
 from tests.support.mounts import MountSnapshot
 
 TYPE_CHECKING = False
@@ -104,3 +106,45 @@ class PatchedMaster(Master):
         script += "\nimport sys\nfrom lowsuper.cli import main\nsys.exit(main())\n"
         self.program = (sys.executable, "-c", script)
         super().__init__(*arguments, **keywords)
+
+
+_CRASH = """
+import os
+from lowsuper.linux import mount
+
+outside = os.getpid()
+count = 0
+
+def tamper(name):
+    original = getattr(mount, name)
+    def replacement(*arguments, **keywords):
+        global count
+        if os.getpid() != outside and arguments != (mount.NEWPID,):
+            count += 1
+            if count == {step}:
+                os._exit(99)
+        return original(*arguments, **keywords)
+    setattr(mount, name, replacement)
+
+for name in (
+    "unshare", "make_private", "clone_tree", "set_attributes", "attach",
+    "create_filesystem", "pivot_to_cwd"
+):
+    tamper(name)
+"""
+MIN_MOUNT_STEPS = 10
+
+
+def crash_at_each_mount_step(
+    masters: Masters, path: Path, first: int, **keywords
+) -> Iterator[Master]:
+    """Yield a master whose jail has crashed at each step in turn, and then one that is ready."""
+    for step in itertools.count(first):
+        script = _CRASH.replace("{step}", str(step))
+        master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory, **keywords))
+        master.wait_any(f"{JAIL_DIED} .*exited with 99", Event("StartupCompleted"))
+        is_ready = master.has_event("StartupCompleted")
+        yield master
+        if is_ready:
+            assert step > MIN_MOUNT_STEPS, "the patch has missed the mount calls"
+            return

@@ -14,7 +14,7 @@ import pytest
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.effort import times
 from tests.support.events import JAIL_DIED, JAIL_RECREATING
-from tests.support.jails import PatchedMaster, find_jail_init, make_root
+from tests.support.jails import crash_at_each_mount_step, find_jail_init, make_root
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
 from tests.support.mounts import MountSnapshot
 
@@ -96,54 +96,18 @@ def test_host_mount_table_is_unchanged_when_the_outer_process_is_killed(masters,
     assert not before.list_changes()
 
 
-CRASH = """
-import os
-from lowsuper.linux import mount
-
-outside = os.getpid()
-count = 0
-
-def tamper(name):
-    original = getattr(mount, name)
-    def replacement(*arguments, **keywords):
-        global count
-        if os.getpid() != outside and arguments != (mount.NEWPID,):
-            count += 1
-            if count == {step}:
-                os._exit(99)
-        return original(*arguments, **keywords)
-    setattr(mount, name, replacement)
-
-for name in (
-    "unshare", "make_private", "clone_tree", "set_attributes", "attach",
-    "create_filesystem", "pivot_to_cwd"
-):
-    tamper(name)
-"""
-STEPS = {"false": range(1, 15), "true": range(2, 21)}
-"""By `namespace-user`, whose first step is that of another process: without it there is no jail."""
-
-
-@pytest.mark.parametrize(
-    ("users", "step"),
-    [(users, step) for users, steps in STEPS.items() for step in (*steps, steps.stop)],
-)
+# With a user namespace, the first step is that of another process; without it there is no jail.
+@pytest.mark.parametrize(("users", "first"), [("false", 1), ("true", 2)])
 def test_crash_at_a_mount_step_leaves_shared_host_mounts_unchanged(
-    masters, host, root, users, step
+    masters, host, root, users, first
 ):
     before = MountSnapshot(host.pid)
     path = masters.write(jail(root, f"namespace-user = {users}"))
-    script = CRASH.replace("{step}", str(step))
-    keywords = {"cwd": root.parent, "prefix": host.prefix}
-    master = masters.adopt(PatchedMaster(script, str(path), **keywords))
-    if step in STEPS[users]:
-        master.wait_line("jail died .*exited with 99")
-    else:
-        master.wait_ready()
-    assert not before.list_changes()
-    assert master.stop() == 0
-    assert not before.list_changes()
-    assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
+    for master in crash_at_each_mount_step(masters, path, first, prefix=host.prefix):
+        assert not before.list_changes()
+        assert master.stop() == 0
+        assert not before.list_changes()
+        assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
 def read_kinds(pid: int) -> set[str]:

@@ -13,7 +13,13 @@ import pytest
 
 from tests.support.descriptors import read_idle_fds
 from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED, Event
-from tests.support.jails import RECORD, PatchedMaster, find_jail_init, make_root
+from tests.support.jails import (
+    RECORD,
+    PatchedMaster,
+    crash_at_each_mount_step,
+    find_jail_init,
+    make_root,
+)
 from tests.support.masters import children_of, needs_root, wait_gone, wait_text
 from tests.support.mounts import MountSnapshot
 from tests.support.polling import wait_until
@@ -409,47 +415,15 @@ def test_jail_in_a_jail(masters, tmp_path):
     assert os.listdir(outer) == []
 
 
-CRASH = """
-import os
-from lowsuper.linux import mount
-
-outside = os.getpid()
-count = 0
-
-def tamper(name):
-    original = getattr(mount, name)
-    def replacement(*arguments, **keywords):
-        global count
-        if os.getpid() != outside and arguments != (mount.NEWPID,):
-            count += 1
-            if count == {step}:
-                os.kill(os.getpid(), 9) if os.getpid() != 1 else os._exit(99)
-        return original(*arguments, **keywords)
-    setattr(mount, name, replacement)
-
-for name in (
-    "unshare", "make_private", "clone_tree", "attach", "create_filesystem", "pivot_to_cwd"
-):
-    tamper(name)
-"""
-
-
-@pytest.mark.parametrize("step", range(1, 12))
-def test_crash_at_a_mount_step_leaves_the_host_unchanged(masters, root, step):
+def test_crash_at_a_mount_step_leaves_the_host_unchanged(masters, root):
     path = masters.write(
         jail(root, "namespace-keep-mount = /dev:/a/dev", "attach-daemon = sleep 1000")
     )
     before = MountSnapshot()
-    master = masters.adopt(
-        PatchedMaster(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent)
-    )
-    if step < 11:  # there are ten
-        master.wait_line("jail died .*exited with 99")
-    else:
-        master.wait_ready()
-    assert not before.list_changes()
-    assert master.stop() == 0
-    assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
+    for master in crash_at_each_mount_step(masters, path, 1):
+        assert not before.list_changes()
+        assert master.stop() == 0
+        assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
 def test_outer_process_has_no_other_child(masters, root):
