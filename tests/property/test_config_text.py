@@ -244,6 +244,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         "envfile_syntax": "compose",
         "expand_command": "words",
         "image": "oci-archive:/a.tar",
+        "hosts": "127.0.0.1 db",
         "log_stderr": "/var/log/y",
     }.get(key.names[0] if key.names[0].startswith(("rlimit_", "cgroup_")) else key.field, "1")
     for name in key.names:
@@ -255,7 +256,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
             more = "umask=022" if name in ("at", "every") else "at=@daily"
         if name in ("start", "overlap", "idle_stop"):  # and so do these
             more = "umask=022"
-        if name in ("image", "entrypoint"):
+        if name in ("image", "entrypoint", "hosts"):
             more = "image=oci-archive:/a.tar"
         if name == "idle_stop":
             more = "listen=127.0.0.1:80,start=on-demand"
