@@ -22,8 +22,9 @@ from lowsuper.master.early import PLAN_PATH, RECORD, pack_early
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.reexec import find_program
 from lowsuper.master.users import DaemonUsers
+from lowsuper.process.environment import ExecContext
 from lowsuper.process.killdomain import instance_id
-from lowsuper.process.plan import DEFAULT_PATH, EXEC, SpawnLimit, build_environment
+from lowsuper.process.plan import DEFAULT_PATH, EXEC, SpawnLimit
 from lowsuper.process.spawn import HELPER
 
 TYPE_CHECKING = False
@@ -123,21 +124,22 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
 def make_preparer(spec: MasterSpec) -> StartPreparer:
     """Return a daemon preparer set up like that of a newly booted master."""
     supervisor: Any = SimpleNamespace(spec=spec)
+    users = DaemonUsers(supervisor)
+    users.configure(spec, spec)
+    exec_context = ExecContext(print)
+    exec_context.restore(spec.env)
     context: Any = SimpleNamespace(
         spec=spec,
-        users=DaemonUsers(supervisor),
+        users=users,
         logs=SimpleNamespace(tee=None, logger=None),
         domains=SimpleNamespace(choose_type=lambda _daemon, _master: ("cgroup", EXEC)),
-        exec_context=SimpleNamespace(environment=build_environment(os.environ, spec.env)),
+        exec_context=exec_context,
         legions=None,
         null_fd=0,
         limits=(FILE_LIMIT,),
         runtime_directory="",
     )
-    context.users.configure(spec)
-    preparer = StartPreparer(context)
-    preparer.configure(spec)
-    return preparer
+    return StartPreparer(context)  # early daemons use none of the resources of `configure`
 
 
 def _record(kind: int, *texts: str, value: int = 0) -> bytes:
