@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.masters import own_cgroup, remove_cgroup
+
 
 class Peer:
     """A benchmarked supervisor. Commands take one argument, without spaces or quotes."""
@@ -37,6 +39,9 @@ class Peer:
         """Write the configuration into an empty directory; return the supervisor's argv."""
         raise NotImplementedError
 
+    def clean_up(self) -> None:
+        """Remove what the supervisor has left outside its directories, after its last run."""
+
 
 class Lowsuper(Peer):
     """The lowsuper of the current Python environment."""
@@ -52,7 +57,7 @@ class Lowsuper(Peer):
 class Uwsgi(Peer):
     """A uWSGI master without workers. It closes all descriptors up to max-fd per spawn."""
 
-    program = "uwsgi-core"
+    program = "uwsgi"
     stop_signal = signal.SIGKILL  # a graceful stop takes a second per daemon
 
     def configure(self, work_dir, commands):
@@ -121,6 +126,70 @@ class S6(ScanDirectoryPeer):
         return [program, "-c", str(len(commands) + 10), *rest]
 
 
+class Supervisord(Peer):
+    """supervisord with one group of processes, because it stops groups one after another."""
+
+    program = "supervisord"
+
+    def configure(self, work_dir, commands):
+        command = commands[0].rpartition(",")[0]  # the commands differ only in the number
+        (work_dir / "bench.conf").write_text(
+            f"[supervisord]\nnodaemon = true\nsilent = true\nloglevel = error\n"
+            f"logfile = {work_dir}/log\npidfile = {work_dir}/pid\nchildlogdir = {work_dir}\n"
+            f"minfds = {4 * len(commands) + 64}\n"  # each spawn closes this many descriptors
+            f"[program:d]\ncommand = {command},%(process_num)d\nnumprocs = {len(commands)}\n"
+            "process_name = d%(process_num)d\nautorestart = true\nstartsecs = 0\n"
+            "stdout_logfile = NONE\nstderr_logfile = NONE\n"
+        )
+        return [self.program, "-c", str(work_dir / "bench.conf")]
+
+
+class Systemd(Peer):
+    """A systemd user manager with a private cgroup tree and /run, and none of the host's units."""
+
+    program = "/lib/systemd/systemd"
+    # The manager treats the cgroup in which it starts as its own.
+    _ENTER = 'echo $$ >"$0/cgroup.procs" && exec unshare --mount --cgroup sh -ec "$@"'
+    _START = """
+        mount -t tmpfs tmpfs /run
+        mount -t tmpfs tmpfs /sys/fs
+        mkdir -p /run/systemd/system /run/home /sys/fs/cgroup
+        mount -t cgroup2 cgroup2 /sys/fs/cgroup
+        exec env -i HOME=/run/home XDG_RUNTIME_DIR=/run/home SYSTEMD_UNIT_PATH="$1" \
+            SYSTEMD_GENERATOR_PATH=/run/none SYSTEMD_ENVIRONMENT_GENERATOR_PATH=/run/none \
+            "$0" --user --log-target=null
+    """
+
+    def __init__(self) -> None:
+        self._cgroups: list[Path] = []
+
+    def find(self):
+        return super().find() if own_cgroup() else None
+
+    def configure(self, work_dir, commands):
+        unit = "[Unit]\nDefaultDependencies=no\n"
+        names = [f"d{number}.service" for number in range(len(commands))]
+        for name, command in zip(names, commands, strict=True):
+            (work_dir / name).write_text(
+                f"{unit}Conflicts=exit.target\nBefore=exit.target\nStartLimitIntervalSec=0\n"
+                f"[Service]\nExecStart={command}\nRestart=always\nRestartSec=0\n"
+                "StandardOutput=null\n"
+            )
+        (work_dir / "default.target").write_text(unit + "".join(f"Wants={n}\n" for n in names))
+        (work_dir / "exit.target").write_text(f"{unit}Wants=exit.service\nAllowIsolate=yes\n")
+        (work_dir / "exit.service").write_text(
+            f"{unit}After=exit.target\nSuccessAction=exit-force\n"
+        )
+        cgroup = own_cgroup() / f"bench-systemd-{os.getpid()}-{len(self._cgroups)}"
+        cgroup.mkdir()
+        self._cgroups.append(cgroup)
+        return ["sh", "-c", self._ENTER, str(cgroup), self._START, self.program, str(work_dir)]
+
+    def clean_up(self):
+        while self._cgroups:
+            remove_cgroup(self._cgroups.pop(), 10)
+
+
 def find_peers() -> dict[str, Peer]:
     """Return the installed supervisors, by name."""
     peers = {
@@ -128,6 +197,8 @@ def find_peers() -> dict[str, Peer]:
         "dinit": Dinit(),
         "runit": Runit(),
         "s6": S6(),
+        "systemd": Systemd(),
+        "supervisord": Supervisord(),
         "uWSGI": Uwsgi(),
     }
     return {name: peer for name, peer in peers.items() if peer.find()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterable
 
@@ -9,6 +10,14 @@ from tests.bench.workload import Table
 
 END = ".. end of the generated sections\n"
 WIDTH = 120
+SUMMARY_ROWS = (
+    "Start 1,000 daemons",
+    "Stop 1,000 daemons",
+    "Memory with 1,000 daemons",
+    "Restart after a first crash",
+    "Start the supervisor and one daemon",
+)
+_TABLE = re.compile(r"^(=[= ]+\n)(Measurement .*\n)\1((?:.+\n)+?)\1", re.MULTILINE)
 
 
 def format_number(value: float, digits: int = 3) -> str:
@@ -32,6 +41,10 @@ def format_table(table: Table) -> str:
         [label, *(format_cell(values, column, table.subject) for column in columns)]
         for label, values in table.rows.items()
     ]
+    return _format_rows(rows)
+
+
+def _format_rows(rows: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rule = "  ".join("=" * width for width in widths)
     head, *body = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
@@ -60,3 +73,16 @@ def replace_section(page: str, name: str, section: str) -> str:
     before, _, rest = generated.partition(marker)
     _, following, after = rest.partition(".. workload ")
     return f"{before}{marker}\n{section}\n{following}{after}{END}{tail}"
+
+
+def replace_summary(readme: str, page: str) -> str:
+    """Return the README with the ratios of the page's comparison of supervisors in its table."""
+    _, head, body = _TABLE.search(page).groups()
+    title, _, *peers = head.split()
+    ratios = {}
+    for line in body.splitlines():
+        label, _, *cells = re.split(" {2,}", line)
+        ratios[label.rpartition(",")[0]] = [cell.partition("(")[2].rstrip(")") for cell in cells]
+    columns = zip(peers, *(ratios[label] for label in SUMMARY_ROWS), strict=True)
+    rows = zip((title, *SUMMARY_ROWS), *filter(all, columns), strict=True)
+    return _TABLE.sub(_format_rows(list(map(list, rows))) + "\n", readme, count=1)

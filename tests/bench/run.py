@@ -28,6 +28,7 @@ from tests.bench.workload import Table
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "figures.rst"
+README = ROOT / "README.rst"
 TIME_LIMIT = 100  # seconds, unless a workload defines its own
 CLEANUP_TIME = 10
 
@@ -94,7 +95,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("workloads", nargs="*", default=names, help=", ".join(names))
-    parser.add_argument("--write", action="store_true", help="update docs/figures.rst")
+    parser.add_argument("--write", action="store_true", help="update the figures in the docs")
     parser.add_argument("--quick", action="store_true", help="use tiny sizes, as a smoke test")
     options = parser.parse_args()
     if unknown := set(options.workloads) - set(names):
@@ -116,6 +117,8 @@ def main() -> int:
             section, succeeded = "", False
         if section and options.write:
             PAGE.write_text(report.replace_section(PAGE.read_text(), name, section))
+            if name == "supervisors" and succeeded and not options.quick:
+                README.write_text(report.replace_summary(README.read_text(), PAGE.read_text()))
         if not succeeded:
             failed.append(name)
         sys.stdout.write(f"{section}\n")

@@ -11,6 +11,10 @@ the cold start of uWSGI is measured, because it checks for exits once a second a
 stop each daemon. The stop is measured two seconds after the last restart, because runsv sleeps if a
 daemon exits within a second of its start; an earlier stop would make runit look much slower.
 
+systemd is the only other supervisor that creates a cgroup for each daemon. It runs as a user
+manager, without a journal, D-Bus or other units. Its start includes a shell script that sets up
+private mounts. supervisord runs the daemons as one program with ``numprocs``.
+
 lowsuper's overhead comes from Python, from one cgroup per daemon, and from an extra execve(2) of a
 helper program for each start. After a daemon's first crash, the cgroup and helper are prepared in
 advance. runit stops its daemons on all cores. lowsuper uses two: the master stops the daemons,
@@ -22,12 +26,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 from tests.bench.harness import Harness, cpu_time, memory, open_harness
 from tests.bench.peers import Lowsuper, Peer, find_peers
 from tests.bench.workload import Samples, Table
 
-TIME_LIMIT = 260
+TIME_LIMIT = 900
 STABLE = 5.5  # uptime in seconds after which no supervisor delays a restart
 STOP_UPTIME = 2.0  # runsv sleeps if a daemon exits within a second of its start
 KILL_INTERVAL = 0.03  # seconds
@@ -42,7 +47,10 @@ def measure(quick: bool) -> Iterator[Table]:
         note = f"Versions: {', '.join(versions)}."
         return Table("Measurement", samples.medians(), "lowsuper", note)
 
-    with open_harness() as harness:
+    with ExitStack() as stack:
+        for peer in peers.values():
+            stack.callback(peer.clean_up)
+        harness = stack.enter_context(open_harness())
         for name, peer in [*peers.items()] * cold_starts:
             run = harness.launch(peer.configure, 1, peer.stop_signal)
             elapsed = run.wait_for(1) - run.started_at

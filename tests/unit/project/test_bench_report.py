@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.bench import report
-from tests.bench.run import PAGE
+from tests.bench.run import PAGE, README
 from tests.bench.workload import Table
 
 
@@ -20,3 +20,14 @@ def test_table_shows_values_and_ratios():
     lines = report.format_table(Table("Time", rows, "own")).splitlines()
     assert lines[3].split() == ["start", "1,234", "617", "(2.0)", "0.00"]
     assert lines[4].split() == ["stop", "n/a", "100", "n/a"]
+
+
+def test_summary_has_the_ratios_of_the_fully_measured_peers():
+    rows = {f"{label}, ms": {"own": 3, "peer": 2} for label in report.SUMMARY_ROWS}
+    rows["Stop 1,000 daemons, ms"] = {"own": 1, "peer": 4, "partial": 1}
+    page = report.format_table(Table("Measurement", rows, "own")) + "\n"
+    before = README.read_text().splitlines()
+    after = report.replace_summary(README.read_text(), page).splitlines()
+    added = [line.split()[-1] for line in after if line not in before and line[0] != "="]
+    assert added == ["peer", "1.5", "0.25", "1.5", "1.5", "1.5"]
+    assert len(after) == len(before)
