@@ -3,6 +3,8 @@
 `linux.pinning` fills `FINDER.pinned`, after which an import needs no access to the file system.
 Until then, the finder checks only a module's source file and bytecode cache, which takes half the
 time of the default finder. In any unexpected case it defers to the default finder.
+
+The modules in `DEFERRED` are executed only when they are first used.
 """
 
 from __future__ import annotations
@@ -31,6 +33,37 @@ UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and 
 _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.base.errors")
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
+DEFERRED = {
+    "lowsuper.control": ("socket",),
+    "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
+    "lowsuper.core.master": (
+        *("devices", "disabled", "legion", "overlap", "requests", "rollout", "rollout_plan"),
+        "watched_files",
+    ),
+    "lowsuper.core.reload": ("changes", "succession"),
+    "lowsuper.core.spec": ("hook",),
+    "lowsuper.linux": ("files", "pathpolicy", "statedir"),
+}
+"""The modules of each package that a master does not need to start a plain daemon.
+
+`from PACKAGE import MODULE` yields a stand-in for them. Any other form of import executes them.
+"""
+
+
+class _DeferredModule:
+    """A stand-in that imports a module when one of its attributes is read."""
+
+    __slots__ = ("name",)
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __getattribute__(self, attribute: str) -> object:
+        name = object.__getattribute__(self, "name")
+        if name not in sys.modules:
+            __import__(name)
+        return getattr(sys.modules[name], attribute)
+
 
 class _OwnModule(ModuleType):
     """A module that does not support a module-level `__getattr__`.
@@ -54,6 +87,8 @@ class BytecodeLoader(SourceFileLoader):
         module.__loader__, module.__package__, module.__file__ = self, spec.parent, spec.origin
         if spec.submodule_search_locations is not None:
             module.__path__ = spec.submodule_search_locations
+            for member in DEFERRED.get(spec.name, ()):
+                setattr(module, member, _DeferredModule(f"{spec.name}.{member}"))
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
@@ -155,6 +190,13 @@ def install() -> None:
         for name in _IMPORTED_EVERYWHERE:  # other loaders create these
             __import__(name)
             sys.modules[name].__class__ = _OwnModule
+
+
+def load_deferred(*packages: str) -> None:
+    """Execute the deferred modules of these packages now."""
+    for package in packages:
+        for member in DEFERRED[package]:
+            __import__(f"{package}.{member}")
 
 
 def seal() -> None:

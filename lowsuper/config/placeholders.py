@@ -13,7 +13,7 @@ from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from lowsuper.config.read.option import Option, RawConfig
     from lowsuper.core.base.errors import ConfigError
@@ -41,7 +41,7 @@ def is_reserved(name: str) -> bool:
 
 def mark_referenced(config: RawConfig) -> RawConfig:
     """Turn the lowsuper options that the configuration refers to into placeholders."""
-    found = [each for each in _list_extensions(config) if each.name in config.mentioned]
+    found = _select_extensions(each for each in config.options if each.name in config.mentioned)
     return _mark(config, {each: "also used as a placeholder" for each in found if _yields(each)})
 
 
@@ -54,7 +54,7 @@ def mark_rejected(config: RawConfig, error: ConfigError) -> RawConfig | None:
     }
     has_image = error.spec is not None and uses_images(error.spec)
     rejected = {}
-    for option in _list_extensions(config):
+    for option in _select_extensions(config.options):
         name = options.normalize(option.name)
         may_yield = not has_image if name == "image-dir" else option.name in config.mentioned
         if may_yield and (reason := reasons.get((option.origin.file, option.origin.line, name))):
@@ -62,10 +62,10 @@ def mark_rejected(config: RawConfig, error: ConfigError) -> RawConfig | None:
     return _mark(config, rejected) if rejected else None
 
 
-def _list_extensions(config: RawConfig) -> list[Option]:
+def _select_extensions(candidates: Iterable[Option]) -> list[Option]:
     return [
         each
-        for each in config.options
+        for each in candidates
         if not (each.daemon or each.placeholder)
         and options.find_row(each.name) is not None
         and options.is_extension(each.name)

@@ -11,8 +11,7 @@ from stat import S_ISREG
 from lowsuper.config.values import parse_name
 from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.base.record import Record
-from lowsuper.linux import safepath, statedir
-from lowsuper.linux.files import unlink_if_exists, write_and_rename
+from lowsuper.linux import files, safepath, statedir
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -85,13 +84,13 @@ class DisabledRecord(Record):
         _, dir_fd = statedir.open_directory(self.directory)
         try:
             temporary = f"{self.name}.new"
-            unlink_if_exists(temporary, dir_fd)
+            files.unlink_if_exists(temporary, dir_fd)
             if lines:
                 data = "".join(f"{line}\n" for line in (HEADER, *lines, END)).encode()
                 fd = os.open(temporary, WRITE | os.O_SYNC, FILE_MODE, dir_fd=dir_fd)
-                write_and_rename(fd, data, (temporary, self.name), dir_fd, FILE_MODE)
+                files.write_and_rename(fd, data, (temporary, self.name), dir_fd, FILE_MODE)
             else:
-                unlink_if_exists(self.name, dir_fd)  # also works on a full disk
+                files.unlink_if_exists(self.name, dir_fd)  # also works on a full disk
             os.fsync(dir_fd)
         except OSError as error:
             raise KernelError("write", error.errno or 0, self.path) from error

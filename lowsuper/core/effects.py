@@ -85,6 +85,9 @@ if TYPE_CHECKING:
         def now(self) -> Ns:
             """Return CLOCK_MONOTONIC in nanoseconds."""
 
+        def load_state_machines(self) -> None:
+            """Load the optional parts of the state machines, before a transition needs them."""
+
         def on_state_changed(self, name: str, state: State) -> None:
             """Handle a change of a daemon's state."""
 

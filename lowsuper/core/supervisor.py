@@ -17,6 +17,7 @@ from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,
     AwaitReady,
+    Boot,
     Broadcast,
     CancelLoad,
     CancelTimer,
@@ -70,10 +71,11 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.master import legion, overlap
-from lowsuper.core.master.conditions import has_run_failed
+from lowsuper.core.master import legion
+from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
+from lowsuper.core.master.pending import find_owner
 from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec.model import is_scheduled, master_of
 
@@ -105,6 +107,8 @@ EINVAL = 22
 MASTER_TIMER = ""
 """The name of the master's timer, which cannot be the name of a daemon."""
 
+_BASIC_EVENTS = (*NOTIFICATIONS, Boot, HookFinished, ControlDaemonExited)
+
 
 class PendingConfig(Record):
     """A validated new configuration that is queued for activation."""
@@ -135,6 +139,8 @@ class Supervisor:
         self.handled = 0  # total number of events taken from the queue, without their consequences
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
+        if not all(map(_is_basic_daemon, spec.daemons)):
+            effects.load_state_machines()
 
     @property
     def states(self) -> Mapping[str, State]:
@@ -159,6 +165,7 @@ class Supervisor:
         Args:
             daemons: Each daemon's last started specification and its state, in file order.
         """
+        self._effects.load_state_machines()
         self.master = state
         self.table.resume(daemons)
 
@@ -219,9 +226,7 @@ class Supervisor:
                 continue
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
-            elif type(event) is HealthCheckResult and overlap.is_accompanied(
-                name, self.table.states
-            ):
+            elif type(event) is HealthCheckResult and is_accompanied(name, self.table.states):
                 self._postpone_check(name)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
@@ -285,7 +290,7 @@ class Supervisor:
 
     def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""
-        owner = overlap.find_owner(self.master, spec.name)
+        owner = find_owner(self.master, spec.name)
         if owner is None:
             self._effects.runs.check_failure(spec, actions)
         elif is_scheduled(spec):
@@ -363,6 +368,8 @@ class Supervisor:
         if type(event) is DaemonStateChanged and self._state_change_queued:
             event = DaemonStateChanged(None if self._changed is None else frozenset(self._changed))
             self._state_change_queued, self._changed = False, set()
+        if not _is_basic_event(self.spec, event):
+            self._effects.load_state_machines()
         now, pinned = self._effects.now(), self.master.deployment.pinned
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
@@ -549,6 +556,19 @@ class Supervisor:
             self._activation = None
             self._effects.on_action_failed(None, LoadConfig(), error)
             self._followups.append((None, ConfigRejected()))
+
+
+def _is_basic_daemon(spec: DaemonSpec) -> bool:
+    """Return whether a daemon needs none of the optional parts of the state machines."""
+    has_commands = spec.pre_start or spec.stop_command or spec.post_stop
+    return spec.pidfile is None and spec.legion is None and not has_commands
+
+
+def _is_basic_event(spec: MasterSpec, event: MasterEvent) -> bool:
+    """Return whether an event only starts the master, follows its daemons or shuts it down."""
+    return isinstance(event, _BASIC_EVENTS) or isinstance(
+        decode_request(spec, event), ShutdownRequest
+    )
 
 
 def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:

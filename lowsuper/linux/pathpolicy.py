@@ -42,7 +42,6 @@ _LOG_ACCESS: dict[PathUse, int] = {
     "rotated-log": lib.LOWSUPER_LOG_RDWR,
 }
 
-REFUSAL_SIZE = ffi.sizeof("struct lowsuper_refusal")
 _NO_ID = 0xFFFFFFFF
 _LINK_REMEDY = "who has no such access to its target; specify the target in the configuration"
 _SHARED = "in a directory that other users can modify"

@@ -8,7 +8,7 @@ from errno import ENOENT
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError, LowsuperError
-from lowsuper.core.reload.succession import find_displacing
+from lowsuper.core.reload import succession
 from lowsuper.core.spec.model import (
     apply_defaults,
     master_log_use,
@@ -363,7 +363,7 @@ class ConfigReloader:
         except (LowsuperError, OSError):
             self.restore(self._current)
             raise
-        self._replaced = self._current if find_displacing(self._current, spec) else None
+        self._replaced = self._current if succession.find_displacing(self._current, spec) else None
         return spec
 
     def restore(self, spec: MasterSpec) -> None:

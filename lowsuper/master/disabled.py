@@ -7,7 +7,7 @@ import os
 from lowsuper.control.disabled_record import find_record
 from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.events import ControlCommand, DisabledChanged
-from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.master import disabled
 from lowsuper.linux import proc
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
@@ -105,7 +105,9 @@ def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> No
             return
     known = context.supervisor.master.disabled
     if added := frozenset(names).difference(known):
-        stopped = tuple(each.name for each in context.spec.daemons if is_disabled(each, added))
+        stopped = tuple(
+            each.name for each in context.spec.daemons if disabled.is_disabled(each, added)
+        )
         for name in stopped:
             context.log_line(f"{name}: disabled; use lowsuper enable to start it")
             if early is not None:

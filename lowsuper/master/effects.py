@@ -10,7 +10,8 @@ from lowsuper.core.events import (
     LoadConfig,
 )
 from lowsuper.core.report.log_events import HookFailed
-from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.core.spec import hook as actions
+from lowsuper.importer import load_deferred
 from lowsuper.linux.loop import format_traceback
 from lowsuper.master.runtime import finish_startup
 
@@ -101,7 +102,7 @@ class MasterEffects:
         """Start a hook. Its result is posted as an event."""
         runtime, action = self._master.context, hook.action
         runtime.exec_context.directory.follow()
-        if isinstance(action, ChangeDirectory | SetVariable):
+        if isinstance(action, actions.ChangeDirectory | actions.SetVariable):
             runtime.post_master(runtime.exec_context.apply_hook(action))
             self.runs.invalidate_plans()
         else:
@@ -174,6 +175,10 @@ class MasterEffects:
     def reopen_logs(self, rotate: bool) -> None:
         """Reopen or rotate the master's log file and the logger's files."""
         self._master.logs.reopen(rotate=rotate)
+
+    def load_state_machines(self) -> None:
+        """Execute the deferred modules of the state machines."""
+        load_deferred("lowsuper.core.daemon", "lowsuper.core.master", "lowsuper.core.reload")
 
     def select_fifo(self, slot: int) -> None:
         """Switch to the master FIFO in the given slot."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.control.socket import open_control_socket
+from lowsuper.control import socket as control_socket
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import (
     DaemonFileTouched,
@@ -217,7 +217,7 @@ class MasterInterfaces:
         if self._instance_lock is None:
             return
         self._is_open, self._control_path = True, spec.control_socket
-        self._acceptor = open_control_socket(
+        self._acceptor = control_socket.open_control_socket(
             spec,
             self._instance_lock,
             self._runtime.loop,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.events import ControlCommand
-from lowsuper.core.reload.changes import compare
+from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ReloadFailed
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
@@ -261,7 +261,7 @@ class MasterProcess:
 
         def select() -> list[str]:
             started, wanted = self.supervisor.specs, {x.name: x.listen for x in spec.daemons}
-            restarted = compare(self.spec, started, spec).restarted
+            restarted = changes.compare(self.spec, started, spec).restarted
             return [name for name in restarted if {*wanted[name]} & {*started[name].listen}]
 
         if self.reloader.applies:

@@ -7,7 +7,7 @@ every later configuration.
 from __future__ import annotations
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.core.master.legion import find_resigned
+from lowsuper.core.master import legion
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 from lowsuper.process.user import resolve_master
 
@@ -156,7 +156,7 @@ class OptionalSubsystems:
             )
         if legions is not None:
             attempt(lambda: legions.on_master_phase(supervisor.master.phase))
-            attempt(lambda: legions.set_resigned(find_resigned(supervisor.master)))
+            attempt(lambda: legions.set_resigned(legion.find_resigned(supervisor.master)))
 
     def next_run(self, name: str) -> Ns | None:
         """Return the CLOCK_REALTIME time of a daemon's next scheduled run, or None."""

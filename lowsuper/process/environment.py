@@ -14,7 +14,7 @@ import os
 
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.events import HookFinished
-from lowsuper.core.spec.hook import SetVariable
+from lowsuper.core.spec import hook
 from lowsuper.core.spec.model import master_of
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     from lowsuper.core.saved_state import SavedEnvironment
-    from lowsuper.core.spec.hook import ChangeDirectory
     from lowsuper.core.spec.model import DaemonSpec, Generation, MasterSpec
     from lowsuper.process.plan import UserIdentity
 
@@ -274,9 +273,9 @@ class ExecContext:
             self._user_variables = tuple(EnvChange(name, value) for name, value in changes)
             self.environment = change_environment(self.environment, self._user_variables)
 
-    def apply_hook(self, action: ChangeDirectory | SetVariable) -> HookFinished:
+    def apply_hook(self, action: hook.ChangeDirectory | hook.SetVariable) -> HookFinished:
         """Run a hook that sets a variable or changes directory, and return its result."""
-        if isinstance(action, SetVariable):
+        if isinstance(action, hook.SetVariable):
             self._hook_variables[action.change.name] = action.change
             self.environment = change_environment(self.environment, (action.change,))
             return HookFinished(0)

@@ -19,8 +19,8 @@ from struct import pack as struct_pack
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
+from lowsuper.linux import pathpolicy
 from lowsuper.linux.native import ffi, lib, pid_of, reap
-from lowsuper.linux.pathpolicy import REFUSAL_SIZE, describe_refusal
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process import oom
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
@@ -416,6 +416,7 @@ _EMPTY_PLAN = pack(SpawnPlan(name="", role=EXEC, programs=(), argv=(), envp=(), 
 _MESSAGE_SIZE = ffi.sizeof("struct lowsuper_message")
 _message = ffi.new("struct lowsuper_message *")
 _passed_fd = ffi.new("int32_t *")
+_REFUSAL_SIZE = ffi.sizeof("struct lowsuper_refusal")
 
 
 def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
@@ -425,7 +426,7 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     record means failure, and no record means that the helper was killed.
     """
     try:
-        records = os.read(error_fd, 4 * _ERROR.size + REFUSAL_SIZE)
+        records = os.read(error_fd, 4 * _ERROR.size + _REFUSAL_SIZE)
     except BlockingIOError:
         raise AssertionError("read_outcome called before the pipe was closed") from None
     if not records:
@@ -433,8 +434,8 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     step, errno, arg = _ERROR.unpack_from(records, len(records) - _ERROR.size)
     if not errno and step == _STEP_EXECVE:
         return EXEC_OK
-    refusal = records[: -_ERROR.size][-REFUSAL_SIZE:]
-    reason = describe_refusal(refusal) if len(refusal) == REFUSAL_SIZE else ""
+    refusal = records[: -_ERROR.size][-_REFUSAL_SIZE:]
+    reason = pathpolicy.describe_refusal(refusal) if len(refusal) == _REFUSAL_SIZE else ""
     return StepFailed(ffi.string(lib.lowsuper_step_name(step)).decode(), errno, arg, reason)
 
 

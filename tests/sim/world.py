@@ -624,6 +624,9 @@ class SimulatedMaster:
     def reopen_logs(self, rotate: bool) -> None:
         self.done.append(("logs", rotate))
 
+    def load_state_machines(self) -> None:
+        pass
+
     def select_fifo(self, slot: int) -> None:
         self.done.append(("fifo", slot))
 

@@ -29,7 +29,7 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec import hook as actions
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
 from lowsuper.linux import pathpolicy
 
@@ -124,7 +124,7 @@ def _follow_links(spec: MasterSpec) -> MasterSpec:
     longer have permission to enter it. So do daemons with a relative pidfile, which the master
     resolves against its own working directory, and all daemons if a hook changes the directory.
     """
-    is_changed = any(isinstance(hook.action, ChangeDirectory) for hook in spec.hooks)
+    is_changed = any(isinstance(hook.action, actions.ChangeDirectory) for hook in spec.hooks)
     if spec.chdir is None or spec.jail is not None or is_changed:
         return spec
     path = os.path.abspath(spec.chdir)

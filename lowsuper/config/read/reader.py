@@ -231,7 +231,7 @@ class ConfigReader:
             return ""
         keyword = options.find_reader_option(option.name)
         is_outside = self._opener is None and not self._unopened_ends and not option.daemon
-        if is_outside and option.value and options.is_extension(keyword):
+        if keyword and is_outside and option.value and options.is_extension(keyword):
             self._stray.append(option)  # as in uWSGI, `end = 10` can define a placeholder
             return ""
         return keyword

@@ -12,8 +12,8 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.backoff import count_spawns, restart_delay
-from lowsuper.core.daemon.commands import start_timeout
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -126,8 +126,8 @@ def enter_starting(spec: DaemonSpec, state: Starting) -> Result:
     """Run `pre_start` if the daemon has one, and otherwise spawn the program."""
     if not spec.pre_start:
         return spawn(state)
-    commands = RunCommands(state.run, PRE_START, state.since + start_timeout(spec))
-    return state.replace(command=PRE_START), (CancelTimer(), commands)
+    action = RunCommands(state.run, PRE_START, state.since + commands.start_timeout(spec))
+    return state.replace(command=PRE_START), (CancelTimer(), action)
 
 
 def spawn(state: Starting) -> Result:

@@ -19,6 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.master.states import Daemons
 
 
 def is_ready(state: State | None) -> bool:
@@ -106,3 +107,10 @@ def has_run_failed(before: State, event: DaemonEvent, after: State) -> bool:
     if has_finished(after) or is_start_pending(after):  # a oneshot has succeeded
         return False
     return after.run != before.run or not isinstance(after, alive)
+
+
+def is_accompanied(alias: str, daemons: Daemons) -> bool:
+    """Return whether an old instance runs beside a new one, which may answer its health check."""
+    name, separator, _ = alias.rpartition("~")
+    is_running = bool(separator) and isinstance(daemons.get(alias), Up)
+    return is_running and isinstance(daemons.get(name), Up | Stopping)

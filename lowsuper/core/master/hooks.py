@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.report.log_events import HookFailed, HookOutput, HookStarted
-from lowsuper.core.spec.hook import Exec, Exit, Print
+from lowsuper.core.spec import hook as actions
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,9 +45,9 @@ def advance(pending: tuple[Hook, ...]) -> HookStep:
     for index, hook in enumerate(pending):
         log.append(HookStarted(*_describe(hook)))
         match hook.action:
-            case Print(text=text):
+            case actions.Print(text=text):
                 log.append(HookOutput(text))
-            case Exit(code=code):
+            case actions.Exit(code=code):
                 return HookStep(tuple(log), hook, exit_code=code)
             case _:
                 return HookStep(tuple(log), hook, pending[index + 1 :])
@@ -62,7 +62,7 @@ def check(hook: Hook, result: HookFinished, *, is_stopping: bool = False) -> Hoo
     """
     if result.status == 0:
         return None
-    is_safe = isinstance(hook.action, Exec) and hook.action.safe
+    is_safe = isinstance(hook.action, actions.Exec) and hook.action.safe
     is_harmless = is_safe or is_stopping or hook.phase in ("touch", "as-user-atexit")
     return HookFailed(*_describe(hook), result.status, not is_harmless, result.problem)
 

@@ -11,15 +11,13 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
-    Dispatch,
     Exited,
     KillDomainEmpty,
     Log,
-    StopIfRunning,
     Terminate,
     WatchdogMissed,
 )
-from lowsuper.core.master import dependencies, disabled, start_order, stop_order
+from lowsuper.core.master import dependencies, start_order, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_stopping_for_reload
 from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart
 from lowsuper.core.master.states import RELOADING, START, MasterState
@@ -67,21 +65,6 @@ def restart_when_down(
         name for name in names if is_going_down(daemons.get(name)) and name not in reloading
     )
     return state.with_order(restarting=state.order.restarting.union(stopping))
-
-
-def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
-    """Stop any running instances of smart daemons that are not allowed on this node."""
-    actions: Actions = ()
-    for daemon in specs:
-        # A plain daemon cannot have outlived an earlier master.
-        if daemon.pidfile is None or not is_inactive(daemons.get(daemon.name)):
-            continue
-        if is_disallowed(state, daemon):
-            reason = f"this node is not the lord of legion {daemon.legion}"
-            actions = (*actions, Dispatch(daemon.name, StopIfRunning(reason)))
-        elif not state.booted and disabled.is_disabled(daemon, state.disabled):
-            actions = (*actions, Dispatch(daemon.name, StopIfRunning("the daemon is disabled")))
-    return state.replace(active_count=state.active_count + len(actions)), actions
 
 
 def log_refused_starts(state: MasterState, specs: Sequence[DaemonSpec]) -> Actions:

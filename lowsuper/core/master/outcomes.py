@@ -26,7 +26,12 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import has_failed, is_inactive
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_pending, find_serving_old_instances, select_enabled
+from lowsuper.core.master.pending import (
+    find_owner,
+    find_pending,
+    find_serving_old_instances,
+    select_enabled,
+)
 from lowsuper.core.master.states import (
     ENDED,
     RELOADING,
@@ -87,7 +92,7 @@ def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: 
             return start_order.resume_restarts(spec, state, daemons, (event.name,))
         case DaemonStateChanged():
             # The old instance of a daemon stands in for it.
-            names = event.names and {overlap.find_owner(state, n) or n for n in event.names}
+            names = event.names and {find_owner(state, n) or n for n in event.names}
             return start_order.resume_restarts(spec, state, daemons, names)
         case _:
             assert_never(event)
@@ -121,8 +126,8 @@ def _find_given_up(
     daemon = index_of(spec).by_name.get(name)
     if daemon is None or not failed or state.phase == STOPPING or name in state.order.restarting:
         return None
-    is_covered = name in find_serving_old_instances(state, daemons) or rollout.is_covered(
-        spec, state, name, daemons
+    is_covered = name in find_serving_old_instances(state, daemons) or (
+        state.deployment.is_unfinished and rollout.is_covered(spec, state, name, daemons)
     )
     return daemon if is_scheduled(daemon) or not is_covered else None
 
@@ -134,7 +139,7 @@ def _resolve_failure(
 
     The failure of a new process takes effect when the old one, which covered for it, exits.
     """
-    name = overlap.find_owner(state, event.name)
+    name = find_owner(state, event.name)
     if name is None:
         return event.name, event.failed
     is_retried = name in state.order.starting or overlap.needs_fallback(
@@ -200,8 +205,10 @@ def _on_finished(
     if given_up is not None and given_up.on_give_up == "resign":
         state = legion.resign(state, given_up)
     fallback: Actions = ()
-    if state.phase not in (STOPPING, ENDED) and overlap.needs_fallback(
-        spec, state, event.name, daemons
+    if (
+        name != event.name  # an old instance
+        and state.phase not in (STOPPING, ENDED)
+        and overlap.needs_fallback(spec, state, event.name, daemons)
     ):
         state, fallback = overlap.fall_back(spec, state, event.name, daemons)
     # A daemon with a pending restart may have finished before it received the stop event.

@@ -10,13 +10,14 @@ to finish.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down, Stopping, Up
+from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order, trials
 from lowsuper.core.master.conditions import is_healthy, is_serving
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
+    find_owner,
     find_pending,
     find_serving_old_instances,
     is_stopped,
@@ -134,18 +135,6 @@ def find_overlapping_jobs(state: MasterState, names: Names, daemons: Daemons) ->
 def find_old_instances(state: MasterState, names: Collection[str]) -> Names:
     """Return the aliases of the remaining old instances of these daemons."""
     return tuple(alias for name, alias in state.deployment.old_instances if name in names)
-
-
-def find_owner(state: MasterState, alias: str) -> str | None:
-    """Return the daemon of which `alias` is an old instance, if it is one."""
-    return next((name for name, each in state.deployment.old_instances if each == alias), None)
-
-
-def is_accompanied(alias: str, daemons: Daemons) -> bool:
-    """Return whether an old instance runs beside a new one, which may answer its health check."""
-    name, separator, _ = alias.rpartition("~")
-    is_running = bool(separator) and isinstance(daemons.get(alias), Up)
-    return is_running and isinstance(daemons.get(name), Up | Stopping)
 
 
 def stop_old_instances(

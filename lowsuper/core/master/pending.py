@@ -112,3 +112,8 @@ def find_successors(state: MasterState) -> frozenset[str]:
 def find_predecessors(state: MasterState) -> frozenset[str]:
     """Return the daemons that must exit before their successors can start."""
     return frozenset(name for before, after in state.order.successions if after for name in before)
+
+
+def find_owner(state: MasterState, alias: str) -> str | None:
+    """Return the daemon of which `alias` is an old instance, if it is one."""
+    return next((name for name, each in state.deployment.old_instances if each == alias), None)

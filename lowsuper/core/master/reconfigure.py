@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
-from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon
+from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon, StopIfRunning
 from lowsuper.core.master import (
+    disabled,
     legion,
     overlap,
     rollout,
@@ -39,14 +40,14 @@ from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import ConfigApplied, ConfigReloaded
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.reload.succession import Successions
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def only_awaits_readiness(state: MasterState, daemons: Daemons, *, or_pre_start: bool) -> bool:
@@ -118,10 +119,25 @@ def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
     state, actions, daemons = overlap.replace(spec, state, active, daemons)
     state = state.with_deployment(pinned=state.deployment.pinned.difference(names))
     state = overlap.begin_trials(spec, state, names)
-    state, disallowed_stops = legion.stop_disallowed(state, stopped, daemons)
+    state, disallowed_stops = _stop_disallowed(state, stopped, daemons)
     state, starts = start_order.start(state, select_autostart(state, stopped))
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*actions, *disallowed_stops, *starts, *more)
+
+
+def _stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
+    """Stop any running instances of smart daemons that are not allowed on this node."""
+    actions: Actions = ()
+    for daemon in specs:
+        # A plain daemon cannot have outlived an earlier master.
+        if daemon.pidfile is None or not is_inactive(daemons.get(daemon.name)):
+            continue
+        if legion.is_disallowed(state, daemon):
+            reason = f"this node is not the lord of legion {daemon.legion}"
+            actions = (*actions, Dispatch(daemon.name, StopIfRunning(reason)))
+        elif not state.booted and disabled.is_disabled(daemon, state.disabled):
+            actions = (*actions, Dispatch(daemon.name, StopIfRunning("the daemon is disabled")))
+    return state.replace(active_count=state.active_count + len(actions)), actions
 
 
 def remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
@@ -185,7 +201,7 @@ def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     state = state.with_order(restarting=NONE, background=jobs)
     state = survivors.repeat_oneshots(spec, state, daemons)
     state, restarts = survivors.restart_postponed(spec, state, daemons)
-    state, stops = legion.stop_disallowed(state, spec.daemons, daemons)
+    state, stops = _stop_disallowed(state, spec.daemons, daemons)
     state, starts = start_order.start(state, wanted)
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*restarts, *stops, *starts, *more)
@@ -294,7 +310,7 @@ def _start_independently(
     pending = sum(map(is_start_pending, daemons.values()))
     state = state.replace(pending_starts=pending + len(autostart), tasks=(STARTED,))
     state = survivors.repeat_oneshots(spec, state, daemons)
-    state, stops = legion.stop_disallowed(state, spec.daemons, daemons)
+    state, stops = _stop_disallowed(state, spec.daemons, daemons)
     state, starts = start_order.start(state, inactive, is_counted=True)
     state, more = start_order.start_waiting(spec, state, daemons)  # for a mount or link
     return state, (*stops, *starts, *more)

@@ -200,7 +200,7 @@ def _end(state: MasterState, rollout: Rollout, *failed: str) -> MasterState:
 def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether another replica covers for a daemon during an unfinished deployment."""
     siblings, deployment = index_of(spec).siblings(name), state.deployment
-    if not deployment.is_unfinished or not any(find_pending(state, n).rollout for n in siblings):
+    if not any(find_pending(state, n).rollout for n in siblings):
         return False
     return any(
         is_serving(daemons.get(each))

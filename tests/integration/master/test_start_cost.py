@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.importer import DEFERRED
 from tests.support.fake_master import FakeMaster, daemon
 from tests.support.masters import SUPPORT, has_cgroups, own_cgroup
 
@@ -27,6 +28,7 @@ HEAVY = {
     *("argparse", "collections", "contextlib", "dataclasses", "enum", "functools", "importlib"),
     *("json", "logging", "pwd", "re", "signal", "socket", "subprocess", "threading", "typing"),
 }
+DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() for name in names}
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
 # built; these leave about 10% of headroom with Debian 12's Python.
 MAX_STATUS_RATIO = 1.7
@@ -55,10 +57,35 @@ def file(tmp_path):
                 Path(directory).rmdir()
 
 
-def test_start_imports_no_heavy_modules(file):
+def test_start_imports_no_heavy_or_deferred_modules(file):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
     done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)
     loaded = set(done.stdout.split())
     assert HEAVY & loaded == set()
+    assert DEFERRED_MODULES & loaded == set()
+
+
+@pytest.mark.parametrize("keys", ["", "post_stop = true"])
+def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file, tmp_path, keys):
+    """The master starts its daemons, restarts one, gives up on it and shuts down."""
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    file.write_text(
+        f"[daemon:idle]\ncommand = sleep 1000\n{keys}\n"
+        "[daemon:broken]\ncommand = false\nmax_restarts = 1/60s\non_give_up = exit\n"
+    )
+    program = "import sys; from lowsuper.cli import main; print(main(sys.argv[1:]), *sys.modules)"
+    done = subprocess.run(
+        [sys.executable, "-c", program, file],
+        env=ENV | {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"},
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    assert "shutdown complete" in done.stderr
+    packages = ("lowsuper.core.daemon.", "lowsuper.core.master.", "lowsuper.core.reload.")
+    optional = {name for name in DEFERRED_MODULES if name.startswith(packages)}
+    assert optional.intersection(done.stdout.split()) == (optional if keys else set())
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
