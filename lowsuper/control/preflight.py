@@ -1,8 +1,8 @@
 """Finds reasons why a valid new configuration would fail, before any daemon is stopped for it.
 
 This runs in the worker that reads the configuration. It reports only certain failures: a hook, a
-`pre_start` command or a dependency may yet create what is missing, and a daemon that is about to
-stop may yet release an address.
+`pre_start` command or the next run of a dependency may yet create what is missing, and a daemon
+that is about to stop may yet release an address.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
+from lowsuper.core.master.conditions import has_finished, is_serving
+from lowsuper.core.master.index import index_of
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import has_private_mounts
@@ -22,7 +24,7 @@ from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process.namespaces import host_path
-from lowsuper.process.plan import build_environment
+from lowsuper.process.plan import build_environment, change_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,9 +35,10 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.netlink import NetlinkClient
     from lowsuper.linux.sockdiag import BoundSocket
+    from lowsuper.process.plan import Environment
 
 _HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
-_PATH_FIELDS = ("command", "chdir", "envfile", "root")
+_PATH_FIELDS = ("command", "chdir", "envfile", "root", "mounts", "log", "log_stderr")
 
 
 class Preflight:
@@ -63,12 +66,11 @@ class Preflight:
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port = _group_by_port(spec)
-        problems = []
+        problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec)
         for daemon in spec.daemons:
             if daemon.pidfile is not None or daemon.legion is not None:
                 continue  # it may be running already, here or elsewhere
-            is_prepared = daemon.pre_start or daemon.requires or daemon.wants or daemon.after
-            may_appear = runs_hooks or bool(is_prepared)
+            may_appear = runs_hooks or daemon.name in prepared
             reasons = []
             for endpoint in {each.endpoint for each in daemon.listen} - known:
                 known.add(endpoint)
@@ -77,14 +79,35 @@ class Preflight:
                 errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
                 if errno and not (may_appear and errno in _HOST_ERRNOS):
                     reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
-            if not may_appear and self._is_stopped_first(daemon):
-                reasons += _find_missing_files(daemon, directory)
+            if not may_appear and self._is_stopped_first(spec, daemon):
+                reasons += _find_missing_files(spec, daemon, directory)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         if problems:
             raise ConfigError(problems)
 
-    def _is_stopped_first(self, daemon: DaemonSpec) -> bool:
+    def _find_prepared(self, spec: MasterSpec) -> set[str]:
+        """Return the daemons before whose start a command or a dependency may create files."""
+        index = index_of(spec)
+        prepared = {each.name for each in spec.daemons if each.pre_start or each.devices}
+        todo = [x.name for x in spec.daemons if not self._has_had_its_effect(x)]
+        seen = set[str]()
+        for name in todo:
+            for node in {*index.nodes_of(name)} - seen:
+                seen.add(node)
+                dependents = [n for cohort in index.dependents(node) for n in cohort.names]
+                prepared.update(dependents)
+                todo += dependents
+        return prepared
+
+    def _has_had_its_effect(self, daemon: DaemonSpec) -> bool:
+        """Return whether a daemon is unchanged, and has done whatever it does before readiness."""
+        state = self._states.get(daemon.name)
+        is_through = is_serving(state) or (self._applies and has_finished(state))
+        before = self._started.get(daemon.name, daemon)
+        return is_through and before.replace(origin=daemon.origin, stem=daemon.stem) == daemon
+
+    def _is_stopped_first(self, spec: MasterSpec, daemon: DaemonSpec) -> bool:
         """Return whether a daemon that is serving would be stopped, with none to cover for it."""
         state, before = self._states.get(daemon.name), self._started.get(daemon.name)
         if not isinstance(state, Up) or not state.ready or before is None:
@@ -92,7 +115,7 @@ class Preflight:
         if not self._applies:
             return not daemon.overlap
         is_changed = any(getattr(before, x) != getattr(daemon, x) for x in _PATH_FIELDS)
-        return is_changed and not (daemon.overlap or daemon.replica)
+        return is_changed and not daemon.overlap and len(index_of(spec).siblings(daemon.name)) == 1
 
     def _try_address(self, endpoint: Endpoint, directory: str) -> int:
         """Return the error with which bind(2) would fail, or 0."""
@@ -131,6 +154,18 @@ class Preflight:
         return False
 
 
+def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report a new `uid` option, which would leave the daemons running as root."""
+
+    def drops(each: MasterSpec) -> bool:
+        return each.user not in (None, "0", "root") and not each.master_as_root
+
+    if drops(spec) and not drops(active) and not os.geteuid():
+        for origin in [each for each in spec.origins if each.key == "uid"][-1:]:
+            advice = "restart the master, or set master-as-root"
+            yield ConfigProblem(origin, "a running master cannot change its user", advice=advice)
+
+
 def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
     groups: dict[int, set[Endpoint]] = {}
     for endpoint in (x.endpoint for each in spec.daemons for x in each.listen):
@@ -163,32 +198,41 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
     return found
 
 
-def _find_missing_files(daemon: DaemonSpec, directory: str) -> Iterator[str]:
+def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) -> Iterator[str]:
     """Describe the missing files without which a daemon cannot start."""
     paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
+    paths += [("mount source", each.source) for each in daemon.mounts]
+    for log in (daemon.log, daemon.log_stderr):
+        if log is not None and log.kind == "file":
+            paths.append(("log directory", os.path.dirname(os.path.join(directory, log.path))))
     if daemon.image is not None:
-        paths += _list_container_files(daemon)
-    elif not (daemon.root or daemon.mounts or has_private_mounts(daemon)):
+        directory = daemon.chdir or "/"
+        if not (path := host_path(daemon, directory)).startswith(f"{daemon.root}/"):
+            paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
+        candidates = _list_programs(daemon, build_environment({}, daemon.image_env), directory)
+        programs = [host_path(daemon, each) for each in candidates]
+    elif daemon.root or daemon.mounts or has_private_mounts(daemon):
+        programs = []
+    else:
         directory = os.path.join(directory, daemon.chdir or "")
-        if daemon.chdir:
-            paths.append(("chdir", directory))
-        if "/" in daemon.command.argv[0] and not daemon.expand_command:
-            paths.append(("program", os.path.join(directory, daemon.command.argv[0])))
-    return (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
+        paths += [("chdir", directory)] if daemon.chdir else []
+        programs = _list_programs(daemon, build_environment(os.environ, spec.env), directory)
+        if spec.hooks and "/" not in daemon.command.argv[0]:
+            programs = []  # a hook may have changed PATH
+    yield from (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
+    if programs and all(map(_is_missing, programs)):
+        name = programs[0] if len(programs) == 1 else daemon.command.argv[0]
+        yield f"program {name}: {os.strerror(ENOENT)}"
 
 
-def _list_container_files(daemon: DaemonSpec) -> Iterator[tuple[str, str]]:
-    """Yield the keys and host paths of the directory and the program of a daemon with an image."""
-    directory, program = daemon.chdir or "/", daemon.command.argv[0]
-    if not (path := host_path(daemon, directory)).startswith(f"{daemon.root}/"):
-        yield "chdir", path  # it is created only in the overlay, not in a mount
+def _list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) -> list[str]:
+    """Return the paths at which a daemon's program is sought, or none if they are unknown."""
+    program = daemon.command.argv[0]
     has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand
     if daemon.expand_command or ("/" not in program and has_unknown_path):
-        return
-    candidates = build_environment({}, (*daemon.image_env, *daemon.env)).locate(program)
-    paths = [host_path(daemon, os.path.join(directory, os.fsdecode(x))) for x in candidates]
-    if paths and all(map(_is_missing, paths)):
-        yield "program", paths[-1]
+        return []
+    candidates = change_environment(inherited, daemon.env).locate(program)
+    return [os.path.join(directory, os.fsdecode(each)) for each in candidates]
 
 
 def _is_missing(path: str) -> bool:

@@ -1,5 +1,6 @@
 """A configuration that cannot take effect fails the command and leaves the service up."""
 
+import os
 import socket
 import sys
 from contextlib import suppress
@@ -7,8 +8,9 @@ from contextlib import suppress
 import pytest
 
 from lowsuper.client import ClientError, connect
+from tests.integration.master.test_replicas import pids
 from tests.support.control import socket_of
-from tests.support.masters import free_port, quote
+from tests.support.masters import DEADLINE, free_port, quote
 from tests.support.polling import wait_until
 
 APP = "[daemon:app]\ncommand = echo ran $RELEASE in $(pwd); exec sleep 1000\n"
@@ -138,3 +140,37 @@ def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command
         assert len(control.diff()["changed"]) == 2
     assert master.has_event("DaemonStopping") != is_listening
     assert master.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("requires = db", "requires = db\nenvfile = {base}/missing"),
+        ("replicas = 1", "replicas = 1\nchdir = {base}/missing"),
+        ("", "log = {base}/missing/web.log"),
+        ("", "mounts = {base}/missing:/mnt"),
+        ("", "env = PATH={base}\nchdir = /"),
+        ("", "[lowsuper]\nuid = nobody"),
+    ],
+)
+def test_apply_refuses_a_change_that_is_certain_to_fail(masters, before, after):
+    text = "[daemon:db]\ncommand = sleep 1001\n[daemon:web]\ncommand = sleep 1000\n"
+    masters.start(f"{text}{before}\n")
+    with connect(socket_of(masters)) as client:
+        running = pids(client)
+        masters.write(f"{text}{after.format(base=masters.directory)}\n")
+        with pytest.raises(ClientError):
+            client.apply(wait=True, timeout=DEADLINE)
+        assert pids(client) == running
+
+
+def test_apply_lets_a_changed_dependency_create_a_missing_file(masters):
+    made = masters.directory / "made"
+    text = (
+        "[daemon:web]\ncommand = sleep 1000\nrequires = setup\n{}\n[daemon:setup]\ntype = oneshot\n"
+    )
+    masters.start(text.format("") + "command = true\n")
+    with connect(socket_of(masters)) as client:
+        masters.write(text.format(f"chdir = {made}") + f"command = mkdir {made}\n")
+        client.apply(wait=True, timeout=DEADLINE)
+        assert os.readlink(f"/proc/{pids(client)['web']}/cwd") == str(made)
