@@ -252,7 +252,12 @@ class _StartTracker:
 
     def find_pending(self, names: list[str]) -> list[str]:
         """Return the daemons that are still starting; raise ClientError if one has failed."""
-        pending = [each for each in _query_daemons(self._master, names) if self._is_pending(each)]
+        daemons = _query_daemons(self._master, names)
+        try:
+            pending = [each for each in daemons if self._is_pending(each)]
+        except ClientError as error:
+            _mention_others(error, daemons)
+            raise
         waiting = [each for each in pending if each.state == "waiting"]
         _check_dependencies(self._master, waiting)
         _check_devices(self._master, waiting)
@@ -295,12 +300,20 @@ class _StartTracker:
         return not is_up or (is_old_run and bool(self._runs.get(daemon.name)))
 
 
+def _mention_others(error: ClientError, daemons: list[Daemon]) -> None:
+    """Add the other requested daemons that are not ready to the outlook of a failed start."""
+    outlook = error.answer.get("outlook")
+    others = [x.name for x in daemons if not (x.ready or x.state == "done")]
+    if outlook and (others := [name for name in others if not outlook.startswith(f"{name}:")]):
+        error.answer["outlook"] = f"{outlook}; also not ready: {', '.join(others)}"
+
+
 def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
     """Return the error for a deployment that failed at or before this daemon."""
     daemons = master.status().values()
     skipped = ", ".join(each.name for each in daemons if each.rollout == "skipped")
     suffix = skipped and f"; not restarted: {skipped}"
-    family = daemon.name.rpartition("-")[0] or daemon.name
+    family = _name_set(daemon.name)
     # Prefer a replica of the same set, and one that has exited to one that was merely on trial.
     failed = sorted(
         (each for each in daemons if each.rollout == "failed"),
@@ -382,7 +395,8 @@ def _start_error(
     else:
         cause = daemon.words
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
-    outlook = f"{daemon.name}: {_describe_service(master, reasons)}; {_describe_retry(reasons)}"
+    service = "" if daemon.type == "oneshot" else f"{_describe_service(master, reasons)}; "
+    outlook = f"{daemon.name}: {service}{_describe_retry(reasons)}"
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": reasons.lines}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
 
@@ -391,11 +405,19 @@ def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     """Say whether a process from before the failed start is still serving."""
     others = master.status().values()
     old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
-    if replicas := [x.name for x in others if x.rollout == "skipped" and x.ready and not old]:
-        return f"the old release is still serving in {', '.join(replicas)}"
+    family = _name_set(daemon.name)
+    related = (x for x in others if x.rollout == "skipped" or _name_set(x.name) == family)
+    if replicas := [x.name for x in related if x.ready and x.name != daemon.name and not old]:
+        return f"still serving: {', '.join(replicas)}"
     if not old:
         return "no old process is serving"
     return f"the old process (pid {old[-1].pid}) is still serving"
+
+
+def _name_set(name: str) -> str:
+    """Return the name of a daemon without its replica number."""
+    family, _, number = name.rpartition("-")
+    return family if number.isdecimal() else name
 
 
 def _describe_retry(reasons: Reasons) -> str:
