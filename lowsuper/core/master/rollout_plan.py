@@ -8,7 +8,7 @@ from lowsuper.core.master.conditions import is_broken, is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_pending, find_predecessors, is_stopped, select_enabled
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def plan(
     spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons
 ) -> tuple[MasterState, ConfigApplied]:
     """Queue the rollouts for an apply; return the event with the changes that remain."""
-    state, event = _take_back(spec, state, event)
+    state, event = _end_overlaps(spec, *_take_back(spec, state, event))
     index = index_of(spec)
     adjusted = frozenset(index.set_of.keys() & event.updated_in_place) - index.oneshots
     changed = adjusted.union(event.changed)
@@ -63,6 +63,21 @@ def _take_back(
         added=tuple(name for name in event.added if name not in back),
         changed=(*event.changed, *sorted(back.difference(event.returning))),
     )
+
+
+def _end_overlaps(
+    spec: MasterSpec, state: MasterState, event: ConfigApplied
+) -> tuple[MasterState, ConfigApplied]:
+    """Stop the old instances of daemons that may now be unable to start beside them."""
+    exclusive = {
+        each.name
+        for each in index_of(spec).select(event.changed)
+        if not (each.overlap or each.listen or each.replica or is_scheduled(each))
+    }
+    pairs = [pair for pair in state.deployment.old_instances if pair[0] in exclusive]
+    successions = (*state.order.successions, *(((old,), (name,)) for name, old in pairs))
+    removed = (*event.removed, *(old for _, old in pairs))
+    return state.with_order(successions=successions), event.replace(removed=removed)
 
 
 def _release_matching(

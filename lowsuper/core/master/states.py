@@ -96,7 +96,8 @@ class Trial(Record):
 
     name: str
     ready_at: Ns = 0  # when it became ready; 0: it is not ready
-    is_checked: bool = False  # its health check has been requested
+    is_checked: bool = False  # the health check has been requested
+    passes: int = 0  # how many times in a row it has succeeded
 
 
 class Deployment(Record):

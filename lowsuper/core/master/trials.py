@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import CheckHealth, Dispatch
 from lowsuper.core.master import throttle
-from lowsuper.core.master.conditions import has_finished, is_healthy, is_inactive
+from lowsuper.core.master.conditions import has_finished, is_healthy, is_inactive, is_serving
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import Trial
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
+_CHECKS_PER_PROCESS, _MAX_EXTRA_CHECKS = 12, 200
 
 
 def find_names(state: MasterState) -> set[str]:
@@ -113,10 +114,33 @@ def judge(
         elif daemon.health is not None and not trial.is_checked:
             trial = trial.replace(is_checked=True)
             actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
-        elif not (current.checked_from or current.failed_checks):
+        elif current.checked_from or current.failed_checks:
+            trial = trial.replace(passes=0) if current.detail else trial
+        elif trial.passes < _count_extra_checks(spec, state, daemon, daemons):
+            trial = trial.replace(passes=trial.passes + 1)
+            actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
+        else:
             passed.add(name)
         trials.append(trial)
     return state.with_deployment(trials=tuple(trials)), tuple(actions), passed
+
+
+def _count_extra_checks(
+    spec: MasterSpec, state: MasterState, daemon: DaemonSpec, daemons: Daemons
+) -> int:
+    """Return how often a check must be repeated because other processes may have answered it.
+
+    If one of those is unhealthy itself, a series would fail the release that is to replace it.
+    """
+    if not daemon.listen or daemon.health is None or daemon.health.kind == "exec":
+        return 0
+    index, name = index_of(spec), daemon.name
+    sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}
+    sharing.update(alias for owner, alias in state.deployment.old_instances if owner == name)
+    others = [daemons[each] for each in sharing - {name} if is_serving(daemons.get(each))]
+    if not all(map(is_healthy, others)):
+        return 0
+    return min(_CHECKS_PER_PROCESS * len(others), _MAX_EXTRA_CHECKS)
 
 
 def _default_uptime(daemon: DaemonSpec) -> Ns:

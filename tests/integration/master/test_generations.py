@@ -12,7 +12,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.integration.master.test_replicas import SLEEP, connect, pids
-from tests.support.masters import DEADLINE, name_of, read_environ, wait_gone, wait_text
+from tests.support.masters import DEADLINE, free_port, name_of, read_environ, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 
@@ -375,3 +375,42 @@ def test_old_instance_that_serves_alone_is_health_checked(masters):
         wait_gone(old)
         sick.unlink()
         client.wait("web", "ready", timeout=DEADLINE)
+
+
+def test_old_process_cannot_pass_the_trial_on_a_shared_socket(masters):
+    base, port = masters.directory, free_port()
+    # Whichever process accepts the connection, every third answer is that of a faulty release.
+    (base / "app.py").write_text(
+        "import itertools, os, socket\n"
+        "server = socket.socket(fileno=3)\n"
+        "for count in itertools.count(1):\n"
+        "    with server.accept()[0] as client:\n"
+        "        client.recv(4096)\n"
+        f"        is_bad = os.path.exists('{base}/bad') and count % 3 == 0\n"
+        "        client.sendall(b'HTTP/1.0 %d X\\r\\n\\r\\n' % (500 if is_bad else 200))\n"
+    )
+    masters.start(
+        f"[daemon:web]\ncommand = {sys.executable} {base}/app.py\nlisten = 127.0.0.1:{port}\n"
+        f"health = http://127.0.0.1:{port}/\nhealth_every = 1h\nhealth_grace = 0\n"
+        "health_fails = 1\noverlap = true\nmin_uptime = 0.1s\nrestart = never\n"
+    )
+    with connect(masters) as client:
+        client.restart("web", timeout=DEADLINE)
+        good = pids(client, "web")["web"]
+        (base / "bad").touch()
+        with pytest.raises(ClientError) as error:
+            client.restart("web", timeout=DEADLINE)
+        assert error.value.code == "failed"
+        assert good in pids(client).values()
+
+
+def test_old_instance_stops_first_once_a_daemon_no_longer_overlaps(masters):
+    text = (
+        f"[daemon:web]\ncommand = flock -Fn {masters.directory}/lock sh -c 'echo >&4; sleep 1000'\n"
+    )
+    text += "ready = fd:4\nmin_uptime = 0.1s\n"
+    masters.start(text)
+    with connect(masters) as client:
+        apply_badly(client, masters, f"{text}overlap = true\n")
+        apply(client, masters, text)
+        assert list(pids(client)) == ["web"]
