@@ -152,7 +152,8 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
         assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
         assert not table.list_changes()
     kinds -= list_namespaces(host.pid)
-    assert len(kinds) > 10
+    # The kernel reuses the numbers of namespaces, so only their types are predictable.
+    assert {name.partition(":")[0] for name in kinds} >= {"ipc", "mnt", "net", "pid", "uts"}
     # Orphans are reparented to the test.
     assert kinds & list_namespaces(os.getpid()) == set()
     assert masters.cgroups() == []
