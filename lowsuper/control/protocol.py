@@ -279,7 +279,9 @@ def resolve_names(
     """
     resolved: dict[str, None] = {}
     for name in names:
-        if name in specs:
+        # A daemon that has become a replica set may still be running under the name of the set.
+        first = specs.get(f"{name}-1")
+        if name in specs and not (first is not None and first.replica):
             found: list[str] = [name]
         elif name == "*":
             found = list(specs)

@@ -130,7 +130,8 @@ class ReloadHandler:
             return
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
-        staying = {old for _, old in master.deployment.old_instances} & {*differences.returning}
+        lingering = (*master.deployment.old_instances, *master.deployment.retained)
+        staying = {old for _, old in lingering} & {*differences.returning}
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons

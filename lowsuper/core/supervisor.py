@@ -521,6 +521,7 @@ class Supervisor:
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
         successions = succession.find_successions(self.table.specs, spec)
+        replacements = succession.find_replacements(self.table.specs, spec) if diff.removed else ()
         yield
         yield from self._effects.activate_config(spec, diff)
         self._previous = self.spec
@@ -534,7 +535,7 @@ class Supervisor:
             diff.updated_in_place,
             diff.new_dependencies,
             diff.dropped_requirements,
-            succession.find_replacements(self.table.specs, spec) if diff.removed else (),
+            replacements,
             diff.returning,
         )
         reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted))

@@ -414,3 +414,36 @@ def test_old_instance_stops_first_once_a_daemon_no_longer_overlaps(masters):
         apply_badly(client, masters, f"{text}overlap = true\n")
         apply(client, masters, text)
         assert list(pids(client)) == ["web"]
+
+
+def test_renamed_set_serves_until_its_successor_is_proven(masters):
+    keys = f"replicas = 2\nlisten = {masters.directory}/socket\n"
+    masters.start(f"{WEB}{keys}")
+    with connect(masters) as client:
+        before = pids(client)
+        apply_badly(client, masters, f"{BROKEN}{keys}".replace(":web", ":app"))
+        assert pids(client, "web") == before
+        apply(client, masters, f"{WEB}{keys}".replace(":web", ":app"))
+        for pid in before.values():
+            wait_gone(pid)
+
+
+def test_name_selects_the_replicas_while_the_single_daemon_still_serves(masters):
+    masters.start(WEB)
+    with connect(masters) as client:
+        apply_badly(client, masters, f"{BROKEN}replicas = 2\n")
+        assert set(client.status("web")) == {"web-1", "web-2"}
+        client.stop("web")
+        wait_until(lambda: not any(pids(client).values()))
+
+
+def test_rollback_takes_back_a_removed_dependency(masters):
+    good = f"[daemon:db]\n{SLEEP}{WEB}replicas = 2\nrequires = db\n"
+    masters.start(good)
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client, "db")
+        bad = f"[daemon:cache]\ncommand = sleep 999\n{BROKEN}replicas = 2\nrequires = cache\n"
+        apply_badly(client, masters, bad)
+        apply(client, masters, good)
+        assert pids(client, "db") == before
