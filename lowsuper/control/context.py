@@ -174,7 +174,8 @@ class RequestContext:
 
     def resolve(self, names: tuple[str, ...]) -> Generator[bytes, None, list[str]]:
         """Resolve patterns to existing daemon names, yielding to the event loop."""
-        found = yield from protocol.resolve_names(names, self.supervisor.specs)
+        table = self.supervisor.table
+        found = yield from protocol.resolve_names(names, table.specs, table.configured)
         # Race: a reload may have removed a daemon during resolution.
         removed = next((name for name in found if name not in self.supervisor.specs), None)
         if removed is not None:

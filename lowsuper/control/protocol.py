@@ -268,19 +268,21 @@ def quote(text: str) -> str:
 
 
 def resolve_names(
-    names: Collection[str], specs: Mapping[str, DaemonSpec]
+    names: Collection[str],
+    specs: Mapping[str, DaemonSpec],
+    configured: Mapping[str, DaemonSpec] | None = None,
 ) -> Generator[bytes, None, list[str]]:
     """Resolve names, groups and patterns to unique daemon names.
 
-    This can be slow, so it yields empty chunks to let the event loop run.
+    This can be slow, so it yields empty chunks to let the event loop run. If `specs` includes
+    removed daemons, a replica set in `configured` takes precedence over one of the same name.
 
     Raises:
         RequestError: A name matches no daemon.
     """
     resolved: dict[str, None] = {}
     for name in names:
-        # A daemon that has become a replica set may still be running under the name of the set.
-        first = specs.get(f"{name}-1")
+        first = (configured or specs).get(f"{name}-1")
         if name in specs and not (first is not None and first.replica):
             found: list[str] = [name]
         elif name == "*":

@@ -85,7 +85,8 @@ class QueryHandler:
 
     def status(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the status of the master and the selected daemons."""
-        names = yield from protocol.resolve_names(request.names or ("*",), self._supervisor.specs)
+        table, patterns = self._supervisor.table, request.names or ("*",)
+        names = yield from protocol.resolve_names(patterns, table.specs, table.configured)
         head = {"schema": protocol.SCHEMA, "ok": True, **timestamp_fields(monotonic_ns())}
         head["instance"] = self._describe_instance()
         if self._supervisor.spec.legions:
@@ -181,7 +182,8 @@ class QueryHandler:
 
     def follow_events(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Stream the events of the selected daemons, or all events."""
-        names = yield from protocol.resolve_names(request.names, self._supervisor.specs)
+        table = self._supervisor.table
+        names = yield from protocol.resolve_names(request.names, table.specs, table.configured)
         yield from self._events.follow(connection, frozenset(names))
 
     def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
