@@ -23,6 +23,7 @@
 #include <time.h>
 
 #include "common/settings.h"
+#include "common/setuser.h"
 #include "common/syscalls.h"
 #include "extension/calls.h"
 #include "protocol/plan.h"
@@ -270,6 +271,11 @@ int lowsuper_openat2(int dir_fd, const char *path, uint64_t flags, uint64_t mode
 int lowsuper_set_child_subreaper(int on)
 {
 	return result_of(prctl(PR_SET_CHILD_SUBREAPER, (unsigned long)on, 0, 0, 0));
+}
+
+int lowsuper_set_user(uint32_t uid)
+{
+	return result_of(set_user(uid));
 }
 
 /* Add a capability to the ambient set. See PR_CAP_AMBIENT(2const); Linux 4.3. */

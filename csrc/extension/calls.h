@@ -43,6 +43,7 @@ int lowsuper_inotify_remove(int fd, int watch);
 int lowsuper_peer_groups(int fd, char *groups, int size);	/* returns the size in bytes */
 int lowsuper_openat2(int dir_fd, const char *path, uint64_t flags, uint64_t mode, uint64_t resolve);
 int lowsuper_set_child_subreaper(int on);
+int lowsuper_set_user(uint32_t uid);
 int lowsuper_raise_ambient(int cap);
 int lowsuper_seccomp(const char *filter, int size);	/* struct sock_filter, size in bytes */
 int lowsuper_close_range(uint32_t first, uint32_t last, uint32_t flags);

@@ -213,6 +213,11 @@ def set_child_subreaper(on: bool = True) -> None:
     _check_result(lib.lowsuper_set_child_subreaper(on), "prctl", "PR_SET_CHILD_SUBREAPER")
 
 
+def set_user(uid: int) -> None:
+    """Set all user IDs. Leaving uid 0 drops the capabilities, regardless of the securebits."""
+    _check_result(lib.lowsuper_set_user(uid), "setresuid", str(uid))
+
+
 def install_seccomp_filter(code: bytes) -> None:
     """Install a seccomp filter, built by `core.spec.seccomp`, in this process."""
     _check_result(lib.lowsuper_seccomp(code, len(code)), "seccomp")

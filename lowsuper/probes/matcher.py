@@ -16,6 +16,7 @@ from time import monotonic
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.output_text import split_stamp
 from lowsuper.linux.fork import die_with
+from lowsuper.linux.native import set_user
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.streams import read_ring
 from lowsuper.log.tail import open_file
@@ -96,7 +97,7 @@ def drop_to_nobody() -> None:
     try:
         os.setgroups(())
         os.setresgid(NOBODY, NOBODY, NOBODY)
-        os.setresuid(NOBODY, NOBODY, NOBODY)
+        set_user(NOBODY)
     except OSError:
         pass  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
     die_with(master)

@@ -11,6 +11,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
+from lowsuper.linux.native import set_user
 from lowsuper.linux.pinning import pin_modules
 from lowsuper.process.plan import UserIdentity
 
@@ -168,7 +169,7 @@ def _change_ids(identity: UserIdentity) -> None:
     try:
         os.setgroups(identity.groups)
         os.setresgid(identity.gid, identity.gid, identity.gid)
-        os.setresuid(identity.uid, identity.uid, identity.uid)
+        set_user(identity.uid)
     except OSError as error:
         raise KernelError("setresuid", error.errno or 0, str(identity.uid)) from error
     actual = os.getresuid(), os.getresgid(), set(os.getgroups())

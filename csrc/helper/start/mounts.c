@@ -320,8 +320,8 @@ int step_mounts(struct task *task, int32_t *arg)
 	int has_directory;
 	mode_t mask;
 
-	if (!(task->plan->flags & LOWSUPER_PRIVATE_MOUNTS))
-		return apply_mounts(task, arg);
+	if (!task->plan->mounts)
+		return 0;
 	has_directory = syscall(SYS_getcwd, directory, sizeof directory) > 0;
 	mask = umask(0);
 	if (apply_mounts(task, arg))

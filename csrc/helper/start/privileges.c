@@ -6,6 +6,7 @@
 #include <sys/prctl.h>
 #include <unistd.h>
 
+#include "common/setuser.h"
 #include "common/syscalls.h"
 #include "helper/helper.h"
 #include "helper/start/steps.h"
@@ -107,7 +108,7 @@ int step_setresuid(struct task *task, int32_t *arg)
 	(void)arg;
 	if (!(task->plan->flags & LOWSUPER_HAS_UID))
 		return 0;
-	if (setresuid(uid, uid, uid) || getresuid(&real, &effective, &saved))
+	if (set_user(uid) || getresuid(&real, &effective, &saved))
 		return -1;
 	if (real == uid && effective == uid && saved == uid)
 		return 0;
