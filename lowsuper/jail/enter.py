@@ -82,6 +82,8 @@ class TargetProcess(Record):
     dropped_caps: int  # mask of capabilities in our bounding set but not in the target's
     no_new_privs: bool
     is_filtered: bool  # the target has a seccomp filter and this process has none
+    unheld_caps: int  # mask of capabilities in the target's bounding set but not its permitted set
+    owner: tuple[int, int] | None  # uid and gid of an unprivileged target that owns its root
 
     def close(self) -> None:
         """Close the descriptors."""
@@ -235,16 +237,25 @@ def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
     finally:
         os.close(fd)
     dropped_caps = _find_dropped_caps(status, has_user_namespace=bool(flags & mount.NEWUSER))
-    target = TargetProcess(
-        pid, pidfd, root_fd, flags, dropped_caps, no_new_privs, _is_filtered(status)
-    )
+    unheld_caps = int(status["CapBnd"], 16) & ~int(status["CapPrm"], 16)
     root = os.fstat(root_fd)
+    uid, gid = (int(status[name].split()[0]) for name in ("Uid", "Gid"))
+    owner = (uid, gid) if 0 != uid == root.st_uid and not flags & mount.NEWUSER else None
+    target = TargetProcess(
+        pid,
+        pidfd,
+        root_fd,
+        flags,
+        dropped_caps,
+        no_new_privs,
+        _is_filtered(status),
+        unheld_caps,
+        owner,
+    )
     namespace_ids = ((root.st_dev, root.st_ino), *namespaces)
     is_isolated = bool(flags) or not os.path.samestat(root, os.stat("/"))
     name = os.fsencode(stat.comm).decode("utf-8", "backslashreplace")
-    is_lowsuper = os.path.samestat(exe, os.stat("/proc/self/exe")) and (
-        int(status["Uid"].split()[0]) == os.getuid()
-    )
+    is_lowsuper = os.path.samestat(exe, os.stat("/proc/self/exe")) and uid == os.getuid()
     exe_id = exe.st_dev, exe.st_ino
     return _ProcessInfo(
         target, namespace_ids, is_isolated, is_lowsuper, exe_id, stat.startstack, name
@@ -305,7 +316,7 @@ def prepare(
     Args:
         target: The jailed process to join.
         command: Program and arguments; if empty, the user's shell.
-        user: User name or UID; if empty, root.
+        user: User name or UID; if empty, root, or the target's user if it owns the root directory.
         variables: Override the default environment.
 
     Raises:
@@ -313,8 +324,13 @@ def prepare(
     """
     passwd.use_files(passwd.read_files(f"/proc/self/fd/{target.root_fd}"))
     try:
-        account = _find_user(user)
-        groups = passwd.list_groups_of(account.pw_name, account.pw_gid)
+        if user or target.owner is None:
+            account = _find_user(user)
+            groups = tuple(passwd.list_groups_of(account.pw_name, account.pw_gid))
+        else:
+            # This user chooses the program and the user database. Even without capabilities, root
+            # could create a set-user-ID file.
+            account, groups = passwd.User(str(target.owner[0]), *target.owner, "/"), ()
     finally:
         passwd.use_files(None)
     shell = account.pw_shell or DEFAULT_SHELL
@@ -334,7 +350,7 @@ def prepare(
     else:
         argv = (shell.rpartition("/")[2],)
         programs = tuple(dict.fromkeys((shell, DEFAULT_SHELL)))
-    return EnterCommand(argv, programs, environment, account, tuple(groups))
+    return EnterCommand(argv, programs, environment, account, groups)
 
 
 def _find_user(user: str) -> User:
@@ -502,16 +518,18 @@ def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
     import prctl  # already loaded before `importer.seal`
 
     user = invocation.user
+    # At exec, root gets the whole bounding set.
+    dropped_caps = target.dropped_caps | (0 if user.pw_uid else target.unheld_caps)
     try:
-        if target.dropped_caps:
+        if dropped_caps:
             # Root would regain inheritable capabilities at exec.
             prctl.cap_inheritable.limit()
         for number in range(64):
-            if target.dropped_caps >> number & 1:
+            if dropped_caps >> number & 1:
                 prctl.capbset_drop(number)
         os.setgroups(invocation.groups)
         os.setresgid(user.pw_gid, user.pw_gid, user.pw_gid)
-        os.setresuid(user.pw_uid, user.pw_uid, user.pw_uid)
+        native.set_user(user.pw_uid)
         if target.no_new_privs:
             prctl.set_no_new_privs(True)
     except OSError as error:

@@ -598,3 +598,15 @@ def test_filter_is_strict_for_the_capabilities_of_an_image(masters, caps, is_str
     )
     result = enter(master.pid_of("a"), "setarch", "--addr-no-randomize", "true")
     assert result.returncode == int(is_strict), result.stderr
+
+
+def test_root_gets_no_capability_that_an_unprivileged_target_lacks(masters):
+    master = masters.start("attach-daemon2 = name=a,cmd=sleep 1000,hostname=box,uid=4321,gid=4321")
+    shown = enter(master.pid_of("a"), "grep", "CapPrm", "/proc/self/status").stdout
+    assert int(shown.split()[1], 16) == 0
+
+
+def test_command_runs_as_the_user_who_owns_the_root_directory(masters, root):
+    os.chown(root, 4321, 4321)
+    master = masters.start(f"attach-daemon2 = name=a,cmd=sleep 1000,root={root},uid=4321,gid=4321")
+    assert enter(master.pid_of("a"), "id", "-u").stdout == "4321\n"
