@@ -33,7 +33,12 @@ def change_state(call: Invocation) -> int:
                 call.names, wait=wait, timeout=call.timeout, tell=progress.show_daemons, **options
             )
         if not call.has("quiet"):
-            print_daemons(call, master.status(call.names).values())
+            try:
+                print_daemons(call, master.status(call.names).values())
+            except ClientError as error:
+                if error.code != "not-permitted":
+                    raise
+                return report_success(call, {"names": list(call.names)})
     return 0
 
 

@@ -174,10 +174,10 @@ class QueryHandler:
         timed_out = yield from self._waiters.wait(request, connection, [*names, *old_instances])
         if timed_out is None:
             yield b'{"schema":1,"ok":true,"daemons":['
-            yield from self._render_daemons(names)
         else:
             yield error_response(timed_out.reason)[:-2] + b',"daemons":['
-            yield from self._render_daemons(timed_out.names)
+        if connection.peer.permits("wait"):  # otherwise the client may only stop daemons
+            yield from self._render_daemons(names if timed_out is None else timed_out.names)
         yield b"]}\n"
 
     def follow_events(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:

@@ -25,6 +25,7 @@ from lowsuper.control.protocol import (
     FAILED,
     MAX_REQUEST_BYTES,
     NOT_PERMITTED,
+    STOPPED,
     TOO_MANY,
     RequestError,
     error_response,
@@ -115,6 +116,7 @@ class ClientConnection:
         "out",
         "peer",
         "pending",
+        "rules",
         "since",
         "socket",
     )  # fmt: skip
@@ -125,6 +127,7 @@ class ClientConnection:
         """Wrap a client socket. `data` is input that has already been read."""
         self._server = server
         self.socket, self.fd, self.peer = socket, socket.fileno(), peer
+        self.rules: ControlPermissions | None = None  # those that `peer` reflects; None: forwarded
         self.data = bytearray(data)
         self.line = b""  # the current request
         self.out: deque[bytes | memoryview] = deque()
@@ -186,7 +189,8 @@ class ControlServer:
     def accept(self, client: _socket.socket) -> None:
         """Take ownership of a new connection, and serve it or reject it with an error."""
         try:
-            peer = identify(client, self._permissions())
+            rules = self._permissions()
+            peer = identify(client, rules)
         except OSError:  # the client has disconnected
             discard.close_connection(client)
             return
@@ -195,7 +199,7 @@ class ControlServer:
             _send_rejection(client, error_response(problem))
             discard.close_connection(client)
             return
-        self.add_client(client, peer)
+        self.add_client(client, peer, rules=rules)
 
     def will_free_slot(self) -> bool:
         """Return whether the server is full but will drop a disconnected client shortly."""
@@ -216,12 +220,20 @@ class ControlServer:
             return RequestError(TOO_MANY, "too many connections; close some or try again later")
         return None
 
-    def add_client(self, socket: _socket.socket, peer: ClientIdentity, data: bytes = b"") -> None:
+    def add_client(
+        self,
+        socket: _socket.socket,
+        peer: ClientIdentity,
+        data: bytes = b"",
+        rules: ControlPermissions | None = None,
+    ) -> None:
         """Take ownership of a non-blocking client socket and start serving it.
 
-        `data` is input that another process has already read from the socket.
+        `data` is input that another process has already read from the socket. `rules` are those
+        with which this server has identified the client, if it has.
         """
         connection = ClientConnection(self, socket, peer, data)
+        connection.rules = rules
         self._epoll.register(connection.fd, READ)
         self._connections[connection.fd] = connection
         self._users[peer.uid] = self._users.get(peer.uid, 0) + 1
@@ -283,11 +295,12 @@ class ControlServer:
         client = _socket.socket(fileno=fd)
         client.setblocking(False)
         try:
-            peer = identify(client, self._permissions())
+            rules = self._permissions()
+            peer = identify(client, rules)
         except OSError:  # the client has disconnected
             discard.close_connection(client)
             return
-        self.add_client(client, peer, data.encode("latin-1"))
+        self.add_client(client, peer, data.encode("latin-1"), rules)
         connection = self._connections.get(fd)
         if connection is None:
             return
@@ -396,9 +409,23 @@ class ControlServer:
     def _handle_request(self, connection: ClientConnection) -> ResponseJob:
         """Parse, authorize and handle a request, all within the job's time budget."""
         request = parse_request(connection.line)
-        if not connection.peer.permits(request.command):
-            raise RequestError(NOT_PERMITTED, _not_permitted(connection.peer, request.command))
+        _authorize(connection.peer, request)
         yield from self._dispatcher.dispatch(request, connection)
+
+    def _update_permissions(self, connection: ClientConnection) -> None:
+        """Apply changed access rules to a client, and end a stream that they no longer permit.
+
+        Any other request that is in progress is completed, since it may have taken effect.
+        """
+        if connection.rules is None or connection.peer.uid == 0:
+            return
+        rules = self._permissions()
+        if rules is connection.rules:
+            return
+        connection.peer, connection.rules = identify(connection.socket, rules), rules
+        request = parse_request(connection.line)
+        if request.follow or request.command == "events":
+            _authorize(connection.peer, request)
 
     def _advance_job(self, connection: ClientConnection) -> None:
         """Advance a connection's job by one chunk."""
@@ -406,6 +433,7 @@ class ControlServer:
         if job is None:
             return
         try:
+            self._update_permissions(connection)
             chunk = next(job)
         except StopIteration:
             self._finish_job(connection)
@@ -440,6 +468,7 @@ class ControlServer:
 
     def _finish_job(self, connection: ClientConnection) -> None:
         connection.job = connection.pending = None
+        connection.is_subscribed = False
         if not self._write(connection):
             return
         self._read_requests(connection)
@@ -535,6 +564,14 @@ def _follows_log(connection: ClientConnection) -> bool:
 def timestamp_fields(now: Ns) -> dict[str, object]:
     """Return the monotonic and wall-clock timestamp fields of a response or event."""
     return {"monotonic": seconds(now), "time": round(time(), 6)}
+
+
+def _authorize(peer: ClientIdentity, request: ControlRequest) -> None:
+    # A stop includes the wait for its end. That response describes daemons only to readers.
+    awaits_stop = request.command == "wait" and request.goal == STOPPED
+    commands = ("wait", "stop", "disable") if awaits_stop else (request.command,)
+    if not any(map(peer.permits, commands)):
+        raise RequestError(NOT_PERMITTED, _not_permitted(peer, request.command))
 
 
 def _not_permitted(peer: ClientIdentity, command: str = "") -> str:

@@ -474,3 +474,41 @@ def test_reload_removing_daemons_during_response(masters):
         assert names == [f"web{number}" for number in range(len(names))]
         assert len(names) < 40
     assert master.stop() == 0
+
+
+def connect_as_nobody(masters) -> Client:
+    os.seteuid(NOBODY)
+    try:
+        return Client(socket_of(masters))
+    finally:
+        os.seteuid(0)
+
+
+@needs_root
+def test_reload_revokes_the_permissions_of_open_connections(open_masters):
+    text = "attach-daemon2 = name=web,cmd=sleep 1000\n"
+    master = open_masters.start(f"{text}control-allow = nobody all\n")
+    with (
+        connect_as_nobody(open_masters) as idle,
+        connect_as_nobody(open_masters) as follower,
+        Client(socket_of(open_masters)) as root,
+    ):
+        idle.done("hello")
+        follower.done("events")
+        open_masters.write(text)
+        root.done("reload")
+        assert idle.refused("stop", "web")[0] == "not-permitted"
+        root.done("stop", "web")
+        while "error" not in (line := follower.next()):
+            pass
+        assert line["error"] == "not-permitted"
+    assert master.stop() == 0
+
+
+@needs_root
+def test_client_that_may_stop_a_daemon_may_wait_for_that_but_reads_nothing(open_masters):
+    open_masters.start("attach-daemon2 = name=web,cmd=sleep 1000\ncontrol-allow = nobody stop\n")
+    with connect_as_nobody(open_masters) as client:
+        client.done("stop", "web")
+        assert client.wait("stopped", "web") == []
+        assert client.refused("wait", "web", **{"for": "running"})[0] == "not-permitted"
