@@ -69,7 +69,12 @@ def _find_passwords(text: str) -> set[str]:
     """Return the passwords in the URLs of a text. A password may contain a slash."""
     passwords = set()
     for url in text.split("://")[1:]:
-        credentials, at, host = url.partition(" ")[0].rpartition("@")
+        word = url.partition(" ")[0]
+        _, colon, port = word.partition(":")
+        if colon and not port[:1].isdigit() and not any(each in word for each in "@/["):
+            before, at, after = url.partition("@")  # the password may contain a space
+            word = before + at + after.partition(" ")[0]
+        credentials, at, host = word.rpartition("@")
         user, _, password = credentials.partition(":")
         is_port = "/" in password and password.partition("/")[0].isdigit()
         if at and password and "/" not in user and not is_port and not host.startswith("sha256:"):
@@ -135,7 +140,7 @@ def _find_syntax(key: str) -> str | None:
 
 def _hide_assignment(value: str) -> str:
     name, equals, _ = value.partition("=")
-    is_name = not name.strip(_NAME_CHARACTERS + " \"'")
+    is_name = not name.strip(" \"'").strip(_NAME_CHARACTERS)
     return f"{name}={HIDDEN}" if equals and is_name else HIDDEN
 
 
@@ -146,10 +151,18 @@ def _hide_field(syntax: str, value: str) -> str:
     head, colon, _ = rest.partition(":")
     is_in_order = all(":" not in each or each.rpartition(":")[2].isdigit() for each in fields)
     if len(fields) == count and colon and " " not in head and is_in_order:
+        if "CIPHER:" in syntax and not _is_cipher(head):  # the two may be swapped
+            return " ".join((*fields, HIDDEN))
         return " ".join((*fields, f"{head}:{HIDDEN}"))
     # Any part of a malformed value could be the secret.
     first = value.partition(" ")[0].partition(":")[0]
     return HIDDEN if first == value else f"{first} {HIDDEN}"
+
+
+def _is_cipher(name: str) -> bool:
+    from lowsuper.config.instance.ciphers import SUITES
+
+    return name.lower() in SUITES
 
 
 def _hide_items(value: str) -> str:
@@ -168,8 +181,10 @@ def _hide_hook(value: str) -> str:
     """Mask the arguments of `putenv`, and of a handler that is private or mistyped."""
     head, colon, arguments = value.partition(":")
     handler = head.rpartition(" ")[2]
-    if handler.startswith("!"):
-        return f"{head}:{HIDDEN}"
+    before, mark, private = value.partition("!")
+    if mark and ":" not in before and "=" not in before and not before.rpartition(" ")[2]:
+        rest = private.lstrip(_NAME_CHARACTERS)
+        return f"{value.removesuffix(rest)}{':' if rest[:1] == ':' else ' '}{HIDDEN}"
     if not colon:
         return _hide_assignment(value) if "=" in value else value
     is_assignment = "=" in arguments and arguments.partition("=")[0].strip().isidentifier()

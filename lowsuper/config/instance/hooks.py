@@ -336,13 +336,20 @@ def parse_handler(text: str) -> tuple[HookAction, bool]:
         raise ValueError("expected HANDLER:ARGUMENTS, such as exec:COMMAND")
     parse = HANDLERS.get(name)
     if parse is not None:
-        return parse(rest), private
+        try:
+            return parse(rest), private
+        except ValueError as error:
+            if not private or isinstance(error, UwsgiValueError):
+                raise
+            # The reason may quote the arguments.
+            raise ValueError(f"invalid arguments for {name}; remove the ! to see why") from None
     if name in _UWSGI_ONLY_HANDLERS:
         raise UwsgiValueError(f"ignored because the {name} handler is specific to uWSGI")
     if name == "wait_for_socket":
         raise UwsgiValueError(
             "unsupported handler ignored; set ready = unix:PATH or tcp:PORT on a daemon instead"
         )
+    name = name.partition(" ")[0] if private else name  # the colon may be in the arguments
     suggestion = nearest_name(name, HANDLERS)
     raise ValueError(
         f"unknown hook handler {name}" + (f"; did you mean {suggestion}?" if suggestion else "")

@@ -472,7 +472,9 @@ def _parse_secret(text: str) -> tuple[str, str, str]:
     cipher = cipher.lower()
     if cipher not in SUITES:
         hint = suggest(cipher, [each for each, suite in SUITES.items() if not suite.weak])
-        raise ValueError(f"unknown cipher {cipher}" + (f"; {hint}" if hint else ""))
+        # A name that resembles no cipher may be the secret.
+        detail = f" {cipher}; {hint}" if hint else "; expected CIPHER:SECRET"
+        raise ValueError(f"unknown cipher{detail}")
     if not secret:
         raise ValueError("missing secret after the cipher name")
     return cipher, secret, iv.strip()

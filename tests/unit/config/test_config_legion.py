@@ -273,7 +273,7 @@ def test_next_secret_may_have_another_cipher():
     assert (found.next_cipher, found.next_secret.text) == ("aes-256-gcm", SECRET)
     for value, text in (
         ("l x", "expected NAME CIPHER:SECRET [IV]"),
-        ("l x:y", "unknown cipher x"),
+        ("l x:y", "unknown cipher"),
     ):
         (error,) = errors_of(*THREE, f"legion-secret-next = {value}")
         assert text in str(error)

@@ -127,3 +127,20 @@ def test_origins_that_the_master_logs_hold_no_secret():
 def test_diff_hides_exported_values():
     syntax = options.NAMES["run-env"].value_type
     assert format_value("exports", syntax, (f"A={S}", f"B={S}")) == "A=***, B=***"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"[uwsgi]\nhook-as-root = !mount:cifs //host/share /mnt password={S}",
+        f"[uwsgi]\nhook-as-root = !exec login {S}",
+        f"[uwsgi]\nhook-as-root = !exec login {S} http://host",
+        f"[uwsgi]\nlegion = l 127.0.0.1:1 1 {S}:aes-256-gcm",
+        f"{DAEMON}env = PW {S}==",
+        f"{DAEMON}ready = http://user:my {S}@127.0.0.1/",
+    ],
+)
+def test_secret_is_hidden_in_a_malformed_line(text):
+    problems = problems_of(text)
+    assert problems
+    assert_hidden(problems)
