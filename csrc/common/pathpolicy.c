@@ -62,6 +62,7 @@ struct walk {
 	struct writer writer;		/* of the last directory that others can modify */
 	int is_writable;		/* others can modify `directory` itself */
 	int has_writer;
+	int needs_directory;		/* the last component is followed by a slash */
 	int links, suspect_count;
 	struct suspect suspects[SUSPECTS_MAX];
 	char *next;			/* the unresolved end of `rest`; links are inserted before it */
@@ -275,7 +276,7 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 	if (!is_directory || may(suspect, file, X_OK))
 		return 1;
 	/* A release that the deploying user has handed over, as opposed to a private one of root's. */
-	return walk->directory.status.st_uid == suspect->account.uid &&
+	return is_in_territory(suspect, &walk->directory) &&
 	       (file->status.st_uid || file->status.st_mode & S_IXGRP);
 }
 
@@ -389,6 +390,7 @@ static int follow(struct walk *walk, const struct file *link, int is_last)
 	if (is_last && is_sticky(walk) && !is_trusted(walk, link->status.st_uid) &&
 	    fstatat(walk->directory.fd, walk->result->name, &status, 0) && errno == EACCES)
 		return refuse(walk, &walk->suspects[walk->suspect_count - 1]);
+	walk->needs_directory |= is_last && target[size - 1] == '/';
 	if (walk->link_end < walk->next)
 		walk->link_end = walk->next;
 	*--walk->next = '/';
@@ -517,7 +519,12 @@ static int finish(struct walk *walk, const struct file *file)
 	result->is_fixed = result->trust == LOWSUPER_PATH_TRUSTED ||
 			   (result->trust == LOWSUPER_PATH_STICKY && file->fd >= 0 &&
 			    is_trusted(walk, file->status.st_uid));
-	return check_suspects(walk, file) || check_hard_link(walk, file) ? -1 : 0;
+	if (check_suspects(walk, file) || check_hard_link(walk, file))
+		return -1;
+	if (!walk->needs_directory || file->fd < 0 || S_ISDIR(file->status.st_mode))
+		return 0;
+	/* A link that is only inspected may well lead to a directory. */
+	return S_ISLNK(file->status.st_mode) && !(walk->use & LOWSUPER_PATH_ENTRY) ? 0 : fail(ENOTDIR);
 }
 
 /* The walk. */
@@ -609,6 +616,7 @@ int lowsuper_path_resolve(const char *path, int use, struct lowsuper_path *resul
 	walk.result = result;
 	walk.use = use;
 	walk.euid = geteuid();
+	walk.needs_directory = path[size - 2] == '/';
 	walk.directory.fd = -1;
 	walk.link_end = walk.next = memcpy(walk.rest + sizeof walk.rest - size, path, size);
 	status = start_at(&walk, path[0] == '/' ? "/" : ".");
@@ -672,7 +680,10 @@ int lowsuper_path_open(const char *path, int use, int flags, uint32_t mode,
 			close(found.dir_fd);
 			return found.fd < 0 ? -ENOENT : found.fd;
 		}
-		fd = reopen(&found, use, flags | O_CLOEXEC, mode);
+		if (flags & O_CREAT && path[strlen(path) - 1] == '/')
+			fd = -EISDIR;
+		else
+			fd = reopen(&found, use, flags | O_CLOEXEC, mode);
 		if (found.fd >= 0)
 			close(found.fd);
 		close(found.dir_fd);

@@ -315,3 +315,28 @@ def test_link_of_root_in_a_directory_that_an_acl_opens(tree):
     set_acl(tree.add("shared/"), 0o755, 2, USER, 7)
     tree.link("shared/moved", "/vault/file", 0)
     assert tree.refusal("/shared/moved", "write")
+
+
+@pytest.mark.parametrize("path", ["/etc/passwd/", "/etc/link/", "/etc/slash"])
+def test_trailing_slash_requires_a_directory(tree, path):
+    tree.link("etc/link", "passwd", 0)
+    tree.link("etc/slash", "passwd/", 0)
+    with pytest.raises(NotADirectoryError):
+        tree.refusal(path, "write")
+
+
+def test_trailing_slash_neither_removes_nor_creates_a_file(tree):
+    tree.link("link", "etc", 0)
+    assert tree.refusal("/link/", "inspect") == tree.refusal("/link/", "enter") == ""
+    with pytest.raises(NotADirectoryError):
+        tree.refusal("/etc/passwd/", "entry")
+    with pytest.raises(IsADirectoryError):
+        pathpolicy.open_path(f"{tree.path}/new/", "write", os.O_WRONLY | os.O_CREAT, 0o600)
+
+
+@pytest.mark.parametrize(("owner", "is_allowed"), [(OTHER, True), (0, False)])
+def test_release_that_was_handed_over_in_a_directory_of_the_group(tree, owner, is_allowed):
+    tree.add("app/", 0, TEAM, 0o2775)
+    tree.add("app/release/", owner, mode=0o700)
+    tree.link("app/current", "release")
+    assert (tree.refusal("/app/current", "enter") == "") == is_allowed
