@@ -5,17 +5,28 @@ from __future__ import annotations
 import os
 import stat
 
-from lowsuper.config.paths import list_hook_paths
-from lowsuper.core.base.errors import ConfigError
+from lowsuper.config.paths import (
+    ConfiguredPath,
+    chdir_use,
+    find_origin,
+    list_daemon_paths,
+    list_hook_paths,
+)
+from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.master.hooks import find_hooks
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.native import lib
+from lowsuper.process.envfile import EXPOSED, require_protected
 from lowsuper.process.user import reload_phases
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.config.paths import ConfiguredPath
-    from lowsuper.core.spec.model import MasterSpec
+    from collections.abc import Iterable, Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple[str, bool]:
@@ -24,8 +35,8 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
     `uid` is the daemon's user, and `master_uid` the user that opens the path.
     """
     is_resolved, path = False, configured.path
-    if configured.use.endswith("log"):
-        path = os.path.normpath(path)  # as the master does
+    if configured.use.endswith("log") or configured.use == "input":
+        path = locate_file(path)  # as the master does
     root_fd = -1
     try:
         if configured.root is not None:
@@ -44,6 +55,58 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
         if root_fd >= 0:
             os.close(root_fd)
     return "", False
+
+
+def find_exposed_envfiles(daemon: DaemonSpec, directory: str) -> Iterator[ConfigProblem]:
+    """Yield the environment files that an unprivileged daemon's "+" commands would refuse."""
+    commands = (*daemon.pre_start, *daemon.reload_command, *daemon.stop_command, *daemon.post_stop)
+    if not any(parse_lifecycle_command(x).privileged for x in (*commands, *daemon.on_failure)):
+        return
+    for key in ("envfile", "expand_file"):
+        for path in getattr(daemon, key):
+            try:
+                require_protected(os.path.join(directory, path.removeprefix("-")))
+            except KernelError as error:
+                if error.advice == EXPOSED:
+                    yield ConfigProblem(daemon.origin.of_key(key, path), EXPOSED, daemon.name)
+
+
+def find_refused_paths(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
+    """Yield the paths for which the policy would refuse the next start of a daemon.
+
+    `uid` is the daemon's user, and `directory` the base of relative paths.
+    """
+    for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
+        path = os.path.join(directory, each.path) if each.root is None else each.path
+        reason, is_link = find_refusal(each.replace(path=path), uid, 0)
+        if is_link:
+            yield ConfigProblem(each.origin, reason, daemon.name)
+    if uid != os.geteuid():
+        yield from find_exposed_envfiles(daemon, directory)
+
+
+def has_root_access(daemon: DaemonSpec, uid: int) -> bool:
+    """Return whether a daemon that is started as `uid` can bypass the permissions of files."""
+    is_root = not uid if daemon.image is None else daemon.user in (None, "0", "root")
+    return is_root or any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in daemon.caps or ())
+
+
+def validate_upgrade(spec: MasterSpec, daemons: Iterable[tuple[DaemonSpec, int]]) -> None:
+    """Refuse to take over from a release without the policy if it refuses a path that is in use.
+
+    `daemons` are those that the master may have to start again, with their users.
+
+    Raises:
+        LowsuperError: A daemon could not restart, or the configuration could not be reloaded.
+    """
+    problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, "")]
+    reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
+    if spec.chdir is not None:
+        chdir = ConfiguredPath(find_origin(spec, ("chdir",), ""), spec.chdir, chdir_use(spec))
+        if reason := find_refusal(chdir, 0, 0)[0]:
+            reasons.append(f"chdir: {reason}")
+    if reasons:
+        raise LowsuperError(f"{reasons[0]}; lowsuper check lists all refused paths")
 
 
 def validate_reload_hooks(spec: MasterSpec) -> None:

@@ -6,8 +6,8 @@ This module performs no I/O; all queries go through `SystemFacts`.
 from __future__ import annotations
 
 from contextlib import contextmanager
-from posixpath import normpath
 
+from lowsuper.check.paths import find_exposed_envfiles, has_root_access
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.config.paths import ETCD_FILES, chdir_use, list_daemon_paths, list_master_paths
 from lowsuper.core.base.errors import SpawnPlanError
@@ -25,7 +25,7 @@ from lowsuper.core.spec.model import LOG_FILE_HOOKS
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux.native import lib
+from lowsuper.linux.inotify import locate_file
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import check_switchable
 
@@ -365,9 +365,9 @@ class _ConfigChecker:
                 self._report_missing(origin, problem[0], daemon.name, problem[1])
 
     def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
-        is_root = not uid if daemon.image is None else daemon.user in (None, "0", "root")
-        is_root |= any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in daemon.caps or ())
-        for each in list_daemon_paths(daemon, is_root=is_root):
+        if uid not in (0, self._master_uid):
+            self._problems += find_exposed_envfiles(daemon, self._spec.chdir or "")
+        for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
             if each.use != "input":  # `_check_environment` reads these
                 self._check_policy(each, uid)
 
@@ -496,7 +496,7 @@ class _ConfigChecker:
                 self._check_log_path(daemon, key, output.path)
 
     def _check_log_path(self, daemon: DaemonSpec, key: str, value: str) -> None:
-        path = normpath(join_path(self._spec.chdir or "", value))  # as the master does
+        path = locate_file(join_path(self._spec.chdir or "", value))  # as the master does
         parent = path.rpartition("/")[0] or "/"
         origin = daemon.origin.of_key(key, value)
         if self._facts.is_directory(path):

@@ -57,7 +57,7 @@ def _check_files(daemon: DaemonSection) -> Iterator[tuple[Setting, str]]:
             yield line, "the file must belong to root, because a command runs as root"
         elif daemon.get("image") and owner not in (0, uid):
             yield line, "the file must belong to root, because an image requires a root master"
-        elif reason := _try_reading(path, uid):
+        elif reason := _try_reading(path, uid, is_privileged=is_privileged and not is_credential):
             yield line, reason
 
 
@@ -72,10 +72,12 @@ def _is_replaceable(path: str) -> bool:
     return any(status.st_uid or status.st_mode & 0o022 for status in parents)
 
 
-def _try_reading(path: str, uid: int) -> str:
+def _try_reading(path: str, uid: int, *, is_privileged: bool) -> str:
     """Return why the master would reject an environment file or credential, or ""."""
     try:
         envfile.read_bytes(path, uid)
+        if is_privileged and uid:
+            envfile.require_protected(path)
     except KernelError as error:
         return "" if error.errno == EACCES else str(error)  # the master may have more privileges
     return ""

@@ -91,6 +91,19 @@ def absolute_path(path: str, directory: str = "") -> str:
     return "/" + "/".join(name for name in path.split("/") if name not in ("", "."))
 
 
+def locate_file(path: str) -> str:
+    """Return the absolute path of a log, pidfile or input file.
+
+    Earlier releases removed ".." as text, even after a link. A path keeps that meaning as long as
+    the resulting directory exists. Otherwise it has the meaning of path_resolution(7).
+    """
+    collapsed = os.path.abspath(path)
+    if ".." not in path or os.path.isdir(os.path.dirname(collapsed)):
+        return collapsed
+    literal = absolute_path(path)
+    return literal if os.path.isdir(os.path.dirname(literal)) else collapsed
+
+
 def parse_events(events: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield the watch, mask and name of each event that was read from an inotify instance."""
     offset = 0

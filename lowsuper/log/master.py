@@ -15,6 +15,7 @@ from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -322,7 +323,7 @@ class MasterLog:
         Raises:
             KernelError: The file cannot be opened. The current log stays in use.
         """
-        path = os.path.abspath(path)
+        path = locate_file(path)
         try:
             fd = open_log(path, self.use)
         except OSError as error:
@@ -360,7 +361,7 @@ class MasterLog:
         Raises:
             KernelError: The new file cannot be opened. The current settings stay in use.
         """
-        if path is not None and os.path.abspath(path) != self.path:
+        if path is not None and locate_file(path) != self.path:
             self.open(path)
         elif self.path is not None and not self.uses_logger and not _is_stderr(self.path):
             self.reopen(rotate=False)

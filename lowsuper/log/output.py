@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.linux.inotify import locate_file
 from lowsuper.log.streams import stderr_spec, uses_logger
 from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
 
@@ -52,7 +53,7 @@ def plan_output(
         case "open":
             fd = output.fd
         case _:
-            return (FdSource(1, LOG_FD), FdSource(2, LOG_FD)), os.path.abspath(output.path)
+            return (FdSource(1, LOG_FD), FdSource(2, LOG_FD)), locate_file(output.path)
     return (FdSource(1, fd), FdSource(2, fd)), None
 
 

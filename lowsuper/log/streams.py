@@ -10,6 +10,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -80,7 +81,7 @@ def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
         return LogStream(spec.name, ring=output.size, uid=uid)
     return LogStream(
         spec.name,
-        path=os.path.abspath(output.path),
+        path=locate_file(output.path),
         uid=uid,
         max_bytes=spec.log_maxsize or 0,
         max_age=spec.log_max_age or 0,
@@ -109,8 +110,8 @@ def stream_of_master(spec: MasterSpec, path: str) -> LogStream:
 
 def backup_name(stream: LogStream) -> bytes:
     """Return the name of the rotated file, which must be in the log's directory."""
-    directory, slash, name = stream.backup.rpartition("/")
-    if slash and os.path.abspath(directory) != os.path.dirname(stream.path):
+    _, slash, name = stream.backup.rpartition("/")
+    if slash and os.path.dirname(locate_file(stream.backup)) != os.path.dirname(stream.path):
         advice = "log-backupname must be in the directory of the log file"
         raise KernelError("log", EINVAL, stream.backup, advice)
     return os.fsencode(name)

@@ -13,6 +13,7 @@ from fcntl import F_SETFL, fcntl
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import move_high
 from lowsuper.log.streams import read_ring, uses_logger
 
@@ -114,7 +115,7 @@ def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple
     elif output.kind in OUTPUT_NAMES:
         destination = OUTPUT_NAMES[output.kind]
     else:
-        return output.kind, os.path.abspath(output.path) if output.path else ""
+        return output.kind, locate_file(output.path) if output.path else ""
     raise NoOutputError(
         f"{spec.name} writes directly to {destination}; set log = PATH or "
         "log = ring to store its output"

@@ -258,9 +258,12 @@ class StartPreparer:
         """Return a daemon's environment changes, trusting files of `uid` (default: its user)."""
         if not (spec.envfile or spec.env_default or spec.env_expand):
             return spec.env
-        from lowsuper.process.envfile import read_envfiles
+        from lowsuper.process.envfile import for_privileged_command, read_envfiles
 
-        uid = self._users.uid_of(spec) if uid is None else uid
+        if uid is None:
+            uid = self._users.uid_of(spec)
+        elif uid != self._users.uid_of(spec):
+            spec = for_privileged_command(spec)
         if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables

@@ -35,6 +35,7 @@ MODULES = (
     *(states, master_states, passwd),
 )
 """The modules that define the records in the saved state."""
+_PATH_POLICY_VERSION = 4  # the first version of the state whose writer has the path policy
 
 
 def main(variable: str, restore_channel: RestoreChannel) -> int:
@@ -114,9 +115,15 @@ def _dry_run(snapshot: ReexecSnapshot, restore_channel: RestoreChannel) -> None:
             raise LowsuperError(reason)
     os.environ.pop("NOTIFY_SOCKET", None)  # a dry run must not notify the service manager
     _open_placeholders(snapshot.saved)
-    errors = _restore(snapshot, restore_channel).errors
-    if errors:
-        raise LowsuperError(errors[0])
+    restorer = _restore(snapshot, restore_channel)
+    if restorer.errors:
+        raise LowsuperError(restorer.errors[0])
+    if snapshot.saved["version"] < _PATH_POLICY_VERSION:
+        from lowsuper.check.paths import validate_upgrade
+
+        users = restorer.master.context.users
+        daemons = ((spec, users.uid_of(spec)) for spec, _ in snapshot.daemons)
+        validate_upgrade(snapshot.spec, daemons)
 
 
 def _open_placeholders(saved: SavedState) -> None:

@@ -21,6 +21,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import procfs, statedir
+from lowsuper.linux.inotify import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.domain import (
     CgroupKillDomain,
@@ -244,7 +245,7 @@ class SmartDaemonManager:
         entry = self._entries[spec.name]
         is_absent = isinstance(result, ProcessNotFound) and entry.daemon_run is None
         with suppress(FileNotFoundError):  # the working directory was removed
-            if is_absent and entry.path != os.path.abspath(spec.pidfile or ""):
+            if is_absent and entry.path != locate_file(spec.pidfile or ""):
                 self.release(spec)
                 return self._look_up(spec, run)
         return result
@@ -503,6 +504,7 @@ class SmartDaemonManager:
             owners=(os.geteuid(), *users),
             helpers=(self._helper,),
             has_init=spec.ns_pid and spec.ns_init,
+            user=0 if identity is None or identity.uid == os.geteuid() else identity.uid,
         )
 
     def _find_other_daemon(self, spec: DaemonSpec, process: ProcessInfo) -> str:
@@ -519,7 +521,7 @@ class SmartDaemonManager:
             if entry is not None and entry.lock is not None:
                 record = entry.record
             else:  # not checked yet, or managed by another master
-                record = self._registry.store.load(os.path.abspath(other.pidfile or ""))[0]
+                record = self._registry.store.load(locate_file(other.pidfile or ""))[0]
             keeper = self._domain_finder.find_keeper(record)
             if keeper and (keeper == pid or procfs.is_descendant(pid, keeper)):
                 return other.name

@@ -7,6 +7,7 @@ from errno import EPERM
 
 from lowsuper.core.base.errors import AdoptionError, KernelError
 from lowsuper.linux import procfs
+from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches, refusal_reason
@@ -102,7 +103,7 @@ class ManualAdoptions:
 
     def _refusal_reason(self, spec: DaemonSpec, process: ProcessInfo) -> Generator[None, None, str]:
         """Return why a process cannot be adopted as this daemon, even by root, or ""."""
-        master_pid, path = os.getpid(), os.path.abspath(spec.pidfile or "")
+        master_pid, path = os.getpid(), locate_file(spec.pidfile or "")
         in_domain, other = self._domain_finder.classify(
             spec.name, self._registry.store.load(path)[0], process
         )
@@ -126,7 +127,7 @@ class ManualAdoptions:
         for recorded in self._registry.store.load_all():
             if matches(recorded, process, records.boot_id()):
                 yield
-                if os.path.abspath(recorded.pidfile) != path:
+                if locate_file(recorded.pidfile) != path:
                     return (
                         "the process is already recorded as the daemon with "
                         f"pidfile {recorded.pidfile}"

@@ -23,6 +23,7 @@ from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
 from lowsuper.linux.files import unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import close_all, open_directory
@@ -240,7 +241,7 @@ class RecordStore:
 
         A missing record is not an error.
         """
-        pidfile = os.path.abspath(pidfile)
+        pidfile = locate_file(pidfile)
         name = f"{make_key(pidfile)}.record"
         try:
             recorded = parse(self._read(name))
@@ -251,7 +252,7 @@ class RecordStore:
         except InvalidRecordError as error:
             reason = str(error)
         else:
-            if os.path.abspath(recorded.pidfile) == pidfile:
+            if locate_file(recorded.pidfile) == pidfile:
                 return recorded, ""
             reason = "belongs to another pidfile"
         return None, f"record {self.directory}/{name} for {pidfile} {reason}; ignoring it"
@@ -403,7 +404,7 @@ def make_key(pidfile: str) -> str:
     It combines the pidfile's name with a 64-bit FNV-1a hash of its path. A weak hash is enough:
     paths come from the configuration, and `load` detects collisions.
     """
-    path = os.path.abspath(pidfile)
+    path = locate_file(pidfile)
     digest = 0xCBF29CE484222325
     for byte in os.fsencode(path):
         digest = (digest ^ byte) * 0x100000001B3 & 0xFFFFFFFFFFFFFFFF

@@ -8,7 +8,7 @@ from errno import ESRCH
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import PidfileLocked, PidfileUnlocked
 from lowsuper.linux import statedir
-from lowsuper.linux.inotify import IN_CLOSE_WRITE
+from lowsuper.linux.inotify import IN_CLOSE_WRITE, locate_file
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.pidfile import records
@@ -50,7 +50,7 @@ class SmartDaemonEntry:
 
     def __init__(self, spec: DaemonSpec, path: str = "") -> None:
         """Create an entry. `path` is the absolute pidfile path, resolved from `spec` by default."""
-        self.spec, self.path = spec, path or os.path.abspath(spec.pidfile or "")
+        self.spec, self.path = spec, path or locate_file(spec.pidfile or "")
         self.run: RunId = 0
         self.daemon_run: SmartDaemonRun | None = None
         self.lock: PidfileLock | None = None

@@ -84,6 +84,7 @@ class PidfileClaim(Record):
     helpers: tuple[tuple[int, int], ...] = ()  # device and inode of lowsuper's own helper
     has_init: bool = False  # inner pid 1 of the process's namespace is lowsuper's init
     zombie_parent: str = ""  # if the pid is a zombie: "its parent, pid 1 (sleep)"
+    user: int = 0  # the uid with which the daemon is started, or 0 if that is the master's
 
 
 class VerificationResult(Record):
@@ -110,7 +111,8 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
 
     Any other process is accepted if it is in the daemon's kill domain; if the line is complete and
     only root or the master's user can write the file; or if it runs the configured program or
-    uWSGI's shell for it, as any user.
+    uWSGI's shell for it, as any user. If other users can replace a file of root's, its owner proves
+    nothing, because it may be a renamed log: the process must then have the daemon's `uid`, if set.
 
     The last two rules do not apply if the file is older than the process, because pidfiles survive
     reboots and pids are reused. A large clock step (no RTC, or a restored snapshot) can make a file
@@ -124,8 +126,8 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     if claim.in_domain:
         return VerificationResult(True, IN_DOMAIN)
     reading = claim.reading
-    if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
-        return VerificationResult(False, "the file is older than the process")
+    if doubt := _doubt_file(process, claim):
+        return VerificationResult(False, doubt)
     if reading.safe and reading.complete:
         other_writer = f" and uid {reading.owner}" if reading.owner > 0 else ""
         return VerificationResult(True, f"only root{other_writer} can write the pidfile")
@@ -135,6 +137,17 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     return VerificationResult(
         not mismatch, mismatch or f"the process runs {_name_of(claim.program)}"
     )
+
+
+def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
+    """Return why a pidfile cannot identify a process outside the daemon's kill domain, or ""."""
+    reading = claim.reading
+    if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
+        return "the file is older than the process"
+    is_privileged = reading.owner in (0, *claim.owners)
+    if is_privileged and not reading.safe and claim.user not in (0, process.uid):
+        return f"other users can replace the file, and the daemon runs as uid {claim.user}"
+    return ""
 
 
 def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:

@@ -12,7 +12,7 @@ from functools import partial
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.fork import CHANNEL_FD, set_name
-from lowsuper.linux.inotify import file_signature
+from lowsuper.linux.inotify import file_signature, locate_file
 from lowsuper.linux.primitives import _socket
 from lowsuper.log.relay import OutputRelays
 from lowsuper.log.streams import read_ring, uses_logger
@@ -241,7 +241,7 @@ def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
 def _path_of(spec: DaemonSpec) -> str:
     """Return the absolute path of the daemon's log file, or "" for other log types."""
     is_file = spec.log is not None and spec.log.kind == "file"
-    return os.path.abspath(spec.log.path) if spec.log is not None and is_file else ""
+    return locate_file(spec.log.path) if spec.log is not None and is_file else ""
 
 
 def open_source(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[int, int]:

@@ -38,7 +38,7 @@ def read_credential(path: str, uid: int) -> bytes:
         KernelError: The file is unreadable or untrusted.
     """
     try:
-        return envfile.read_bytes(os.path.abspath(path), uid)
+        return envfile.read_bytes(os.path.join(".", path), uid)  # a leading "-" is literal
     except KernelError as error:
         raise KernelError(CALL, error.errno or 0, error.subject, error.advice) from None
 

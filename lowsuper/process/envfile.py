@@ -13,6 +13,8 @@ from zlib import crc32
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.inotify import absolute_path, locate_file
+from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,6 +24,10 @@ if TYPE_CHECKING:
 
 CALL = "envfile"
 MAX_BYTES = 256 * 1024
+EXPOSED = (
+    "other users can replace the file, which sets the environment of a command with the prefix +; "
+    "move it to a directory that only root can modify"
+)
 
 
 def read_envfiles(spec: DaemonSpec, uid: int) -> list[EnvChange]:
@@ -35,7 +41,7 @@ def read_envfiles(spec: DaemonSpec, uid: int) -> list[EnvChange]:
 
 def read_envfile(path: str, uid: int) -> list[EnvChange]:
     """Return the assignments in one environment file. See `read_bytes` for arguments."""
-    return parse(read_bytes(path, uid), os.path.abspath(path.removeprefix("-")))
+    return parse(read_bytes(path, uid), _locate(path))
 
 
 def read_bytes(path: str, uid: int) -> bytes:
@@ -46,7 +52,7 @@ def read_bytes(path: str, uid: int) -> bytes:
     Raises:
         KernelError: The file is unreadable, untrusted or not a regular file.
     """
-    is_optional, path = path.startswith("-"), os.path.abspath(path.removeprefix("-"))
+    is_optional, path = path.startswith("-"), _locate(path)
     try:
         fd = pathpolicy.open_log(path, "input", uid)
     except OSError as error:
@@ -59,6 +65,39 @@ def read_bytes(path: str, uid: int) -> bytes:
         os.close(fd)
 
 
+def for_privileged_command(spec: DaemonSpec) -> DaemonSpec:
+    """Return `spec` for a command that has more privileges than the daemon.
+
+    Raises:
+        KernelError: Another user can replace one of the environment files.
+    """
+    return spec.replace(
+        envfile=tuple(filter(require_protected, spec.envfile)),
+        expand_file=tuple(filter(require_protected, spec.expand_file)),
+    )
+
+
+def require_protected(path: str) -> bool:
+    """Raise KernelError if another user can rename a file to `path`, even in a sticky directory.
+
+    The owner then proves nothing: a log belongs to root, but its daemon chooses the contents.
+    Return False for a missing optional file, which the caller must skip because it could appear.
+    """
+    is_optional, path = path.startswith("-"), _locate(path)
+    try:
+        with pathpolicy.ResolvedPath(path, "input") as file:
+            exists, trust = file.fd >= 0, file.trust
+    except FileNotFoundError:
+        exists = False
+    except OSError as error:
+        raise pathpolicy.wrap(CALL, path, error) from None
+    if not exists and not is_optional:
+        raise KernelError(CALL, ENOENT, path)
+    if exists and trust != lib.LOWSUPER_PATH_TRUSTED:
+        raise KernelError(CALL, EPERM, path, EXPOSED)
+    return exists
+
+
 def find_checksums(spec: DaemonSpec, uid: int) -> dict[str, int]:
     """Return a checksum of each environment file of a daemon, or -1 if it is unreadable."""
     checksums = {}
@@ -68,6 +107,14 @@ def find_checksums(spec: DaemonSpec, uid: int) -> dict[str, int]:
         except KernelError:
             checksums[path] = -1
     return checksums
+
+
+def _locate(path: str) -> str:
+    """Return the absolute path of an input file, preferring the meaning of ".." that finds one."""
+    path = path.removeprefix("-")
+    located = locate_file(path)
+    is_elsewhere = ".." in path and not os.path.lexists(located) and os.path.lexists(path)
+    return absolute_path(path) if is_elsewhere else located
 
 
 def _read(fd: int, path: str, uid: int) -> bytes:

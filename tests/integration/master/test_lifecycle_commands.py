@@ -181,3 +181,19 @@ def test_alert_receives_no_output_of_another_user(open_masters, is_shared):
         "uid = 4321\ngid = 4321\nlog = {T}/user.log\non_failure = echo input: $(cat).\n"
     )
     assert master.wait_output("input: (.*)$")[1] == ("." if is_shared else "own.")
+
+
+@needs_root
+@pytest.mark.parametrize("key", ["envfile = ", "envfile = -", "env_expand = X=$X\nexpand_file = "])
+def test_privileged_command_reads_no_file_that_a_user_can_rename_into_place(open_masters, key):
+    home = open_masters.directory / "home"
+    home.mkdir()
+    os.chown(home, 4321, 4321)
+    (home / "env").write_text("X=forged\n")  # like a renamed log, it belongs to root
+    master = open_masters.begin(
+        f"[daemon:d]\ncommand = sleep 600\nuid = 4321\ngid = 4321\n{key}{home}/env\n"
+        "pre_start = +printenv X\n"
+    )
+    master.wait_line("other users can replace the file")
+    assert "forged" not in master.text
+    master.stop()

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.control import Client, socket_of
 from tests.support.hostile_clients import other
 from tests.support.masters import (
     NOBODY,
@@ -588,3 +589,24 @@ def test_reused_pid(open_masters, what):
         text=True,
     )
     assert done.stdout.endswith("well\n"), f"{done.stdout}\n{done.stderr}"
+
+
+def test_file_of_root_in_the_users_directory_selects_no_process_of_root(open_masters):
+    home = open_masters.directory / "home"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    with subprocess.Popen([find_program("sleep"), "600"]) as victim:
+        try:
+            (home / "pid").write_text(f"{victim.pid}\n")  # like a renamed log
+            master = open_masters.start(
+                f"[daemon:d]\ncommand = {find_program('sleep')} 601\ndaemonize = true\n"
+                f"uid = {NOBODY}\ngid = {NOBODY}\npidfile = {home}/pid\n"
+            )
+            with Client(socket_of(open_masters)) as client:
+                assert client.daemon("d")["pid"] != victim.pid
+                client.done("stop", "d")
+                client.wait("stopped", "d")
+            assert master.stop() == 0
+            assert victim.poll() is None
+        finally:
+            victim.kill()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 
@@ -187,3 +188,17 @@ def test_skipped_replica_keeps_the_environment_of_an_earlier_release(
         assert master.wait_output("replica 2: (.*)")[1] == "1,"
         masters.write(f"env = OLD=1\n{web}")
         assert list(client.done("diff")["changes"]["changed"]) == ["web-1"]
+
+
+def test_upgrade_is_refused_while_the_path_policy_refuses_a_path(masters, tmp_path, start_earlier):
+    link = tmp_path / "current"
+    (tmp_path / "private").mkdir(0o700)
+    link.symlink_to("private")
+    os.lchown(link, 4321, 4321)
+    master = start_earlier("e581b87", f"[daemon:d]\ncommand = sleep 1000\nchdir = {link}\n")
+    with Client(socket_of(masters)) as client:
+        install(tmp_path)
+        assert str(link) in client.refused("reexec")[1]
+        os.lchown(link, 0, 0)
+        client.done("reexec")
+        master.wait_line(REEXECUTED)
