@@ -21,6 +21,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from importlib.abc import Loader
+    from importlib.machinery import ExtensionFileLoader
     from os import stat_result
     from types import CodeType, ModuleType
 else:
@@ -34,6 +35,7 @@ _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.b
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
+    "lowsuper.config.read": ("keyval",),
     "lowsuper.control": ("socket",),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
@@ -43,6 +45,7 @@ DEFERRED = {
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook",),
     "lowsuper.linux": ("files", "pathpolicy", "statedir"),
+    "lowsuper.log": ("streams",),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 
@@ -111,8 +114,8 @@ class Finder:
     """The meta path finder. `FINDER` is its only instance."""
 
     def __init__(self) -> None:
-        self.pinned: dict[str, tuple[Loader, str]] = {}
-        """The loader and file name of each module that can be imported from memory."""
+        self.pinned: dict[str, BytecodeLoader | ExtensionFileLoader] = {}
+        """The loader of each module that can be imported from memory."""
         self.before_search: Callable[[], None] | None = None
         self.is_sealed = False
 
@@ -122,8 +125,8 @@ class Finder:
         """Return the module's spec, or None to defer to the next finder."""
         if self.before_search is not None:
             self.before_search()
-        if name in self.pinned:
-            return _build_spec(name, *self.pinned[name])
+        if (loader := self.pinned.get(name)) is not None:
+            return _build_spec(name, loader, loader.path)
         if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"

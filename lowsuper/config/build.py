@@ -211,7 +211,10 @@ class SpecBuilder:
         elif "\0" in option.value:
             self._draft.error(option, "must not contain a NUL byte")
         elif self._draft.compat is None or not self._draft.compat.is_ignored(row):
-            self._origins.append(option.origin.replace(key=row.names[0]))
+            origin = option.origin.replace(key=row.names[0])
+            self._origins.append(origin)
+            if origin == option.origin:  # keep one copy, since there may be thousands
+                option = option.replace(origin=origin)
             if options.needs_compat_warning(row, option.name):
                 self._draft.get_compat().announce(option)
             if row.names[0] == "env":

@@ -62,9 +62,9 @@ class _MappedLoader(BytecodeLoader):
         """Execute the module and release its mapping."""
         mapping = self.data
         super().exec_module(module)
-        if isinstance(mapping, memoryview):
+        if mapping is not None:
             del FINDER.pinned[self.name]
-            native.unmap(mapping)
+            native.unmap(memoryview(mapping))
 
 
 class _CopiedLoader(BytecodeLoader):
@@ -199,7 +199,7 @@ def _pin_module(name: str, path: str) -> None:
     except (ImportError, OSError):
         return  # an ordinary import would fail too, and reports the error if the module is needed
     if loader is not None:
-        FINDER.pinned[name] = loader, path
+        FINDER.pinned[name] = loader
 
 
 def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _MappedLoader | None:
@@ -213,7 +213,8 @@ def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _Mapped
         loader.header = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
         if not loader.header.startswith(header):
             return None
-        loader.data = native.map_file(fd)
+        # Keep only the buffer, because a view needs five times as much memory.
+        loader.data = native.map_file(fd).obj  # type: ignore[assignment]
     finally:
         os.close(fd)
     return loader

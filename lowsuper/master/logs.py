@@ -7,8 +7,8 @@ from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.spec.model import has_processed_output
 from lowsuper.linux.inotify import FileWatcher
+from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.streams import logger_specs, needs_logger
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 
 TYPE_CHECKING = False
@@ -63,7 +63,7 @@ class LogManager:
                 daemon.log is None and daemon.log_stderr is None for daemon in spec.daemons
             ):
                 return  # fast path: there may be thousands of daemons
-            if not needs_logger(spec):
+            if not streams.needs_logger(spec):
                 return
             from lowsuper.log.logger import LoggerClient
 
@@ -127,7 +127,7 @@ class LogManager:
     def reopen_moved(self, spec: DaemonSpec) -> None:
         """Before a start, reopen the daemon's rotated logs if they were moved or deleted."""
         if self.logger is not None:
-            for each in logger_specs(spec):
+            for each in streams.logger_specs(spec):
                 self.logger.reopen_if_moved(each.name)
 
     def flush_relays(self, name: str) -> None:

@@ -77,6 +77,7 @@ class KillDomainManager:
         self._master_cgroup: MasterCgroup | None = None
         self._fences: FenceRegistry | None = None
         self._existing_tree: tuple[str, int, int] | None = None
+        self._plain_callbacks = self.fence_plain, self._remove_in_guard  # shared by all leaves
 
     def start(self, spec: MasterSpec, existing_tree: tuple[str, int, int] | None = None) -> None:
         """Move the master into its configured cgroup, then call `prepare`.
@@ -137,8 +138,8 @@ class KillDomainManager:
         leaf = LeafCgroup(
             path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers
         )
-        leaf.limited, leaf.set_kill_deadline = limited, self.fence_plain
-        leaf.defer_removal = self._remove_in_guard
+        leaf.limited = limited
+        leaf.set_kill_deadline, leaf.defer_removal = self._plain_callbacks
         return leaf
 
     def adopt_leaf(self, path: str, directory_fd: int) -> LeafCgroup:
@@ -320,8 +321,9 @@ class KillDomainManager:
         if self._guard is None and not smart:
             self._start_guard(self._tree)
         leaf = self._tree.create_leaf(name, smart=smart)
-        leaf.set_kill_deadline = self.fence_smart if smart else self.fence_plain
-        leaf.defer_removal = None if smart else self._remove_in_guard
+        leaf.set_kill_deadline, leaf.defer_removal = (
+            (self.fence_smart, None) if smart else self._plain_callbacks
+        )
         return leaf
 
     def _remove_in_guard(self, leaf: LeafCgroup) -> bool:

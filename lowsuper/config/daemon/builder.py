@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
+from lowsuper.config.read import keyval
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
-from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -144,7 +144,7 @@ class DaemonBuilder:
         draft = _DaemonDraft(option.origin, replica=option.replica)
         previous = None  # the last item with a valid key
         blank: list[str] = []
-        for item in parse_items(option.value):
+        for item in keyval.parse_items(option.value):
             if item.blank and keys.find_key(item.key) is not None:
                 blank.append(item.key)
             self._add_item(draft, item, previous)
@@ -358,7 +358,7 @@ class DaemonBuilder:
         else:
             value = item.value or ""
             keeps_quotes = key.field in ("touch", "mounts")
-            self._set(draft, key, value if keeps_quotes else unquote(value), origin)
+            self._set(draft, key, value if keeps_quotes else keyval.unquote(value), origin)
 
     def _set(
         self, draft: _DaemonDraft, key: KeyDefinition, value: str, origin: ConfigOrigin
