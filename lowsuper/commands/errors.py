@@ -5,6 +5,7 @@ from __future__ import annotations
 from os.path import lexists
 
 from lowsuper.client import ClientError
+from lowsuper.client.daemon import Exit
 from lowsuper.commands.screen import escape_line, write
 from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
@@ -77,7 +78,10 @@ def report_error(call: Invocation, error: LowsuperError) -> int:
         return FAILED
     if call.has("json"):
         failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
-        write(jsonline.encode(error.answer or failed) + "\n")
+        answer = {**failed, **(error.answer or {})}  # the master's response, or a daemon's status
+        if isinstance(last_exit := answer.get("exit"), Exit):
+            answer["exit"] = vars(last_exit)
+        write(jsonline.encode(answer) + "\n")
     else:
         problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
         print_error("\n".join(problems) or error.message + _suggest(call, error))

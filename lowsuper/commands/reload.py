@@ -83,15 +83,13 @@ def apply(call: Invocation) -> int:
         deadline = call.deadline
         with ProgressLine(call) as progress:
             response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
-        if call.has("json"):
-            print_json({name: response[name] for name in response if name not in ("schema", "ok")})
-        elif not call.has("quiet"):
+        if not call.has("json") and not call.has("quiet"):
             color = screen.wants_color(call.options.get("color", "auto"))
             screen.write(format_changes(response.get("changes", {}), color=color))
         if not call.has("no-block"):
             with ProgressLine(call) as progress:
                 master.await_up(response, deadline, tell=progress.show_daemons)
-    return 0
+    return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
 
 
 def _describe_restarts(daemons: Iterable[Daemon]) -> str:

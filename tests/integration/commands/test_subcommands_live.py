@@ -260,7 +260,8 @@ def test_apply_handles_renamed_dependency(masters, shell):
     assert shell.pipe("wait", "--all").returncode == 0
     masters.write(daemons("name=sql,cmd=sleep 1001,ready=exec:sleep 0.3", f"{web}sql"))
     done = shell.pipe("apply")
-    assert (done.returncode, done.stderr) == (0, "")
+    errors = re.sub(r"lowsuper: waiting for .*\n", "", done.stderr)  # progress on a busy host
+    assert (done.returncode, errors) == (0, "")
 
 
 def test_logs_come_from_the_file(masters, shell, tmp_path):
@@ -422,3 +423,15 @@ def test_every_query_prints_one_json_object(masters, shell):
         answer = json.loads(done.stdout)
         assert (answer["schema"], answer["ok"], done.returncode) == (1, True, 0), words
         assert done.stdout.count("\n") == 1
+
+
+@pytest.mark.parametrize("words", [("start", "bad"), ("apply",)])
+def test_failed_start_prints_one_json_object(masters, shell, words):
+    good = "[daemon:good]\ncommand = sleep 1000\n"
+    bad = f"{good}[daemon:bad]\ncommand = false\nready = notify\nrestart = never\n"
+    masters.start(good if words == ("apply",) else f"{bad}start = manual\n")
+    masters.write(bad)
+    done = shell.pipe(*words, "--json")
+    result = json.loads(done.stdout)
+    assert (done.returncode, result["ok"], result["error"]) == (1, False, "failed")
+    assert result["exit"]["code"] == 1
