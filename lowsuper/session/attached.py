@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.session.state_machine import Action
 
 STDIN_NAME = "-"  # as a file name: read the configuration from standard input
+_SAVED_NAME = "services.ini"
 
 
 class AttachedRunner(CommandRunner):
@@ -63,6 +64,8 @@ class AttachedRunner(CommandRunner):
 
         def run_master(channel: RunnerChannel) -> int:
             channel = RunnerChannel(channel.fd, timeout, logs)
+            if (saved := f"{resources.directory}/{_SAVED_NAME}") in arguments:
+                channel.private_config = saved
             channel.overrides = {
                 "name": name,
                 "runtime_dir": directory,
@@ -121,8 +124,9 @@ class AttachedRunner(CommandRunner):
 
 def save_stdin_config(directory: str) -> str:
     """Save the configuration from standard input in `directory`, and return its path."""
-    path = f"{directory}/services.ini"
-    with open(path, "xb") as file, open(0, "rb", closefd=False) as source:
+    path = f"{directory}/{_SAVED_NAME}"
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)  # for `env`
+    with open(fd, "wb") as file, open(0, "rb", closefd=False) as source:
         while data := source.read(1 << 16):
             file.write(data)
     return path

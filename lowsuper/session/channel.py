@@ -31,6 +31,7 @@ from lowsuper.linux import mount, unix
 from lowsuper.linux.loop import READ
 from lowsuper.log.tail import open_log
 from lowsuper.master.shutdown import OrderedShutdown
+from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class RunnerChannel:
         self._exports: tuple[str, ...] = ()  # variables for the command's environment
         self._selection: tuple[EnvChange, ...] = ()  # variables that select this master
         self.overrides: dict[str, object] = {}
+        self.private_config = ""  # a file of ours that only the master's user may read
         """MasterSpec fields that override the configuration."""
         self.directory = ""  # the run's temporary directory, if any
 
@@ -102,6 +104,9 @@ class RunnerChannel:
         The path alone is insufficient: another master may hold a configured `control-socket`, or
         take over the path after this one has exited.
         """
+        is_root = self.private_config and spec.jail is None and not os.geteuid()
+        if is_root and (identity := resolve_master(spec)):
+            os.chown(self.private_config, identity.uid, -1)  # for reloads after the switch
         path = find_socket_path(spec, instance_lock)
         if path != NO_SOCKET:
             path = os.path.abspath(path)

@@ -244,3 +244,13 @@ def test_smart_and_other_user_daemons_are_stopped():
         pids = [each.pid for each in master.status().values()]
         assert int(Path(master.directory, "smart.pid").read_text()) == pids[0]
     assert not any(map(is_alive, pids))
+
+
+@needs_root
+@pytest.mark.parametrize("uid", [0, 4321])
+def test_only_the_master_can_read_the_saved_configuration(uid):
+    text = f"[lowsuper]\nuid = {uid}\ngid = {uid}\n[daemon:d]\ncommand = sleep 1000\nenv = A=b\n"
+    with lowsuper.launch(text) as master:
+        status = Path(master.directory, "services.ini").stat()
+        assert (status.st_uid, status.st_mode & 0o777) == (uid, 0o600)
+        master.reload(wait=True)
