@@ -118,7 +118,8 @@ def validate_reload_hooks(spec: MasterSpec) -> None:
     problems = [
         ConfigProblem(path.origin, reason)
         for hook in find_hooks(spec, *reload_phases(spec))
-        for path in list_hook_paths(hook)
+        for each in list_hook_paths(hook)
+        for path in [each.replace(use=chdir_use(spec)) if each.use == "enter" else each]
         if (reason := find_refusal(path, 0, 0)[0])
     ]
     if problems:

@@ -130,13 +130,17 @@ def _log_use(daemon: DaemonSpec, target: OutputTarget) -> PathUse:
     return "rotated-log" if is_rotated(daemon) else "log"
 
 
-def chdir_use(spec: MasterSpec) -> PathUse:
-    """Return the use of the master's working directory, which is part of every relative path."""
+def list_relative_paths(spec: MasterSpec) -> list[ConfiguredPath]:
+    """Return the paths that start at the master's working directory."""
     paths = list(list_master_paths(spec))
     for daemon in spec.daemons:
         paths += list_daemon_paths(daemon, is_root=True)
-    is_relative = any(each.is_below_chdir and each.use != "enter" for each in paths)
-    return "replace" if is_relative else "enter"
+    return [each for each in paths if each.is_below_chdir]
+
+
+def chdir_use(spec: MasterSpec) -> PathUse:
+    """Return the use of the master's working directory, which is part of every relative path."""
+    return "replace" if any(x.use != "enter" for x in list_relative_paths(spec)) else "enter"
 
 
 def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOrigin:

@@ -26,7 +26,7 @@ CALL = "envfile"
 MAX_BYTES = 256 * 1024
 EXPOSED = (
     "other users can replace the file, which sets the environment of a command with the prefix +; "
-    "move it to a directory that only root can modify"
+    "give it to root, in a directory that only root can modify"
 )
 
 
@@ -78,23 +78,23 @@ def for_privileged_command(spec: DaemonSpec) -> DaemonSpec:
 
 
 def require_protected(path: str) -> bool:
-    """Raise KernelError if another user can rename a file to `path`, even in a sticky directory.
+    """Raise KernelError if another user owns the file or can rename one to `path`, as in /tmp.
 
-    The owner then proves nothing: a log belongs to root, but its daemon chooses the contents.
+    A renamed log belongs to root, although its daemon has chosen the contents.
     Return False for a missing optional file, which the caller must skip because it could appear.
     """
     is_optional, path = path.startswith("-"), _locate(path)
     try:
         with pathpolicy.ResolvedPath(path, "input") as file:
-            exists, trust = file.fd >= 0, file.trust
+            exists, is_shared = file.fd >= 0, file.trust != lib.LOWSUPER_PATH_TRUSTED
+            if exists and (is_shared or os.fstat(file.fd).st_uid not in (0, os.geteuid())):
+                raise pathpolicy.PathRefusedError(EPERM, EXPOSED)
     except FileNotFoundError:
         exists = False
     except OSError as error:
         raise pathpolicy.wrap(CALL, path, error) from None
     if not exists and not is_optional:
         raise KernelError(CALL, ENOENT, path)
-    if exists and trust != lib.LOWSUPER_PATH_TRUSTED:
-        raise KernelError(CALL, EPERM, path, EXPOSED)
     return exists
 
 

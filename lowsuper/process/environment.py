@@ -11,6 +11,7 @@ is switched, the master moves there before it next starts anything.
 from __future__ import annotations
 
 import os
+from errno import ESTALE
 
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.events import HookFinished
@@ -50,9 +51,24 @@ def enter_working_directory(path: str, spec: MasterSpec | None) -> None:
     except pathpolicy.PathRefusedError:
         if spec is None:
             raise
-        from lowsuper.config.paths import chdir_use
+        from lowsuper.config.paths import chdir_use, list_relative_paths
 
-        pathpolicy.change_directory(path, chdir_use(spec))
+        with pathpolicy.ResolvedPath(path, chdir_use(spec)) as directory:
+            target = directory.path
+            for each in list_relative_paths(spec):
+                _check_subdirectory(path, directory.fd, each.path)
+            os.chdir(target)
+
+
+def _check_subdirectory(path: str, fd: int, relative: str) -> None:
+    """Apply the policy to a directory below `path`, open as `fd`, as if they were one path."""
+    try:
+        status = os.stat(relative, dir_fd=fd)
+    except OSError:
+        return  # reported when the directory is entered
+    with pathpolicy.ResolvedPath(os.path.join(path, relative), "enter") as found:
+        if not os.path.samestat(status, os.stat(found.path)):  # a link was just replaced
+            raise OSError(ESTALE, os.strerror(ESTALE), path)
 
 
 class WorkingDirectory:

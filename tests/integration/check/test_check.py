@@ -252,3 +252,15 @@ def test_nothing_is_checked_beyond_the_option_limit(check):
         "[uwsgi]\nattach-daemon = /nonexistent\nfor-times = 100000\nenv = A=1\nendfor =\n"
     )
     assert (status, re.findall(r"a\.ini:(\d+):", text)) == (78, ["4"])
+
+
+@needs_root
+@pytest.mark.parametrize("owned", ["keys", "keys/env"])
+def test_envfile_of_a_privileged_command_must_be_protected(check, tmp_path, owned):
+    (tmp_path / "keys").mkdir()
+    (tmp_path / "keys/env").write_text("A=b\n")
+    text = f"[daemon:a]\ncommand = sleep 1\nuid = 4321\ngid = 4321\nenvfile = {tmp_path}/keys/env\n"
+    assert check(f"{text}pre_start = +sleep 0\n")[0] == 0
+    os.chown(tmp_path / owned, 4321, 4321)
+    assert check(text)[0] == 0
+    assert check(f"{text}pre_start = +sleep 0\n")[0] == 78

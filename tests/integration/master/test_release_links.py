@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from lowsuper.client import connect
+from tests.support.control import Client, socket_of
 from tests.support.masters import needs_root, wait_file, wait_text
 from tests.support.polling import wait_until
 
@@ -205,3 +206,37 @@ def test_socket_probe_follows_a_directory_that_was_moved(masters, site):
     count = checks.stat().st_size
     wait_until(lambda: checks.stat().st_size > count + 5)
     assert master.stop() == 0
+
+
+def link_to_directory_of_root(masters):
+    """Return a user's link to a public directory of root's, which contains private/app."""
+    (masters.directory / "public/private/app").mkdir(parents=True)
+    (masters.directory / "public/private").chmod(0o700)
+    link = masters.directory / "link"
+    link.symlink_to("public")
+    os.lchown(link, 4321, 4321)
+    return link
+
+
+@needs_root
+@pytest.mark.parametrize(("key", "is_refused"), [("private/app", True), (".", False)])
+def test_relative_chdir_key_continues_the_link_in_the_option(open_masters, key, is_refused):
+    link = link_to_directory_of_root(open_masters)
+    master = open_masters.begin(
+        f"[lowsuper]\nchdir = {link}\n[daemon:d]\ncommand = sleep 1000\nchdir = {key}\n"
+    )
+    if is_refused:
+        master.wait_line("symbolic link")
+        assert master.wait() == 78
+    else:
+        master.wait_ready()
+
+
+@needs_root
+def test_apply_that_would_refuse_the_link_in_chdir2_changes_nothing(open_masters):
+    link = link_to_directory_of_root(open_masters)
+    text = f"[lowsuper]\nchdir2 = {link}\n[daemon:d]\ncommand = sleep 1000\n"
+    open_masters.start(text)
+    open_masters.write(f"{text}log = ./d.log\n")
+    with Client(socket_of(open_masters)) as client:
+        assert "symbolic link" in client.refused("apply")[1]
