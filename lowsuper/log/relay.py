@@ -121,7 +121,9 @@ class OutputRelay:
         """Start a relay process or an opener, and return its channel."""
         fds = (FdSource(0, source), FdSource(0, self.destination))
         programs = tuple(map(os.fsencode, arguments))
-        plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=(), fds=fds)
+        zone = os.environb.get(b"TZ")  # for the timestamps of syslog
+        envp = () if zone is None else (b"TZ=" + zone,)
+        plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=envp, fds=fds)
         if self.file is not None:
             plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)

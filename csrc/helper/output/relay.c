@@ -466,6 +466,7 @@ static void set_up_options(struct task *task, struct relay *relay)
 		.is_journal = relay->options & LOWSUPER_RELAY_JOURNAL,
 		.is_stderr = relay->options & LOWSUPER_RELAY_STDERR,
 	};
+	environ = task->envp; /* TZ, for localtime_r(3) */
 	if (syslog_init(&relay->syslog))
 		_exit(127);
 }

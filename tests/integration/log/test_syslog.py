@@ -241,3 +241,14 @@ def test_journald(masters, tmp_path):
         ("6", "out"),
         ("3", "err"),
     }
+
+
+def test_timestamp_is_in_the_time_zone_of_the_master(masters, tmp_path):
+    def stamps(start):
+        seconds = range(int(start) - 1, int(time.time()) + 2)
+        return {time.strftime("%H:%M:%S", time.gmtime(each + 9 * 3600)) for each in seconds}
+
+    start = time.time()
+    with listen(tmp_path / "log") as receiver:
+        masters.start(config(BOTH, "syslog:{T}/log"), env={"TZ": "JST-9"})
+        assert re.search(r"\d\d:\d\d:\d\d", receiver.recv(65536).decode())[0] in stamps(start)
