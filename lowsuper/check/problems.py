@@ -9,7 +9,13 @@ from contextlib import contextmanager
 
 from lowsuper.check.paths import find_exposed_envfiles, has_root_access
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
-from lowsuper.config.paths import ETCD_FILES, chdir_use, list_daemon_paths, list_master_paths
+from lowsuper.config.paths import (
+    ETCD_FILES,
+    ConfiguredPath,
+    chdir_use,
+    list_daemon_paths,
+    list_master_paths,
+)
 from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec
@@ -22,6 +28,7 @@ from lowsuper.core.spec.lifecycle import (
     parse_lifecycle_command,
 )
 from lowsuper.core.spec.model import LOG_FILE_HOOKS
+from lowsuper.core.spec.patterns import split_pattern
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -34,7 +41,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from typing import Protocol
 
-    from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Command, EnvChange
@@ -250,6 +256,8 @@ class _ConfigChecker:
         """Check that a file's directory exists. For a watched file, only warn."""
         if path is None:
             return
+        if is_watched:
+            self._check_watch(self._origin(key, path), path)
         parent = join_path(self._spec.chdir or "", path).rpartition("/")[0] or "."
         if path.startswith("/") and path.count("/") == 1:
             return
@@ -478,8 +486,18 @@ class _ConfigChecker:
                 origin = daemon.origin.of_key(key, value)
                 self._report(origin, reason, daemon.name, is_error=True)
 
+    def _check_watch(self, origin: ConfigOrigin, path: str, daemon: str = "") -> None:
+        """Warn about a path that the master will not watch because the path policy refuses it."""
+        watched = ConfiguredPath(origin, join_path(self._spec.chdir or "", path), "stat")
+        if reason := self._facts.find_refusal(watched, 0, self._master_uid)[0]:
+            self._report(origin, reason, daemon, is_error=False)
+
     def _check_touch(self, daemon: DaemonSpec) -> None:
+        for pattern in daemon.watch:
+            origin = daemon.origin.of_key("watch", pattern)
+            self._check_watch(origin, split_pattern(pattern)[0], daemon.name)
         for path in daemon.touch:
+            self._check_watch(daemon.origin.of_key("touch", path), path, daemon.name)
             parent = join_path(self._spec.chdir or "", path).rpartition("/")[0] or "/"
             if not self._facts.is_directory(parent):
                 origin = daemon.origin.of_key("touch", path)

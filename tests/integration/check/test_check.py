@@ -264,3 +264,20 @@ def test_envfile_of_a_privileged_command_must_be_protected(check, tmp_path, owne
     os.chown(tmp_path / owned, 4321, 4321)
     assert check(text)[0] == 0
     assert check(f"{text}pre_start = +sleep 0\n")[0] == 78
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "key",
+    [
+        "touch-reload = ",
+        "attach-daemon2 = cmd=sleep 9,touch=",
+        "attach-daemon2 = cmd=sleep 9,watch=",
+    ],
+)
+def test_refused_link_in_a_watched_path_is_reported(check, tmp_path, key):
+    (tmp_path / "private").mkdir(0o700)
+    (tmp_path / "link").symlink_to("private")
+    os.lchown(tmp_path / "link", 4321, 4321)
+    status, text = check(f"[lowsuper]\n{key}{tmp_path}/link/file\nattach-daemon = sleep 1\n")
+    assert (status, "symbolic link" in text) == (0, True)
