@@ -42,6 +42,24 @@ if TYPE_CHECKING:
     from lowsuper.process.spare import SpareProcessPool
 
 
+class _EventPoster:
+    """Posts the events of one run. A closure would need five times as much memory."""
+
+    __slots__ = ("_context", "_table", "run")
+    run: DaemonRun
+
+    def __init__(self, context: MasterContext, table: RunTable) -> None:
+        self._context, self._table = context, table
+
+    def __call__(self, event: DaemonEvent) -> None:
+        is_exit = isinstance(event, (Exited, KillDomainEmpty))
+        if is_exit:
+            self._context.logs.flush_relays(self.run.name)
+        self._context.post_daemon(self.run.name, event)
+        if is_exit and self.run.over:
+            self._table.defer_release(self.run)
+
+
 class DaemonStarter:
     """Starts daemon processes and adds them to the run table."""
 
@@ -184,15 +202,8 @@ class DaemonStarter:
         domain_type: str,
     ) -> DaemonRun:
         """Add a plain daemon's process to the run table, and return the new run."""
-
-        def post(event: DaemonEvent) -> None:
-            if isinstance(event, Exited | KillDomainEmpty):
-                self._context.logs.flush_relays(daemon_run.name)
-            self._context.post_daemon(daemon_run.name, event)
-            if daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
-                self._table.defer_release(daemon_run)
-
-        daemon_run = DaemonRun(
+        post = _EventPoster(self._context, self._table)
+        post.run = daemon_run = DaemonRun(
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )
         self._table.current[daemon_run.name] = daemon_run
