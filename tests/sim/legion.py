@@ -75,6 +75,7 @@ class NodeConfig:
     takes: frozenset[int] = frozenset([0])  # accepted secrets
     quorum: int = 0  # 0: use the plan's quorum
     sends_to: frozenset[int] | None = None  # None: to all
+    tolerance: int = 0  # seconds; 0: use the plan's tolerance
 
 
 @dataclass
@@ -374,7 +375,7 @@ class LowsuperNode(SimulatedNode):
             self.uuid,
             self.files.quorum or (plan.quorums[self.number] if plan.quorums else plan.quorum),
             plan.freq * SECOND,
-            plan.tolerance * SECOND,
+            (self.files.tolerance or plan.tolerance) * SECOND,
             plan.skew,
             plan.stop_timeout,
             plan.suspension,

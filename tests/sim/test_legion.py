@@ -765,3 +765,46 @@ def test_short_outage_is_survived_with_the_default_stop_timeout(seconds, seed):
     world.heal()
     world.run(60 * SECOND)
     assert len(world.starts) == 1, world.format_trace()
+
+
+def start_with_tolerances(plan, seed, *tolerances):
+    world = LegionSimulation(plan, seed)
+    for node, tolerance in zip(world.nodes, tolerances, strict=True):
+        node.written = NodeConfig(tolerance=tolerance)
+    world.start_all().run(100 * SECOND)
+    return world
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("tolerances", [(45, 15, 15), (15, 45, 45), (45, 15, 45)])
+def test_different_tolerances_cause_no_second_lord(tolerances, seed):
+    world = start_with_tolerances(Plan(), seed, *tolerances)
+    assert list(world.running) == [0]
+    world.split([0])
+    world.run(120 * SECOND)
+    assert not world.overlaps
+    assert list(world.running) == [1]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_promise_outlasts_a_restart_with_a_shorter_tolerance(seed):
+    world = start_with_tolerances(Plan(), seed, 60, 60, 60)
+    for node in world.nodes[1:]:
+        node.written = NodeConfig(tolerance=15)
+        node.reload()
+        world.run(6 * SECOND)
+    assert list(world.running) == [0]
+    world.split([0])
+    world.run(120 * SECOND)
+    assert not world.overlaps
+    assert list(world.running) == [1]
+
+
+def test_node_whose_voters_promise_too_little_lets_another_lead():
+    world = LegionSimulation(Plan(stop_timeout=20 * SECOND, tolerance=45), 0)
+    world.nodes[0].start()
+    world.plan = Plan()
+    for node in world.nodes[1:]:
+        node.start()
+    world.run(120 * SECOND)
+    assert [number for _, number in world.starts] == [1]

@@ -80,6 +80,7 @@ class AnnounceStep(PacketHandler):
             node.best[1],
             binding and self.shared_promises_expired(),
             config.quorum,
+            config.tolerance,
         )
         sent = (*node.sent, SentPacket(seq, self.now))[-MAX_SENT:]
         members = node.members

@@ -5,7 +5,8 @@ after the last packet from its candidate, or until the candidate votes for anoth
 acknowledges the candidate's latest packet, so the candidate knows when the promise expires. A node
 with a quorum of votes, including its own, becomes lord; its lease expires a safety margin before
 the promises do. Any two majorities share a node, which has only one vote, so no network partition
-can produce two lords. Nodes need not agree on the membership.
+can produce two lords. Nodes need not agree on the membership, nor on `tolerance`: each announces
+its own, and a promise counts for the shorter of the voter's and the candidate's.
 
 If a member runs uWSGI or an early lowsuper release, uWSGI's rules apply: the highest valor
 (priority) wins, then the highest UUID, and all members must agree on the membership checksum and
@@ -122,6 +123,22 @@ def last_confirmed_time(members: list[Member], count: int) -> Ns:
     return -1
 
 
+def _promise_duration(config: ElectionConfig, voter: Member) -> Ns:
+    """Return how long this node may rely on a member's acknowledgment."""
+    return min(config.tolerance, voter.tolerance or config.tolerance)
+
+
+def _can_sustain_lease(config: ElectionConfig, voter: Member) -> bool:
+    """Return whether a member's promises last until this node's next renewal and a stop."""
+    needed = config.freq + config.stop_timeout + safety_margin(config)
+    return _promise_duration(config, voter) >= min(config.tolerance, needed + SECOND)
+
+
+def _member_expiry(config: ElectionConfig, member: Member) -> Ns:
+    """Return the time after which a silent member is removed, which ends any promise to it."""
+    return max(member.seen + config.tolerance, member.promised_until)
+
+
 def _knows_all_nodes(config: ElectionConfig, members: list[Member], checksum: int) -> bool:
     """Return whether enough members are known to rule out an unknown current or past lord.
 
@@ -153,12 +170,15 @@ class _UdpElectionStep(AnnounceStep):
         now = self.now
         self.node = self.node.replace(since=now, due=now, last_received=now, rejoined=now)
         self.emit(TriggerHooks("setup"))
-        # An old record may be outdated: a later agent may have run without saving its promises.
-        if promises is None or not now - self.config.tolerance <= promises.at <= now:
+        if promises is None or promises.at > now:
             return
-        self.node = self.node.replace(settled=True, shared_promise_at=promises.shared_promise_at)
+        # An old record may be outdated: a later agent may have run without saving its promises.
+        is_recent = promises.at >= now - self.config.tolerance
+        if is_recent:
+            shared_at = promises.shared_promise_at
+            self.node = self.node.replace(settled=True, shared_promise_at=shared_at)
         chosen = promises.chosen
-        if chosen is not None:
+        if chosen is not None and (is_recent or chosen.promised_until >= now):
             vote = chosen.valor, chosen.uuid
             self.node = self.node.replace(members=(chosen,), vote=vote, is_vote_binding=True)
 
@@ -181,7 +201,8 @@ class _UdpElectionStep(AnnounceStep):
         chosen = next((m for m in node.members if m.uuid == node.vote[1]), None)
         if chosen is not None:
             # The vote stays binding until the candidate withdraws or times out.
-            chosen = chosen.replace(vote=node.vote, acked_at=-1, scroll="")
+            until = _member_expiry(config, chosen)
+            chosen = chosen.replace(vote=node.vote, acked_at=-1, scroll="", promised_until=until)
         return SavedPromises(self.now, node.shared_promise_at, chosen)
 
     def decide(self) -> None:
@@ -209,7 +230,7 @@ class _UdpElectionStep(AnnounceStep):
         """Remove expired members, tombstones and records of sent packets."""
         tolerance = self.config.tolerance
         for member in self.node.members:
-            if self.now - member.seen > tolerance:
+            if self.now > _member_expiry(self.config, member):
                 if not member.seq:
                     # Its packets can be replayed until they fail the age check.
                     until = self.now + self.config.skew * SECOND
@@ -292,7 +313,7 @@ class _UdpElectionStep(AnnounceStep):
             or node.state == LORD
             or (
                 self.now >= node.withdrawn_until
-                and len(members) + 1 >= config.quorum
+                and sum(_can_sustain_lease(config, m) for m in members) + 1 >= config.quorum
                 and not (config.nopreempt and any(m.lord for m in members))
             )
         )
@@ -353,18 +374,21 @@ class _UdpElectionStep(AnnounceStep):
     def _lease_expiry(self, members: list[Member], *, binding: bool) -> Ns:
         """Return the lease expiry that a quorum's promises allow, or -1 without a quorum."""
         config = self.config
-        needed, confirmed_at = config.quorum, self.now
+        needed = config.quorum
         if binding:
             members = self._list_voters(members)
             needed = self._find_quorum(members)
             members = [m for m in members if m.quorum <= needed]
-        if needed > 1:
-            confirmed_at = last_confirmed_time(members, needed - 1)
-        return (
-            confirmed_at + config.tolerance - safety_margin(config)
-            if confirmed_at >= 0 and needed >= config.quorum
-            else -1
-        )
+        if needed < config.quorum:
+            return -1
+        if needed <= 1:
+            return self.now + config.tolerance - safety_margin(config)
+        expiry = -1
+        for duration in {_promise_duration(config, m) for m in members}:
+            voters = [m for m in members if _promise_duration(config, m) >= duration]
+            if (confirmed_at := last_confirmed_time(voters, needed - 1)) >= 0:
+                expiry = max(expiry, confirmed_at + duration - safety_margin(config))
+        return expiry
 
     def _try_become_lord(self, members: list[Member], *, binding: bool) -> None:
         """Become lord if this node has won the election and no other lord can be active."""
@@ -507,7 +531,7 @@ class _UdpElectionStep(AnnounceStep):
 
     def _next_wake(self) -> Ns:
         config, node = self.config, self.node
-        times = [m.seen + config.tolerance + 1 for m in node.members]
+        times = [_member_expiry(config, m) + 1 for m in node.members]
         times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
         if node.state == SUSPENDED:
             times.append(node.suspended or self.now + config.tolerance)

@@ -48,9 +48,10 @@ class Packet(Record):
     wish: str = ""  # UUID of the preferred lord; empty if the sender's votes are not binding
     is_firm: bool = False  # the sender has no outstanding promise other than its vote
     quorum: int = 0  # sender's configured quorum, or 0 if not sent
+    tolerance: int = 0  # duration of the sender's promises in nanoseconds, or 0 if not sent
 
 
-_NUMBERS = ("valor", "unix", "lord", "pid", "checksum", "lord_valor", "seq", "quorum")
+_NUMBERS = ("valor", "unix", "lord", "pid", "checksum", "lord_valor", "seq", "quorum", "tolerance")
 _KEYS = (
     *("legion", "valor", "unix", "lord", "name", "pid", "uuid", "checksum"),
     *("lord_valor", "lord_uuid"),
@@ -58,6 +59,7 @@ _KEYS = (
 """The keys that uWSGI sends, in the same order."""
 
 SEQ, WISH, FIRM, QUORUM = "ls_seq", "ls_wish", "ls_firm", "ls_quorum"
+TOLERANCE = "ls_tolerance"
 _ACK_FIELDS = (("ls_heard", "heard"), ("ls_met", "met"))
 
 
@@ -72,6 +74,8 @@ def encode(packet: Packet) -> bytes:
         pairs.append((SEQ, str(packet.seq)))
     if packet.wish:
         pairs += ((WISH, packet.wish), (QUORUM, str(packet.quorum)))
+    if packet.tolerance:
+        pairs.append((TOLERANCE, str(packet.tolerance)))
     if packet.is_firm:
         pairs.append((FIRM, "1"))
     for key, name in _ACK_FIELDS:
@@ -94,7 +98,7 @@ def decode(data: bytes) -> Packet:
     """
     fields = _split(data)
     values: dict[str, Any] = {}
-    for key in (*_KEYS, SEQ, QUORUM):
+    for key in (*_KEYS, SEQ, QUORUM, TOLERANCE):
         name = key.removeprefix("ls_")
         text = fields.get(key)
         if text is None:

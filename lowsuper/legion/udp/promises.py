@@ -69,6 +69,8 @@ class PromiseFile:
                 None if member is None else [getattr(member, name) for name in _CANDIDATE_FIELDS]
             )
             entry = {"at": promises.at, "loose": promises.shared_promise_at, "chosen": chosen}
+            if member is not None:
+                entry["until"] = member.promised_until
         self._entries[legion] = entry
         line = jsonline.encode({"boot": self._boot, "legions": self._entries}).encode().strip()
         os.lseek(self._fd, 0, os.SEEK_SET)
@@ -95,4 +97,5 @@ def _parse_entry(entry: Any) -> SavedPromises | None:  # noqa: ANN401  # JSON
         numbers = [int(value) for value in (valor, seen, unix, seq)]
         valor, seen, unix, seq = numbers
         chosen = Member(valor, name, uuid, seen, unix, vote=(valor, uuid), seq=seq, wish=uuid)
+        chosen = chosen.replace(promised_until=int(entry.get("until", 0)))
     return SavedPromises(Ns(int(entry["at"])), Ns(int(entry["loose"])), chosen)

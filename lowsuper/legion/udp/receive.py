@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import SECOND
+from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.legion.states import LogLine
 from lowsuper.legion.step import ElectionStep
 from lowsuper.legion.udp.packet import MAX_ACKS
@@ -97,6 +97,12 @@ class PacketHandler(ElectionStep):
             )
         self.emit(LogLine(text))
 
+    def _warn_other_tolerance(self, member: Member) -> None:
+        if member.tolerance not in (0, self.config.tolerance):
+            theirs, ours = map(format_duration, (member.tolerance, self.config.tolerance))
+            text = f"legion-tolerance is {theirs} on {member.name} and {ours} on this node"
+            self.emit(LogLine(f"{text}; the shorter one limits the lease"))
+
     def _on_departure(self, packet: Packet, previous: Member | None) -> None:
         until = self.now + self.config.tolerance
         self.add_tombstone(Tombstone(packet.uuid, packet.seq, packet.unix, until))
@@ -142,6 +148,8 @@ class PacketHandler(ElectionStep):
             packet.is_firm,
             packet.quorum,
             self.now if previous is None else previous.since,
+            packet.tolerance,
+            0 if previous is None else previous.promised_until,
         )
         if not self._store_member(member, previous):
             return
@@ -153,6 +161,7 @@ class PacketHandler(ElectionStep):
                 LogLine(f"{packet.name} (valor {packet.valor}) joined"),
                 TriggerHooks("node-joined", member),
             )
+            self._warn_other_tolerance(member)
             self.node = node.replace(due=self.now)
         elif (
             packet.seq

@@ -50,6 +50,8 @@ class Member(Record):
     is_firm: bool = False  # it has no outstanding promise other than its vote
     quorum: int = 0  # its configured quorum
     since: Ns = 0  # arrival time of its first packet
+    tolerance: Ns = 0  # duration of its promises; 0 if it does not announce that
+    promised_until: Ns = 0  # end of the promise that an earlier agent of this node made to it
 
 
 class Tombstone(Record):

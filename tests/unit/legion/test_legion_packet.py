@@ -55,7 +55,7 @@ FIELDS_OF_ALL = {
     "dead": st.booleans(),
 }
 PACKETS = st.builds(Packet, uuid=UUIDS, **FIELDS_OF_ALL) | st.builds(
-    Packet, uuid=OURS, seq=NUMBERS, heard=ECHOES, met=ECHOES, **FIELDS_OF_ALL
+    Packet, uuid=OURS, seq=NUMBERS, heard=ECHOES, met=ECHOES, tolerance=NUMBERS, **FIELDS_OF_ALL
 )
 
 

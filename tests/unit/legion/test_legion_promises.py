@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from zlib import crc32
 
@@ -33,6 +34,17 @@ def test_next_agent_restores_the_latest_promises(fd, memory):
     assert PromiseFile(fd).load("other") == SavedPromises(95)
     store.save("l", None)
     assert PromiseFile(fd).load("l") is None
+
+
+def test_end_of_a_promise_is_restored_and_optional(fd):
+    promises = SavedPromises(100, 30, CHOSEN.replace(promised_until=95))
+    PromiseFile(fd).save("l", promises)
+    assert PromiseFile(fd).load("l") == promises
+    document = json.loads(os.pread(fd, 4096, 0).partition(b" ")[2])
+    del document["legions"]["l"]["until"]  # as in earlier releases
+    line = json.dumps(document).encode()
+    os.pwrite(fd, b"%08x %s\n" % (crc32(line), line), 0)
+    assert PromiseFile(fd).load("l") == SavedPromises(100, 30, CHOSEN)
 
 
 def test_unsavable_promises_invalidate_the_previous_record(fd):
