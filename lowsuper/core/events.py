@@ -538,6 +538,7 @@ class LordChanged(Record):
     legion: str
     lord: bool
     reason: str = ""  # why leadership was lost
+    started: tuple[str, ...] = ()  # the daemons that were last started as members of the legion
 
 
 class DeviceChanged(Record):

@@ -368,6 +368,9 @@ class Supervisor:
         if type(event) is DaemonStateChanged and self._state_change_queued:
             event = DaemonStateChanged(None if self._changed is None else frozenset(self._changed))
             self._state_change_queued, self._changed = False, set()
+        elif type(event) is LordChanged:
+            started = (x.name for x in self.table.specs.values() if x.legion == event.legion)
+            event = event.replace(started=tuple(started))
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
         now, pinned = self._effects.now(), self.master.deployment.pinned

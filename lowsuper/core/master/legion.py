@@ -9,7 +9,7 @@ node from becoming the lord, until `MasterState.resigned` no longer names the le
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Up
+from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import (
     Exited,
     KillDomainEmpty,
@@ -19,9 +19,11 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import dependencies, start_order, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_stopping_for_reload
-from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart, select_enabled
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,6 +125,29 @@ def forget_reconfigured(spec: MasterSpec, state: MasterState, changed: Names) ->
     )
 
 
+def defer_first_runs(
+    state: MasterState, due: Iterable[DaemonSpec], daemons: Daemons
+) -> MasterState:
+    """Keep the first run of `every` jobs, which is due before any lord can have been elected."""
+    jobs = (each for each in due if each.every is not None and is_disallowed(state, each))
+    return _defer(state, (each.name for each in jobs if daemons.get(each.name) == Down()))
+
+
+def _defer(state: MasterState, names: Iterable[str]) -> MasterState:
+    return state.replace(awaiting_lord=tuple(dict.fromkeys((*state.awaiting_lord, *names))))
+
+
+def _resume_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons) -> MasterState:
+    """Arrange for the daemons that were waiting for this election to start."""
+    deferred = index_of(spec).select(state.awaiting_lord)
+    names = [each.name for each in select_enabled(state, deferred)]
+    state = state.replace(
+        awaiting_lord=tuple(each.name for each in deferred if is_disallowed(state, each)),
+        due=tuple(dict.fromkeys((*state.due, *names))),
+    )
+    return state if START in state.tasks else restart_when_down(state, names, (), daemons)
+
+
 def on_lord_changed(
     spec: MasterSpec, state: MasterState, event: LordChanged, daemons: Daemons
 ) -> Result:
@@ -131,6 +156,7 @@ def on_lord_changed(
         return state, ()
     if event.lord:
         state = state.replace(lord_of=(*state.lord_of, event.legion))
+        state = _resume_deferred(spec, state, daemons)
         return _on_leadership_gained(spec, state, event.legion, daemons)
     return _on_leadership_lost(spec, state, event, daemons)
 
@@ -158,12 +184,26 @@ def _on_leadership_lost(
     spec: MasterSpec, before: MasterState, event: LordChanged, daemons: Daemons
 ) -> Result:
     state = revoke(before, event)
-    names = tuple(daemon.name for daemon in spec.daemons if daemon.legion == event.legion)
+    index = index_of(spec)
+    members = [each for each in spec.daemons if each.legion == event.legion]
+    # A process that an apply has removed or left behind still runs under the lease.
+    others = {name for name in event.started if not is_stopped(state, name, daemons)}
+    others.difference_update(each.name for each in members)
+    names = (*(each.name for each in members), *sorted(others))
+    manual = {x.name for x in members if not (starts_with_master(x) or is_scheduled(x))}
+    manual.difference_update(index.oneshots, state.manually_stopped)
+    state = _defer(state, sorted(n for n in manual if not is_stopped(state, n, daemons)))
+    # Those that the current configuration has outside the legion start again with it.
+    returning = {each.name for each in select_enabled(state, index.select(others))}
+    reloading = find_reloading(spec, before, daemons)
     # A reload in progress must no longer wait for these daemons to start again.
-    cancelled = sum(name in names for name in find_reloading(spec, before, daemons))
+    cancelled = sum(name in names and name not in returning for name in reloading)
+    restarting = state.order.restarting.difference(names)
+    if START not in state.tasks:
+        restarting |= returning.difference(reloading)
     state = state.replace(
         pending_starts=max(0, state.pending_starts - cancelled),
-        order=state.order.replace(restarting=state.order.restarting.difference(names)),
+        order=state.order.replace(restarting=restarting),
     )
     to_stop = dependencies.with_dependents(spec, state, names, daemons)
     count = sum(not is_inactive(daemons.get(name)) for name in to_stop)

@@ -243,7 +243,7 @@ def _handle_event(  # noqa: C901, PLR0912
             if state.phase in (STOPPING, ENDED):
                 return legion.revoke(state, event), ()
             state, actions = legion.on_lord_changed(spec, state, event, daemons)
-            state, logs = rollout.cancel_disallowed(spec, state)
+            state, logs = rollout.cancel_disallowed(spec, state, event)
             state, more = _advance_starts(spec, state, daemons, now)
             return state, (*actions, *logs, *more)
         case DeviceChanged():

@@ -164,6 +164,7 @@ def _start_due(
     spec: MasterSpec, state: MasterState, due: frozenset[str], daemons: Daemons
 ) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
+    state = legion.defer_first_runs(state, index_of(spec).select(due), daemons)
     selected = select_enabled(state, index_of(spec).select(due))
     inactive = [
         each

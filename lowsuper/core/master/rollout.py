@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import RunFailed
+    from lowsuper.core.events import LordChanged, RunFailed
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
@@ -142,12 +142,13 @@ def release_all(state: MasterState) -> MasterState:
     )
 
 
-def cancel_disallowed(spec: MasterSpec, state: MasterState) -> Result:
+def cancel_disallowed(spec: MasterSpec, state: MasterState, event: LordChanged) -> Result:
     """End the rollouts of daemons whose legion this node does not lead, and forget their results.
 
     All of these daemons stop, and start with the current configuration after the next election.
     """
     legions = {each.name: each.legion for each in spec.daemons if legion.is_disallowed(state, each)}
+    legions |= dict.fromkeys(() if event.lord else event.started, event.legion)
     logs, on_trial = [], trials.find_names(state)
     for each in state.deployment.rollouts:
         unfinished = (*(name for name in each.updated if name in on_trial), *each.queue)

@@ -164,6 +164,7 @@ class MasterState(Record):
     due: Names = ()  # triggered daemons, to be started after the current startup or reload
     lord_of: Names = ()  # legions of which this node is the lord
     resigned: tuple[tuple[str, str], ...] = ()  # (legion, failed daemon); see `legion`
+    awaiting_lord: Names = ()  # manual daemons and jobs to start when this node is elected
     available_devices: Names = ()  # mounts and links that satisfy `requires`
     pending_devices: Names = ()  # mounts that `wants` and `after` still wait for
     # Work in progress.
