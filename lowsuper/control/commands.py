@@ -54,7 +54,7 @@ class CommandHandler:
         names = yield from self._context.resolve(request.names)
         names = self._context.exclude_old_instances(names)
         if request.command in ("start", "restart"):
-            eligible = self._exclude_standby(self._exclude_disabled(names, request))
+            eligible = self._exclude_standby(self._exclude_disabled(names, request), connection)
             names = self._context.exclude_triggered(eligible, request)
             if len(names) < len(eligible):
                 # `start '*'` re-enables a scheduled daemon without running it now.
@@ -225,15 +225,18 @@ class CommandHandler:
                 raise RequestError(NOT_POSSIBLE, text)
         return remaining
 
-    def _exclude_standby(self, names: list[str]) -> list[str]:
-        """Drop the daemons of legions in which this node is not the lord.
+    def _exclude_standby(self, names: list[str], connection: ClientConnection) -> list[str]:
+        """Drop the daemons of legions that this node does not lead, after ending a manual stop.
 
         Raises:
-            RequestError: None of the selected daemons may run on this node.
+            RequestError: The request has no effect on this node.
         """
         specs, lordships = self._supervisor.specs, self._supervisor.master.lord_of
         eligible = [name for name in names if specs[name].legion in (None, *lordships)]
-        if names and not eligible:
+        stopped = {*self._supervisor.master.manually_stopped}.difference(eligible)
+        if resumed := [name for name in names if name in stopped]:
+            self._context.post(connection, "start", *resumed)
+        elif names and not eligible:
             legion = specs[names[0]].legion
             text = f"{names[0]}: this node is not the lord of legion {legion}"
             if (legion, names[0]) in self._supervisor.master.resigned:

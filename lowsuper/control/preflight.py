@@ -67,12 +67,16 @@ class Preflight:
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port = _group_by_port(spec)
         problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec)
+        if not runs_hooks:
+            problems += _check_legion_addresses(active, spec)
         for daemon in spec.daemons:
-            if daemon.pidfile is not None or daemon.legion is not None:
-                continue  # it may be running already, here or elsewhere
+            if daemon.pidfile is not None and daemon.legion is None:
+                continue  # it may be running already
             may_appear = runs_hooks or daemon.name in prepared
             reasons = []
-            for endpoint in {each.endpoint for each in daemon.listen} - known:
+            # The address of a legion daemon may exist only on the lord.
+            listen = daemon.listen if daemon.legion is None else ()
+            for endpoint in {each.endpoint for each in listen} - known:
                 known.add(endpoint)
                 others = by_port.get(endpoint.port, ()) if endpoint.port else ()
                 is_contested = any(addresses_conflict(endpoint, each) for each in others)
@@ -166,6 +170,18 @@ def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]
             yield ConfigProblem(origin, "a running master cannot change its user", advice=advice)
 
 
+def _check_legion_addresses(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report the legions that this node would leave for a unicast address that it lacks."""
+    before = {each.name: each.address for each in active.legions}
+    for legion in spec.legions:
+        address = legion.address
+        if address is None or legion.multicast or before.get(legion.name, address) == address:
+            continue
+        if _try_bind(address.replace(port=0)) == EADDRNOTAVAIL:
+            reason = f"cannot listen on {address.text}: {os.strerror(EADDRNOTAVAIL)}"
+            yield ConfigProblem(legion.origin, reason)
+
+
 def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
     groups: dict[int, set[Endpoint]] = {}
     for endpoint in (x.endpoint for each in spec.daemons for x in each.listen):
@@ -175,8 +191,9 @@ def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
 
 def _try_bind(endpoint: Endpoint) -> int:
     """Bind a TCP address without listening; return the error if that is certain to last, or 0."""
+    is_ipv6 = endpoint.kind in ("tcp6", "udp6")
     try:
-        sock = _socket.socket(_socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET)
+        sock = _socket.socket(_socket.AF_INET6 if is_ipv6 else _socket.AF_INET)
     except OSError:
         return 0
     try:

@@ -132,6 +132,8 @@ class ReloadHandler:
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
         lingering = (*master.deployment.old_instances, *master.deployment.retained)
         staying = {old for _, old in lingering} & {*differences.returning}
+        # After a resignation, another node may be the one that starts a legion's daemons.
+        lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
@@ -139,7 +141,7 @@ class ReloadHandler:
             and each.name not in master.manually_stopped
             and each.name not in blocked
             and each.name not in staying
-            and each.legion in (None, *master.lord_of)
+            and each.legion in (None, *lord_of)
             and (starts_with_master(each) or _is_restarted(each, states))
         )
         if self._hook_run is not None:

@@ -134,6 +134,7 @@ class Agent:
     def __init__(self, channel: MasterChannel, drivers: dict[str, ElectionDriver]) -> None:
         """Create the epoll and timer descriptors; `drivers` is keyed by legion name."""
         self._channel, self._drivers = channel, drivers
+        self._awaits_join = False
         self._epoll = select.epoll()
         self._timer = native.timerfd_create(CLOCK_BOOTTIME)
         self._epoll.register(self._timer, select.EPOLLIN)
@@ -142,12 +143,15 @@ class Agent:
         for driver in drivers.values():
             self._epoll.register(driver.fileno(), select.EPOLLIN)
 
-    def run(self) -> None:
+    def run(self, *, awaits_join: bool = False) -> None:
         """Run until the node has left all legions and the master has been notified.
 
         Raises:
             MasterGoneError: The master closed the socket.
         """
+        self._awaits_join = awaits_join
+        while self._awaits_join:
+            self._wait()
         while self._drivers:
             self._run_once()
         self._channel.send(messages.AgentExiting())
@@ -185,6 +189,10 @@ class Agent:
         return set(ready)
 
     def _dispatch(self, message: Record) -> None:
+        if isinstance(message, messages.Join | messages.Quit):
+            self._awaits_join = False
+        if isinstance(message, messages.Join):
+            return
         legion = getattr(message, "legion", None)
         for name, driver in self._drivers.items():
             if legion in (None, name):
@@ -254,7 +262,7 @@ def main() -> int:
     channel = MasterChannel(sock)
     prctl.set_name("lowsuper-legion")
     try:
-        prepare(channel, config).run()
+        prepare(channel, config).run(awaits_join=config.awaits_join)
     except (MasterGoneError, LowsuperError):
         return 1
     return 0

@@ -33,6 +33,7 @@ class AgentConfig(Record):
     pid: int  # master's pid, announced to other nodes
     uid: int  # user to switch to if started as root
     gid: int
+    awaits_join: bool = False  # stay out of the legions until the master sends `Join`
 
 
 def encode_config(
@@ -43,6 +44,7 @@ def encode_config(
     pid: int,
     uid: int,
     gid: int,
+    awaits_join: bool = False,
 ) -> bytes:
     """Serialize the agent's configuration; see `AgentConfig` for the arguments."""
     return jsonline.encode(
@@ -53,6 +55,7 @@ def encode_config(
             "pid": pid,
             "uid": uid,
             "gid": gid,
+            "awaits_join": awaits_join,
         }
     ).encode()
 

@@ -95,6 +95,9 @@ class ElectionDriver(ABC):
             case messages.Rejoin(valor=valor, why=reason):
                 self._next_valor = valor
                 self._leave(reason)
+            case messages.StopTimeout(timeout=timeout):
+                self._set_stop_timeout(timeout)
+                self._wake_at = Ns(0)  # the time to resign has moved
             case _ if not self._is_started:
                 pass
             case messages.BusyReport(busy=busy, until=until):
@@ -124,6 +127,10 @@ class ElectionDriver(ABC):
     @abstractmethod
     def _reset(self, valor: int) -> None:
         """Discard the election state, and take a new UUID and the given valor."""
+
+    @abstractmethod
+    def _set_stop_timeout(self, timeout: Ns) -> None:
+        """Change how long before the end of its lease a lord resigns."""
 
     @abstractmethod
     def _step(self, event: states.CommonEvent) -> None:

@@ -18,6 +18,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import to_plain
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import HookFinished, LordChanged
+from lowsuper.core.reload.changes import changes_legions
 from lowsuper.core.report.log_events import LegionLogLine
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.hook import Exec, Hook
@@ -30,7 +31,7 @@ from lowsuper.process.plan import change_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from typing import Protocol
 
     from lowsuper.core.events import MasterEvent
@@ -51,6 +52,15 @@ if TYPE_CHECKING:
 
         def is_busy(self, legion: str) -> bool:
             """Return whether any process of a legion's daemons may still be running."""
+
+        def list_active(self) -> Iterable[DaemonSpec]:
+            """Return the specifications with which the active daemons were started."""
+
+        def is_preparing(self) -> bool:
+            """Return whether a startup or reload cannot start daemons yet."""
+
+        def stop_listening(self, legion: str) -> None:
+            """Refuse connections to a legion's daemons, none of which is running."""
 
         def open_promise_file(self) -> int:
             """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
@@ -74,9 +84,14 @@ class QueuedHook(Record):
     """A legion hook that is queued or running."""
 
     legion: str
-    is_lord: bool  # a lord hook, which must finish before the daemons start
+    event: str
     hook: Hook
     changes: tuple[EnvChange, ...]  # applied to the hook's environment
+
+    @property
+    def is_lord(self) -> bool:
+        """Whether this is a lord hook, which must finish before the daemons start."""
+        return self.event == "lord"
 
 
 class LegionManager:
@@ -96,6 +111,7 @@ class LegionManager:
         self._deadlines: dict[str, Ns] = {}
         self._resigned: frozenset[str] = frozenset()  # legions in which this node only votes
         self._can_rejoin = True  # false for the agent of an earlier release
+        self._awaits_join = False  # the agent has not been allowed to join the legions yet
         self._received_expiry: dict[
             str, Ns
         ] = {}  # expiry of the last lease received, even if unused
@@ -121,15 +137,15 @@ class LegionManager:
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration, restarting the agent if the legion settings have changed."""
         legions = {legion.name: legion for legion in spec.legions}
-        stop_timeouts = {name: max_stop_timeout(spec, name) for name in legions}
-        previous, self._spec = self._spec, spec
-        same = previous is not None and (
-            (legions, stop_timeouts, spec.legion_user)
-            == (self._legions, self._stop_timeouts, previous.legion_user)
-        )
-        if same:
+        stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
+        previous, self._spec, self._legions = self._spec, spec, legions
+        is_same = previous is not None and not changes_legions(previous, spec)
+        if is_same and (self._can_rejoin or stop_timeouts == self._stop_timeouts):
+            for name in legions:
+                self._update_stop_timeout(name)
             return
-        self._legions, self._stop_timeouts = legions, stop_timeouts
+        self._stop_timeouts = stop_timeouts
+        self._cancel_removed_hooks()
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
         self._restart_agent("the legion configuration changed")
 
@@ -164,7 +180,9 @@ class LegionManager:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
         if self._queue or self._running is not None:
             return "a legion hook is running"
-        if self._agent.is_running and (self._quitting or not self._agent.has_started):
+        if self._agent.is_running and (
+            self._quitting or self._awaits_join or not self._agent.has_started
+        ):
             return "the legion agent is restarting"
         return ""
 
@@ -197,7 +215,7 @@ class LegionManager:
         snapshot, agent = load_snapshot(saved["standing"]), saved["agent"]
         self._spec, self._legions = spec, {legion.name: legion for legion in spec.legions}
         self._joined = self._legions
-        self._stop_timeouts = {name: max_stop_timeout(spec, name) for name in self._legions}
+        self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in self._legions}
         self._leases = {lease.legion: lease for lease in snapshot.leases}
         self._lord, self._hook_failed = {*snapshot.lord}, {*snapshot.refused}
         self._received_expiry, self._busy = dict(snapshot.read), dict(snapshot.busy)
@@ -225,10 +243,18 @@ class LegionManager:
         """Reapply the lease deadlines to the processes inherited across a re-exec."""
         for name, until in self._deadlines.items():
             self._owner.fence(name, until)
+        for name in self._legions.keys() - self._deadlines.keys():
+            self._owner.stop_listening(name)  # inherited sockets are listening again
 
     def on_master_phase(self, phase: str) -> None:
-        """Stop the agent in a shutdown. A lord keeps its lease until its daemons have stopped."""
+        """Let the agent join once daemons can start, and stop it in a shutdown.
+
+        A lord keeps its lease until its daemons have stopped.
+        """
         if phase not in ("stopping", "ended"):
+            if self._awaits_join and not self._owner.is_preparing():
+                self._awaits_join = False
+                self._agent.send(messages.Join())
             return
         self._stopping, self._restart_pending = True, False
         self._loop.cancel_timer(_RETRY_TIMER)
@@ -308,7 +334,7 @@ class LegionManager:
     def _start(self) -> None:
         """Start the agent; on failure, log the error and schedule a retry."""
         assert self._spec is not None
-        self._quitting, self._can_rejoin = False, True
+        self._quitting, self._can_rejoin, self._awaits_join = False, True, True
         self._started, self._joined = monotonic_ns(), self._legions
         self._unlord_pending &= self._joined.keys()
         legions = (each.replace(valor=self._valor(each.name)) for each in self._spec.legions)
@@ -399,6 +425,7 @@ class LegionManager:
         name = lease.legion
         self._received_expiry[name] = lease.until
         self.drop_expired_leases()
+        self._update_stop_timeout(name)
         if self._accepts(lease):
             self._leases[name] = lease
             self._set_deadline(name, lease.until)
@@ -415,6 +442,18 @@ class LegionManager:
         # After an expiry, the stop of the killed daemons must complete before they start again.
         has_lapsed = name in self._deadlines and _has_expired(self._deadlines[name])
         return not (_has_expired(lease.until) or (has_lapsed and self._owner.is_busy(name)))
+
+    def _update_stop_timeout(self, name: str) -> None:
+        """Follow the longest stop timeout of the configured and the running daemons."""
+        assert self._spec is not None
+        if self._quitting or not self._can_rejoin or name not in self._legions:
+            return
+        timeout = max_stop_timeout((*self._spec.daemons, *self._owner.list_active()), name)
+        if timeout != self._stop_timeouts[name]:
+            self._stop_timeouts[name] = timeout
+            self._agent.send(messages.StopTimeout(name, Ns(timeout + SLACK)))
+            if name in self._leases:
+                self._set_lease_timer(name)
 
     def _set_deadline(self, name: str, until: Ns) -> None:
         self._deadlines[name] = until
@@ -471,6 +510,7 @@ class LegionManager:
         self._busy[name] = busy
         if not busy and name not in self._leases:
             self._deadlines.pop(name, None)  # the agent now lets another node take over
+            self._owner.stop_listening(name)
         self._agent.send(messages.BusyReport(name, busy, self._received_expiry.get(name, 0)))
 
     # Hooks.
@@ -496,7 +536,7 @@ class LegionManager:
             elif len(self._queue) < MAX_QUEUED_HOOKS:
                 hook = Hook("legion", Exec(entry.command, safe=True), entry.origin)
                 self._queue.append(
-                    QueuedHook(name, event == "lord", hook, hook_variables(event, legion, node))
+                    QueuedHook(name, event, hook, hook_variables(event, legion, node))
                 )
             else:
                 self._context.log_line(
@@ -510,6 +550,19 @@ class LegionManager:
 
     def _drop_lord_hooks(self, name: str) -> None:
         self._queue = [entry for entry in self._queue if entry.legion != name or not entry.is_lord]
+
+    def _cancel_removed_hooks(self) -> None:
+        """End the hooks that are no longer configured, except those that release resources."""
+        configured = {(x.name, y.event, y.command) for x in self._legions.values() for y in x.hooks}
+
+        def is_kept(entry: QueuedHook) -> bool:
+            assert isinstance(entry.hook.action, Exec)
+            key = entry.legion, entry.event, entry.hook.action.command
+            return key in configured or entry.event in ("unlord", "death")
+
+        self._queue = [entry for entry in self._queue if is_kept(entry)]
+        if self._running is not None and not is_kept(self._running):
+            self._hooks.kill()
 
     def _run_next(self) -> None:
         if self._running is None and self._queue:
@@ -528,7 +581,8 @@ class LegionManager:
             )
             origin = ended.hook.origin
             self._context.log_line(f"{origin.key}: {origin.value}: {outcome}")
-            if ended.is_lord and name in self._legions:
+            is_current = name in self._lord_nodes.keys() - self._unlord_pending
+            if ended.is_lord and is_current and name in self._legions and not self._quitting:
                 self._on_lord_hook_failed(name)
         if ended.is_lord:
             self._try_become_lord(name)
@@ -548,11 +602,11 @@ def _has_expired(until: Ns) -> bool:
     return now_boot() + SLACK >= until
 
 
-def max_stop_timeout(spec: MasterSpec, legion: str) -> Ns:
+def max_stop_timeout(daemons: Iterable[DaemonSpec], legion: str) -> Ns:
     """Return the longest stop timeout among a legion's daemons."""
     timeouts = [
         daemon.stop_timeout
-        for daemon in spec.daemons
+        for daemon in daemons
         if daemon.legion == legion and daemon.stop_timeout is not None
     ]
     return max(timeouts, default=Ns(0))

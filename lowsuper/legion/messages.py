@@ -142,6 +142,24 @@ class Rejoin(Record):
     why: str
 
 
+class Join(Record):
+    """Message: an agent that was started with `AgentConfig.awaits_join` may join its legions."""
+
+    wire_name = "Join"
+
+
+class StopTimeout(Record):
+    """Message: the longest stop timeout of the legion's daemons has changed.
+
+    Only an agent that accepts `Rejoin` accepts this message.
+    """
+
+    wire_name = "StopTimeout"
+
+    legion: str
+    timeout: Ns
+
+
 class Quit(Record):
     """Message: the agent must resign, leave all legions and exit."""
 
@@ -158,7 +176,7 @@ FROM_AGENT: tuple[type[Record], ...] = (
     LegionStatus,
     AgentExiting,
 )
-FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Rejoin, Quit)
+FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Rejoin, Join, StopTimeout, Quit)
 
 _TYPES: dict[type[Record], dict[str, type]] = {
     NodeInfo: {
@@ -180,6 +198,8 @@ _TYPES: dict[type[Record], dict[str, type]] = {
     BusyReport: {"legion": str, "busy": bool, "until": int},
     HookFailed: {"legion": str},
     Rejoin: {"legion": str, "valor": int, "why": str},
+    Join: {},
+    StopTimeout: {"legion": str, "timeout": int},
     Quit: {"why": str},
 }
 

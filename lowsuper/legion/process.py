@@ -67,7 +67,7 @@ class AgentProcess:
         on_message: Callable[[Record], None],
         on_exit: Callable[[int], None],
     ) -> None:
-        """Start the agent.
+        """Start the agent, which then waits for `messages.Join`.
 
         Args:
             spec: Master configuration.
@@ -130,6 +130,7 @@ class AgentProcess:
             pid=os.getpid(),
             uid=uid,
             gid=gid,
+            awaits_join=True,
         )
         config_fd = create_sealed_memfd(config)
         promise_fd = self._open_promise_file()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from lowsuper.core.events import LordChanged
+from lowsuper.core.master import is_inactive
+from lowsuper.core.master.states import START
 from lowsuper.legion.master import LegionManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
 
@@ -34,6 +37,23 @@ class LegionCallbacks:
     def is_busy(self, legion: str) -> bool:
         """Return whether any process of a legion's daemons may still be running."""
         return self._supervisor.has_active_daemons(legion)
+
+    def list_active(self) -> list[DaemonSpec]:
+        """Return the specifications with which the active daemons were started."""
+        states = self._supervisor.states
+        return [x for x in self._supervisor.specs.values() if not is_inactive(states[x.name])]
+
+    def is_preparing(self) -> bool:
+        """Return whether a startup or reload cannot start daemons yet."""
+        return not self._supervisor.is_drained or START in self._supervisor.master.tasks
+
+    def stop_listening(self, legion: str) -> None:
+        """Refuse connections on the sockets that only a legion uses, so clients try the lord."""
+        specs = self._supervisor.specs.values()
+        own = {x.endpoint for each in specs if each.legion == legion for x in each.listen}
+        shared = {x.endpoint for each in specs if each.legion != legion for x in each.listen}
+        if own - shared:
+            self._runs.preparer.listen_sockets.stop_listening(own - shared)
 
     def fence(self, legion: str, until: Ns) -> None:
         """Have a legion's daemons and commands killed by a CLOCK_BOOTTIME deadline."""

@@ -134,7 +134,7 @@ class RunSignaller:
             if is_fenced:
                 continue
             reason = "the legion deadline could not be enforced if the master died"
-            if isinstance(daemon_run, DaemonRun) or not daemon_run.is_adopted:
+            if isinstance(daemon_run, DaemonRun) or daemon_run.is_original:
                 self._context.post_daemon(name, Terminate(reason))
             else:  # it can be enforced for a process that we start
                 self._context.supervisor.post(ControlCommand("try-restart", (name,), reason))

@@ -110,6 +110,7 @@ class SmartDaemonRun:
         "_domain",
         "_exit_posted",
         "_exited",
+        "_is_replaced",
         "_launch",
         "_loop",
         "_pidfd",
@@ -165,6 +166,7 @@ class SmartDaemonRun:
         self._status_pending = False  # Reaped may follow, even after `release`
         self._released = False
         self.is_plain = False  # see `take_over`
+        self._is_replaced = False  # the main process has changed
         self.commands: list[CommandKillDomain] = []
         self.before_exit: Callable[[], None] | None = None  # may call `watch_main`
         self.launcher_status: int | None = None  # of the launched process, once it has exited
@@ -235,6 +237,7 @@ class SmartDaemonRun:
         self._loop.cancel_timer(("keeper", id(self)))
         if self._status_source is not None:
             self._status_source.forget(identity.pid)
+        self._is_replaced |= self.identity not in (NO_PROCESS, identity)
         self.identity = identity
         self._exited = self._exit_posted = self._reaping = self.over = False
         if self.launched_pid == identity.pid:
@@ -288,9 +291,9 @@ class SmartDaemonRun:
         return self._launch is None or spawn.send_survive(self._launch.channel_fd)
 
     @property
-    def is_adopted(self) -> bool:
-        """Whether the daemon was found running instead of being launched."""
-        return self._launch is None
+    def is_original(self) -> bool:
+        """Whether the main process stems from the launch, instead of being found or a successor."""
+        return self._launch is not None and not (self._is_replaced or self.is_plain)
 
     @property
     def launched_pid(self) -> int:

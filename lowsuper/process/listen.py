@@ -15,6 +15,7 @@ from lowsuper.core.spec.values import ListenSocket
 from lowsuper.linux import socket_recovery
 from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.linux.listener import Listener, close_each, is_displaced, is_inherited, prebind
+from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -209,6 +210,13 @@ class ListenSockets:
                 self._listeners.pop(each.endpoint).close()
             elif listener.path and self._owners.get(each.endpoint) != [self._owner_of(daemon)]:
                 self._update_owners()
+
+    def stop_listening(self, endpoints: Collection[Endpoint]) -> None:
+        """Refuse TCP connections until `repair`. Binding again might need a privilege."""
+        for endpoint in self._listeners.keys() & endpoints:
+            if endpoint.port:
+                with suppress(OSError):  # it is not listening
+                    self._listeners[endpoint].socket.shutdown(_socket.SHUT_RD)
 
     def find_conflicting(self, daemon: DaemonSpec) -> list[Endpoint]:
         """Return the sockets, open or just closed, that a daemon's unbound addresses displace."""

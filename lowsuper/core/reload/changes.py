@@ -198,8 +198,18 @@ def _find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[Dae
     return found
 
 
+def changes_legions(before: MasterSpec, after: MasterSpec) -> bool:
+    """Return whether a new configuration makes this node leave its legions and join them again."""
+    return any(
+        _comparable_value(before, field) != _comparable_value(after, field)
+        for field in ("legions", "legion_user")
+    )
+
+
 def _comparable_value(spec: MasterSpec, field: str) -> object:
-    """Return a field's value for comparison, ignoring the line numbers of hooks."""
+    """Return a field's value for comparison, ignoring the line numbers of hooks and legions."""
+    if field == "legions":
+        return tuple(each.settings for each in spec.legions)
     if field != "hooks":
         return getattr(spec, field)
     return tuple(hook.replace(origin=hook.origin.replace(line=0, value="")) for hook in spec.hooks)

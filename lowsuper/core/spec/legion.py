@@ -69,3 +69,10 @@ class LegionSpec(Record):
     def is_authenticated(self) -> bool:
         """Whether the cipher authenticates packets, a format that uWSGI does not support."""
         return self.cipher in ("aes-256-gcm", "chacha20-poly1305")
+
+    @property
+    def settings(self) -> LegionSpec:
+        """This configuration without its place in the files, for comparisons."""
+        nowhere = ConfigOrigin("", 0, "", "")
+        hooks = tuple(each.replace(origin=nowhere) for each in self.hooks)
+        return self.replace(origin=nowhere, hooks=hooks)

@@ -190,6 +190,9 @@ class EtcdDriver(ElectionDriver):
 
     # The election.
 
+    def _set_stop_timeout(self, timeout: Ns) -> None:
+        self._config = self._config.replace(stop_timeout=timeout)
+
     def _reset(self, valor: int) -> None:
         self._config = self._config.replace(valor=valor, uuid=make_uuid())
         # The serial numbers continue, so that late responses match no new request.

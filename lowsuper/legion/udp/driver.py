@@ -169,6 +169,9 @@ class UdpDriver(ElectionDriver):
         self._log_line(f"listening on {text}")
         self._promises = self._store.load(self.name)
 
+    def _set_stop_timeout(self, timeout: Ns) -> None:
+        self._config = self._config.replace(stop_timeout=timeout)
+
     def _reset(self, valor: int) -> None:
         self._config = self._config.replace(valor=valor, uuid=make_uuid())
         self._node = election_states.NodeState()

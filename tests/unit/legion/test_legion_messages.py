@@ -15,6 +15,7 @@ from lowsuper.legion.messages import (
     AgentExiting,
     BusyReport,
     HookFailed,
+    Join,
     Lease,
     LegionEvent,
     LegionStatus,
@@ -23,6 +24,7 @@ from lowsuper.legion.messages import (
     Quit,
     Rejoin,
     Resign,
+    StopTimeout,
     decode,
     encode,
 )
@@ -41,6 +43,8 @@ SAID = (
     AgentExiting(),
 )
 ANSWERED = (
+    Join(),
+    StopTimeout("l", 5),
     BusyReport("web", busy=True, until=10**18),
     BusyReport("web", busy=False, until=0),
     HookFailed("web"),

@@ -7,7 +7,7 @@ from hashlib import sha256
 from lowsuper.legion import messages
 
 KNOWN = {1: "1ad232e9b14f"}
-OPTIONAL = (messages.Rejoin,)
+OPTIONAL = (messages.Rejoin, messages.Join, messages.StopTimeout)
 """Messages that the master sends only to an agent that is known to accept them."""
 
 

@@ -1,0 +1,141 @@
+"""Commands and configuration changes leave a legion's daemons running.
+
+No test depends on a second node: one node without a quorum elects itself.
+"""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import time
+
+import pytest
+
+from lowsuper.client import ClientError, connect
+from tests.support.control import socket_of
+from tests.support.masters import free_port, needs_root, wait_gone, wait_text
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+JOB = "[daemon:job]\nlegion = l\ncommand = /bin/sleep 600\n"
+
+
+@pytest.fixture
+def options():
+    """Return the options of a legion with one node."""
+    address = f"127.0.0.1:{free_port()}"
+    return (
+        f"legion = l {address} 10 aes-256-gcm:a-secret-that-is-long-enough\n"
+        f"legion-node = l {address}\nlegion-freq = 1\nlegion-tolerance = 30\n"
+    )
+
+
+def wait_job(control):
+    """Wait until the daemon is ready, and return its PID."""
+    wait_until(lambda: control.status()["job"].ready, "the daemon is not ready")
+    return control.status()["job"].pid
+
+
+def is_listening(port):
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_longer_stop_timeout_and_moved_lines_cause_no_election(masters, options):
+    master = masters.start(f"{options}{JOB}stop_timeout = 1\n")
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        other = JOB.replace("job", "other")
+        masters.write(f"; a new line\n{options}{JOB}stop_timeout = 1\n{other}stop_timeout = 9\n")
+        control.apply(wait=True)
+        assert control.status()["job"].pid == pid
+    master.drain()
+    assert not master.find_events("LeadershipLost")
+
+
+def test_apply_that_ends_the_leadership_awaits_no_daemon(masters, options):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        wait_job(control)
+        masters.write(options.replace(" 10 ", " 0 ") + JOB.replace("600", "601"))
+        assert not control.request("apply")["runs"]
+
+
+@pytest.mark.parametrize(("old", "new"), [("/bin/", "/missing/"), ("127.0.0.1", "192.0.2.1")])
+def test_missing_program_or_legion_address_is_refused(masters, options, old, new):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        masters.write((options + JOB).replace(old, new, 1))
+        with pytest.raises(ClientError, match=new):
+            control.apply()
+        assert control.status()["job"].pid == pid
+
+
+def test_start_on_a_follower_ends_a_manual_stop(masters, options):
+    masters.start(options.replace(" 10 ", " 0 ") + JOB)
+    with connect(socket_of(masters)) as control:
+        control.request("stop", names=["job"])
+        control.request("start", names=["job"])
+        with pytest.raises(ClientError, match="not the lord"):
+            control.request("start", names=["job"])
+        masters.write(options + JOB)
+        control.apply()
+        wait_job(control)
+
+
+def test_former_lord_refuses_connections(masters, options):
+    port = free_port()
+    job = f"{JOB}listen = 127.0.0.1:{port}\n"
+    masters.start(options + job)
+    with connect(socket_of(masters)) as control:
+        wait_job(control)
+        masters.write(options.replace(" 10 ", " 0 ") + job)
+        control.apply()
+        wait_until(lambda: not is_listening(port), "the socket is still listening")
+        wait_until(lambda: control.request("legion")["legions"][0]["nodes"][0]["valor"] == 0, "")
+        control.request("reexec")
+    with connect(socket_of(masters)) as control:
+        assert not is_listening(port)
+        masters.write(options + job)
+        control.apply()
+        wait_job(control)
+        assert is_listening(port)
+
+
+def test_node_joins_after_its_startup_hooks(masters, options):
+    path = masters.directory / "order"
+    hooks = f"exec-as-root = sleep 3; echo startup >> {path}\n"
+    masters.start(f"{hooks}legion-setup = l cmd:echo legion >> {path}\n{options}{JOB}")
+    wait_text(path, "^legion$")
+    assert path.read_text().split() == ["startup", "legion"]
+
+
+def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
+    path, script = masters.directory / "pid", masters.directory / "hook"
+    script.write_text(f"echo $$ > {path}; exec sleep 600\n")
+    masters.start(f"legion-lord = l cmd:sh {script}\n{options}{JOB}")
+    pid = int(wait_text(path, r"\d+")[0])
+    masters.write(options + JOB)
+    with connect(socket_of(masters)) as control:
+        control.apply()
+        wait_gone(pid)
+        wait_job(control)
+
+
+def test_successor_that_was_started_by_hand_is_replaced(masters, options):
+    path = masters.directory / "job.pid"
+    master = masters.start(f"{options}{JOB}pidfile = {path}\ndaemonize = true\n")
+    with connect(socket_of(masters)) as control:
+        old = wait_job(control)
+        time.sleep(0.05)  # a successor must be younger, in clock ticks
+        with subprocess.Popen(["/bin/sleep", "600"]) as successor:
+            try:
+                path.with_suffix(".new").write_text(f"{successor.pid}\n")
+                path.with_suffix(".new").rename(path)
+                wait_until(lambda: successor.poll() is not None, "it still runs", master=master)
+            finally:
+                successor.kill()
+        wait_until(lambda: wait_job(control) not in (old, successor.pid), master=master)
+    assert master.stop() == 0
