@@ -69,7 +69,7 @@ class Wait(NamedTuple):
 
 
 def before_boot(spec: MasterSpec) -> Snapshot:
-    return Master(Snapshot(share(spec), MasterState(), ()), None).snapshot()
+    return Master(Snapshot(share(spec), MasterState(), ())).snapshot()
 
 
 def after_tick(snapshot: Snapshot) -> Snapshot:
@@ -117,7 +117,8 @@ class Master:
     )
     next_run = _ignore
 
-    def __init__(self, snapshot: Snapshot, effects) -> None:
+    def __init__(self, snapshot: Snapshot, effects=None) -> None:
+        effects = effects or SimpleNamespace(load_state_machines=_ignore)  # for queries only
         self.supervisor = Supervisor(snapshot.spec.value, effects)
         self.supervisor.resume(snapshot.master, [(a.value, b) for a, b in snapshot.daemons])
         if snapshot.previous is not None:

@@ -177,7 +177,7 @@ class Step:
         return self.file.release if self.system.uses_link else release_of(self.daemons[name])
 
     def status_before(self):
-        return adapter.Master(self.before.core, None).status()
+        return adapter.Master(self.before.core).status()
 
     def conclude(self) -> World | None:
         """Let the supervisor react. Return the new state, or None if the master exits."""
@@ -532,4 +532,4 @@ class Step:
 
     await_ready = check_failure = _ignore
     on_state_changed = on_daemon_removed = write_pidfiles = announce_ready = finish = _ignore
-    update_resources = _ignore
+    update_resources = load_state_machines = _ignore
