@@ -74,14 +74,16 @@ def find_exposed_envfiles(daemon: DaemonSpec, directory: str) -> Iterator[Config
 def find_refused_paths(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
     """Yield the paths for which the policy would refuse the next start of a daemon.
 
-    `uid` is the daemon's user, and `directory` the base of relative paths.
+    `uid` is the daemon's user, and `directory` the base of relative paths, or "" if unknown.
     """
     for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
         path = os.path.join(directory, each.path) if each.root is None else each.path
+        if not (directory or path.startswith("/")):
+            continue
         reason, is_link = find_refusal(each.replace(path=path), uid, 0)
         if is_link:
             yield ConfigProblem(each.origin, reason, daemon.name)
-    if uid != os.geteuid():
+    if directory and uid != os.geteuid():
         yield from find_exposed_envfiles(daemon, directory)
 
 
@@ -99,7 +101,7 @@ def validate_upgrade(spec: MasterSpec, daemons: Iterable[tuple[DaemonSpec, int]]
     Raises:
         LowsuperError: A daemon could not restart, or the configuration could not be reloaded.
     """
-    problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, "")]
+    problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, ".")]
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
     if spec.chdir is not None:
         chdir = ConfiguredPath(find_origin(spec, ("chdir",), ""), spec.chdir, chdir_use(spec))

@@ -11,6 +11,8 @@ import os
 import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
+from lowsuper.check.paths import find_refused_paths
+from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -25,6 +27,7 @@ from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process.namespaces import host_path
 from lowsuper.process.plan import build_environment, change_environment
+from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -65,7 +68,7 @@ class Preflight:
             directory = spec.chdir or self._start_directory
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
-        by_port = _group_by_port(spec)
+        by_port, identities = _group_by_port(spec), resolve(spec)
         problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec)
         if not runs_hooks:
             problems += _check_legion_addresses(active, spec)
@@ -83,8 +86,11 @@ class Preflight:
                 errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
                 if errno and not (may_appear and errno in _HOST_ERRNOS):
                     reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
-            if not may_appear and self._is_stopped_first(spec, daemon):
-                reasons += _find_missing_files(spec, daemon, directory)
+            if self._is_stopped_first(spec, daemon):
+                identity = identities.get(daemon.name)
+                uid = os.geteuid() if identity is None else identity.uid
+                problems += find_refused_paths(daemon, uid, directory)  # errors, as in `check`
+                reasons += () if may_appear else _find_missing_files(spec, daemon, directory)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         if problems:
@@ -159,15 +165,26 @@ class Preflight:
 
 
 def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
-    """Report a new `uid` option, which would leave the daemons running as root."""
-
-    def drops(each: MasterSpec) -> bool:
-        return each.user not in (None, "0", "root") and not each.master_as_root
-
-    if drops(spec) and not drops(active) and not os.geteuid():
-        for origin in [each for each in spec.origins if each.key == "uid"][-1:]:
-            advice = "restart the master, or set master-as-root"
-            yield ConfigProblem(origin, "a running master cannot change its user", advice=advice)
+    """Report new options that would take privileges away, which a master does only at startup."""
+    if spec.master_as_root:
+        return
+    changes, kept_root = {}, active.master_as_root
+    identity = resolve_master(spec)
+    if identity is not None and not os.geteuid():
+        if identity.uid and (kept_root or active.user in (None, "0", "root")):
+            changes["uid"] = "user"
+        elif identity.gid != os.getegid() and (kept_root or spec.group != active.group):
+            changes["gid"] = "group"
+    if not kept_root and (active.user or active.group) and {*active.add_groups} - {*spec.add_groups}:
+        changes["add-gid"] = "groups"
+    held = None if kept_root else active.caps
+    is_unprivileged = held is None and os.geteuid() != 0
+    if spec.caps is not None and not is_unprivileged and (held is None or {*held} - {*spec.caps}):
+        changes["cap"] = "capabilities"
+    advice = "restart the master" + ("" if os.geteuid() else ", or set master-as-root")
+    for key, subject in changes.items():
+        reason = f"a running master cannot change its {subject}"
+        yield ConfigProblem(find_origin(spec, (key,), ""), reason, advice=advice)
 
 
 def _check_legion_addresses(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:

@@ -10,7 +10,7 @@ import pytest
 from lowsuper.client import ClientError, connect
 from tests.integration.master.test_replicas import pids
 from tests.support.control import socket_of
-from tests.support.masters import DEADLINE, free_port, quote
+from tests.support.masters import DEADLINE, free_port, needs_root, quote
 from tests.support.polling import wait_until
 
 APP = "[daemon:app]\ncommand = echo ran $RELEASE in $(pwd); exec sleep 1000\n"
@@ -174,3 +174,26 @@ def test_apply_lets_a_changed_dependency_create_a_missing_file(masters):
         masters.write(text.format(f"chdir = {made}") + f"command = mkdir {made}\n")
         client.apply(wait=True, timeout=DEADLINE)
         assert os.readlink(f"/proc/{pids(client)['web']}/cwd") == str(made)
+
+
+USER = "uid = 4321\ngid = 4321\n"
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("", "gid = 4321\n"),
+        ("", "cap = none\n"),
+        (f"{USER}master-as-root = true\n", USER),
+        (f"{USER}add-gid = 4400\n", USER),
+        (f"{USER}cap = kill,chown\n", f"{USER}cap = kill\n"),
+    ],
+)
+def test_privileges_that_the_master_cannot_drop_now_are_refused(open_masters, before, after):
+    open_masters.start(f"{before}{APP}")
+    with connect(socket_of(open_masters)) as control:
+        control.reload(wait=True)
+        open_masters.write(f"{after}{APP}")
+        with pytest.raises(ClientError, match="cannot change its"):
+            control.reload(wait=True)

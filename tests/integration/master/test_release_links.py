@@ -240,3 +240,14 @@ def test_apply_that_would_refuse_the_link_in_chdir2_changes_nothing(open_masters
     open_masters.write(f"{text}log = ./d.log\n")
     with Client(socket_of(open_masters)) as client:
         assert "symbolic link" in client.refused("apply")[1]
+
+
+@needs_root
+def test_reload_keeps_a_daemon_whose_link_is_now_refused(open_masters):
+    link = link_to_directory_of_root(open_masters)
+    open_masters.start(f"[daemon:d]\ncommand = sleep 1000\nchdir = {link}\n")
+    (open_masters.directory / "public").chmod(0o700)
+    with Client(socket_of(open_masters)) as client:
+        pid = client.daemon("d")["pid"]
+        assert "symbolic link" in client.refused("reload", wait=True)[1]
+        assert client.daemon("d")["pid"] == pid
