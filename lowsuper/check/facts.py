@@ -8,9 +8,9 @@ import stat
 from errno import EACCES
 
 from lowsuper.cgroup import limits
-from lowsuper.check import paths
 from lowsuper.check.privileges import Privileges
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
+from lowsuper.control import path_refusals
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin
@@ -278,7 +278,7 @@ class HostFacts:
             return os.strerror(error.errno or 0)
         return "directory is writable by other users" if is_shared else problem
 
-    find_refusal = staticmethod(paths.find_refusal)
+    find_refusal = staticmethod(path_refusals.find_refusal)
 
     def _check_format(self, path: str, *, by_shell: bool) -> str:
         """Return an error message if the file's executable format is invalid, else ""."""

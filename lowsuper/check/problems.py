@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from lowsuper.check.paths import find_exposed_envfiles, has_root_access
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.config.paths import (
     ETCD_FILES,
@@ -16,6 +15,7 @@ from lowsuper.config.paths import (
     list_daemon_paths,
     list_master_paths,
 )
+from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec

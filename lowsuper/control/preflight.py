@@ -11,8 +11,8 @@ import os
 import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
-from lowsuper.check.paths import find_refused_paths
 from lowsuper.config.paths import find_origin
+from lowsuper.control.path_refusals import find_refused_paths
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -175,7 +175,11 @@ def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]
             changes["uid"] = "user"
         elif identity.gid != os.getegid() and (kept_root or spec.group != active.group):
             changes["gid"] = "group"
-    if not kept_root and (active.user or active.group) and {*active.add_groups} - {*spec.add_groups}:
+    if (
+        not kept_root
+        and (active.user or active.group)
+        and {*active.add_groups} - {*spec.add_groups}
+    ):
         changes["add-gid"] = "groups"
     held = None if kept_root else active.caps
     is_unprivileged = held is None and os.geteuid() != 0

@@ -184,7 +184,7 @@ class ConfigLoader:
                 find_agent_user(spec)
             spec = spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
             if is_reload and spec.hooks:
-                from lowsuper.check.paths import validate_reload_hooks
+                from lowsuper.control.path_refusals import validate_reload_hooks
 
                 validate_reload_hooks(spec)
             return spec
