@@ -428,8 +428,11 @@ static _Noreturn void hold(struct relay *relay, char *stack)
 	for (;; usleep(RESTART_DELAY_US)) {
 		const pid_t child = clone(serve, stack + STACK_SIZE, CLONE_FILES | SIGCHLD, relay);
 
-		if (child > 0 && waitpid(child, &status, 0) == child && WIFEXITED(status))
-			_exit(0);
+		while (child > 0 && waitpid(child, &status, WUNTRACED) == child && !WIFSIGNALED(status)) {
+			if (WIFEXITED(status))
+				_exit(0);
+			kill(child, SIGCONT); /* a stopped relay would block the daemon */
+		}
 		close_fds_except(fds, 3);
 	}
 }
