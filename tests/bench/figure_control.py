@@ -35,6 +35,7 @@ class StubSupervisor:
         ]
         self.spec = MasterSpec("test", daemons=tuple(specs))
         self.specs = {spec.name: spec for spec in specs}
+        self.table, self.configured = self, self.specs
         self.states = {
             spec.name: Up(1, time.monotonic_ns(), 1, 1000 + number)
             for number, spec in enumerate(specs)
