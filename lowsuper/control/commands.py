@@ -52,7 +52,7 @@ class CommandHandler:
         if not self._supervisor.is_drained:
             yield LATER  # the response needs up-to-date run IDs
         names = yield from self._context.resolve(request.names)
-        names = self._context.exclude_old_instances(names)
+        names = self._context.exclude_old_instances(names, stops=request.command == "stop")
         if request.command in ("start", "restart"):
             eligible = self._exclude_standby(self._exclude_disabled(names, request), connection)
             names = self._context.exclude_triggered(eligible, request)

@@ -196,19 +196,21 @@ class RequestContext:
             raise RequestError(BAD_REQUEST, reason)
         return self.supervisor.specs[names[0]]
 
-    def exclude_old_instances(self, names: list[str]) -> list[str]:
+    def exclude_old_instances(self, names: list[str], *, stops: bool = False) -> list[str]:
         """Drop old `overlap` instances, which are controlled through their daemon's name.
+
+        A removed dependency that still runs is dropped too, unless the request `stops` it.
 
         Raises:
             RequestError: Only old instances were selected.
         """
         pairs = self.supervisor.master.deployment.old_instances
         old_instances = {alias: name for name, alias in pairs}
-        removed = {name for _, name in self.supervisor.master.deployment.retained}
+        removed = {name for _, name in self.supervisor.master.deployment.retained if not stops}
         remaining = [name for name in names if name not in old_instances and name not in removed]
         if names and not remaining:
             if names[0] in removed:
-                text = f"{names[0]} was removed, and stops with the last process that requires it"
+                text = f"{names[0]} was removed from the configuration, and can only be stopped"
                 raise RequestError(NOT_POSSIBLE, text)
             name = old_instances[names[0]]
             text = f"{names[0]} is the previous instance of {name}; specify {name} instead"

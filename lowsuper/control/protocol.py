@@ -275,7 +275,7 @@ def resolve_names(
     """Resolve names, groups and patterns to unique daemon names.
 
     This can be slow, so it yields empty chunks to let the event loop run. If `specs` includes
-    removed daemons, a replica set in `configured` takes precedence over one of the same name.
+    removed daemons, the sets and groups of `configured` take precedence over them.
 
     Raises:
         RequestError: A name matches no daemon.
@@ -289,6 +289,7 @@ def resolve_names(
             found = list(specs)
         else:
             found = [each for each, spec in specs.items() if name in spec.groups]
+            found = [each for each in found if each in (configured or specs)] or found
             if not found and has_pattern(name) and len(name) <= 200:
                 for number, each in enumerate(tuple(specs)):  # a reload may change `specs`
                     if matches(name, each):

@@ -32,6 +32,7 @@ class Availability:
     def __init__(self, spec: MasterSpec, state: MasterState, daemons: Daemons) -> None:
         self._index, self._state, self._daemons = index_of(spec), state, daemons
         self._covered = find_serving_old_instances(state, daemons)
+        self._abandoned: dict[str, bool] = {}
         self.newly_blocked: set[str] = set()  # the caller's additions to `Ordering.blocked`
 
     def is_available(self, node: str) -> bool:
@@ -74,8 +75,25 @@ class Availability:
         return not (self.is_pending(node) or self.is_available(node))
 
     def is_abandoned(self, node: str) -> bool:
-        """Return whether a node is lost, and is not about to restart by itself either."""
-        return self.is_lost(node) and not self.is_coming_up(node)
+        """Return whether a node is lost, and neither it nor what blocks it is about to start."""
+        if node not in self._abandoned:
+            self._abandoned[node] = self._find_abandoned(node)
+        return self._abandoned[node]
+
+    def _find_abandoned(self, node: str) -> bool:
+        index, todo, seen = self._index, [node], {node}
+        for each in todo:
+            if self._abandoned.get(each):
+                return True
+            if each in self._abandoned or not self.is_lost(each) or self.is_coming_up(each):
+                continue
+            blocked = index.select(index.members(each) & self._state.order.blocked)
+            cohort = index.cohort_of.get(blocked[0].name) if blocked else None
+            if cohort is None or find_unmet_devices(blocked[0], self._state):
+                return True
+            todo += [other for other in cohort.requires if other not in seen]
+            seen.update(cohort.requires)
+        return False
 
     def find_start_obstacles(self, cohort: Cohort) -> Iterator[str]:
         """Yield the nodes that keep the daemons of a cohort from a first start attempt.

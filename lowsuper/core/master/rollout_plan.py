@@ -27,7 +27,11 @@ def plan(
     index = index_of(spec)
     adjusted = frozenset(index.set_of.keys() & event.updated_in_place) - index.oneshots
     changed = adjusted.union(event.changed)
-    state = _release_matching(state, event, changed, daemons).with_deployment(adjusted=adjusted)
+    # A restart that is already queued must still take place.
+    queued = {name for each in state.deployment.rollouts for name in each.queue}
+    adjusted -= queued - state.deployment.adjusted
+    state = _release_matching(spec, state, event, changed, daemons)
+    state = state.with_deployment(adjusted=adjusted)
     outgoing = _find_outgoing(spec, state, event, changed, daemons)
     handled = set[str]()
     for group in _find_groups(spec, state, event, changed | outgoing.keys(), daemons):
@@ -81,7 +85,7 @@ def _end_overlaps(
 
 
 def _release_matching(
-    state: MasterState, event: ConfigApplied, changed: NameSet, daemons: Daemons
+    spec: MasterSpec, state: MasterState, event: ConfigApplied, changed: NameSet, daemons: Daemons
 ) -> MasterState:
     """Withdraw the removed daemons, and the pinned ones that match the file again."""
     aliases = {alias for name, alias in state.deployment.old_instances if name in changed}
@@ -94,6 +98,7 @@ def _release_matching(
 
     matching = {n for n in state.deployment.pinned - changed - aliases if not awaits_start(n)}
     state = rollout.withdraw(state, matching.union(event.removed))
+    state = overlap.begin_trials(spec, state, matching)  # an old instance must still be retired
     return state.with_deployment(
         pinned=state.deployment.pinned & aliases, new_dependencies=frozenset(event.new_dependencies)
     )

@@ -447,3 +447,68 @@ def test_rollback_takes_back_a_removed_dependency(masters):
         apply_badly(client, masters, bad)
         apply(client, masters, good)
         assert pids(client, "db") == before
+
+
+def test_removed_dependency_can_be_stopped(masters):
+    masters.start(f"[daemon:db]\n{SLEEP}{WEB}replicas = 2\nrequires = db\n")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        (pid,) = pids(client, "db").values()
+        apply_badly(client, masters, f"{BROKEN}replicas = 2\n")
+        client.stop("db", wait=False)
+        wait_gone(pid)
+
+
+def test_new_health_check_does_not_cancel_a_rolling_restart(masters):
+    gate = masters.directory / "gate"
+    gate.touch()
+    text = f"{WEB}replicas = 2\nready = exec:test -e {gate}\n"
+    masters.start(text)
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client)
+        gate.unlink()
+        client.restart("web", rolling=True, wait=False)
+        masters.write(f"{text}health = exec:true\n")
+        client.apply()
+        gate.touch()
+        for pid in before.values():
+            wait_gone(pid)
+
+
+def test_name_of_a_set_does_not_select_its_surplus(masters):
+    masters.start(f"{WEB}replicas = 2\n")
+    with connect(masters) as client:
+        apply_badly(client, masters, f"{BROKEN}replicas = 1\n")
+        assert (list(client.status("web")), list(client.status())) == (
+            ["web-1"],
+            ["web-1", "web-2"],
+        )
+
+
+def test_apply_waits_for_a_migration_whose_database_it_repairs(masters):
+    def text(version, db):
+        keys = f"env = V={version}\nrequires = "
+        return (
+            f"[daemon:db]\ncommand = {db}\nready = fd:4\n{WEB}replicas = 2\n{keys}migrate\n"
+            f"[daemon:migrate]\ntype = oneshot\ncommand = true\n{keys}db\n"
+        )
+
+    masters.start(text(1, "echo >&4; exec sleep 1000"))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        apply_badly(client, masters, text(2, "false"))
+        apply(client, masters, text(2, "echo >&4; exec sleep 1000"))
+        assert client.diff()["changed"] == {}
+
+
+def test_rollback_retires_the_old_instance_of_a_skipped_replica(masters):
+    keys = "replicas = 2\noverlap = true\n"
+    good = f"[daemon:web]\n{SLEEP}min_uptime = 1s\n{keys}"
+    masters.start(good)
+    with connect(masters) as client:
+        before = pids(client, "web-2")["web-2"]
+        apply_badly(client, masters, f"{BROKEN}{keys}")
+        client.restart("web-2", wait=False)
+        apply(client, masters, good)
+        wait_gone(before)
