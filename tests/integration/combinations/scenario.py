@@ -147,6 +147,12 @@ class Player:
             ):
                 self.checker.permit_start([subject])
                 bed.call("start", subject)
+            # If the old process could answer the probe, only a requested restart retires it.
+            is_ambiguous = not subject.has("ready-notify", "ready-fd", "ready-log", "ready-file")
+            is_refused = subject.status.get("rollout") == "failed" and len(subject.serving) > 1
+            if is_ambiguous and is_refused:
+                self.checker.permit_restart([subject], overlap=True)
+                bed.call("restart", subject)
             has_served = any(run.times.get("served", 0) > since for run in subject.active)
             return states.is_healthy(subject) and (has_served or not subject.has_clients)
 
