@@ -35,6 +35,7 @@ _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.b
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
+    "lowsuper.check": ("jail",),
     "lowsuper.config.read": ("keyval",),
     "lowsuper.control": ("socket",),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
@@ -46,6 +47,7 @@ DEFERRED = {
     "lowsuper.core.spec": ("hook",),
     "lowsuper.linux": ("files", "pathpolicy", "statedir"),
     "lowsuper.log": ("streams",),
+    "lowsuper.process": ("listen",),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 

@@ -11,19 +11,19 @@ import stat
 from errno import ENOENT
 
 from lowsuper.check import facts
+from lowsuper.check.jail_root import require_ids
 from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
-from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, UnsupportedError
+from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.image import exposure
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import native, passwd
 from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
 from lowsuper.process.plan import DEFAULT_PATH
-from lowsuper.process.user import read_own_identity, resolve, resolve_identity, resolve_master
+from lowsuper.process.user import read_own_identity, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,43 +38,6 @@ if TYPE_CHECKING:
 
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 _STANDARD_DIRECTORIES = ("/dev", "/dev/pts", "/dev/shm", "/run", "/sys", "/tmp")  # noqa: S108
-_ACCOUNTS = ("/etc/passwd", "/etc/group")
-
-
-def validate_jail_root(spec: MasterSpec) -> None:
-    """Verify that the jail's root exists and defines the configured users and groups.
-
-    The check is skipped if a hook runs before the jail is entered, because it may create them.
-
-    Raises:
-        ConfigError: The root directory does not exist, or a jail has redirected a host path.
-        PlanError: A user or group is unknown in the jail.
-    """
-    if problems := exposure.check_master(spec):
-        raise ConfigError(problems)
-    jail = spec.jail
-    if jail is None or jail.root is None or any(hook.phase in OUTER_PHASES for hook in spec.hooks):
-        return
-    if not os.path.isdir(jail.root):
-        if jail.image is not None:
-            return  # a preview of an image that is not cached
-        origin = next((each for each in reversed(spec.origins) if each.key == jail.way), None)
-        origin = origin or ConfigOrigin("command line", 0, jail.way, jail.root)
-        reason = f"directory {jail.root} does not exist"
-        raise ConfigError([ConfigProblem(origin, reason, advice="create it first")])
-    if any(
-        bind_mount.target == "/etc" or bind_mount.target in _ACCOUNTS for bind_mount in jail.keeps
-    ):
-        return  # a bind mount will replace the user database
-    passwd.use_files(passwd.read_files(jail.root))
-    try:
-        identities = resolve(spec)
-        resolve_master(spec)
-    finally:
-        passwd.use_files(None)
-    for daemon in spec.daemons:
-        if jail.users is not None and daemon.name in identities:
-            _require_ids(identities[daemon.name], jail.users[1], daemon.origin, daemon.name)
 
 
 def validate_replacement(
@@ -121,15 +84,6 @@ def find_jail_refusals(spec: MasterSpec) -> list[ConfigProblem]:
         if reason:
             problems.append(ConfigProblem(each.origin, reason))
     return problems
-
-
-def _require_ids(identity: UserIdentity, count: int, origin: ConfigOrigin, daemon: str) -> None:
-    """Raise PlanError unless all user and group IDs of a daemon are less than `count`."""
-    highest = max(identity.uid, identity.gid, *identity.groups)
-    if highest >= count:
-        reason = f"user or group ID {highest} is out of range: the jail maps only {count} IDs"
-        advice = f"use a COUNT greater than {highest} in namespace-user = BASE:COUNT"
-        raise SpawnPlanError(ConfigProblem(origin, reason, daemon, advice))
 
 
 class JailSystemFacts:
@@ -184,7 +138,7 @@ class JailSystemFacts:
         finally:
             passwd.use_files(None)
         if found is not None and self._jail.users is not None:
-            _require_ids(found, self._jail.users[1], origin, daemon)
+            require_ids(found, self._jail.users[1], origin, daemon)
         return found
 
     def _is_bind_mounted(self, path: str) -> bool:

@@ -60,7 +60,7 @@ def resolve_images(
     else:
         spec = spec.replace(daemons=tuple(map(resolver.resolve_daemon, spec.daemons)))
     resolver.check_ports()
-    if spec.jail is None:  # see `check.jail` otherwise
+    if spec.jail is None:  # see `check.jail_root` otherwise
         resolver.problems += exposure.check_master(spec)
     if fetch and not any(problem.is_error for problem in resolver.problems):
         resolver.problems += _fill_volumes(spec.daemons, active)

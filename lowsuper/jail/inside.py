@@ -26,7 +26,7 @@ from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
 from lowsuper.network import namespace
-from lowsuper.process.listen import open_low_ports
+from lowsuper.process import listen
 from lowsuper.process.spawn import HELPER, Spawner, wait_readable
 
 TYPE_CHECKING = False
@@ -176,7 +176,7 @@ def _enter(
     if others:
         chroot.join(others)
     if userns_fd >= 0 and not jail.net and any(each.listen for each in spec.daemons):
-        open_low_ports(spec.daemons)
+        listen.open_low_ports(spec.daemons)
     if jail.way == NAMESPACE:
         root.enter(
             jail,

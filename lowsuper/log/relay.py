@@ -9,7 +9,6 @@ is ready. It also keeps both descriptors, in order to replace a relay process th
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
 from errno import ENOBUFS, ETIMEDOUT
 from fcntl import F_SETPIPE_SZ, fcntl
 from stat import S_ISREG
@@ -336,27 +335,21 @@ class OutputRelays:
         path = None
         if source.fd == LOG_FD or source.flags == OPEN_AS_LOG:
             path = source.path or plan.log
-        with ExitStack() as on_error:
-            destination = -1
-            if path is None or capture is not None:  # with a capture, nothing else tests the log
-                destination = move_high(_open_destination(plan, source, uid))
-                if path is not None and S_ISREG(os.fstat(destination).st_mode):
-                    os.close(destination)  # the relay opens the file, so that it can be reopened
-                    destination = -1
-                else:
-                    path = None
-                    on_error.callback(os.close, destination)
-            read_fd = write_fd = -1
-            if os.isatty(destination):  # programs buffer their output unless it is a terminal
-                with suppress(OSError):  # a jail may lack /dev/pts
-                    read_fd, write_fd = open_terminal(destination, 0)
-            if read_fd < 0:
-                read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
-                os.set_blocking(read_fd, False)
-                if path is not None and capture is None and len(self.active) < MAX_LARGE_PIPES:
-                    with suppress(OSError):  # a full pipe mixes long lines; see relay.c
-                        fcntl(read_fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
-            on_error.pop_all()
+        destination = -1
+        if path is None or capture is not None:  # with a capture, nothing else tests the log
+            destination = move_high(_open_destination(plan, source, uid))
+            if path is not None and S_ISREG(os.fstat(destination).st_mode):
+                os.close(destination)  # the relay opens the file, so that it can be reopened
+                destination = -1
+            else:
+                path = None
+        is_large = path is not None and capture is None and len(self.active) < MAX_LARGE_PIPES
+        try:
+            read_fd, write_fd = _open_source(destination, is_large=is_large)
+        except OSError:
+            if destination >= 0:
+                os.close(destination)
+            raise
         opened.append(write_fd)
         relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
         relay.file = None if path is None else (os.fsdecode(path), uid)
@@ -425,6 +418,19 @@ class OutputRelays:
 
 def _only_option(option: int) -> RelayArguments:
     return str(option), "", "", ""
+
+
+def _open_source(destination: int, *, is_large: bool) -> tuple[int, int]:
+    """Return the read and write ends of the pipe or terminal through which a daemon writes."""
+    if os.isatty(destination):  # programs buffer their output unless it is a terminal
+        with suppress(OSError):  # a jail may lack /dev/pts
+            return open_terminal(destination, 0)
+    read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+    os.set_blocking(read_fd, False)
+    if is_large:
+        with suppress(OSError):  # a full pipe mixes long lines; see relay.c
+            fcntl(read_fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
+    return read_fd, write_fd
 
 
 def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:

@@ -168,7 +168,7 @@ class ConfigLoader:
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
                 spec = without_machine_section(spec)
             if spec.jail is not None and spec.jail.has_separate_root:
-                from lowsuper.check.jail import validate_jail_root
+                from lowsuper.check.jail_root import validate_jail_root
 
                 validate_jail_root(spec)
                 return spec

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from errno import ECONNRESET, EPIPE
 
-from lowsuper.check.jail import validate_replacement
+from lowsuper.check import jail as jail_check
 from lowsuper.control.disabled_record import find_record
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
@@ -555,7 +555,9 @@ class JailSupervisor:
     def _validate_reload(self, spec: MasterSpec) -> None:
         """Check a new configuration against the host."""
         created = self._jail_process.mount_points if self._jail_process is not None else ()
-        validate_replacement(self._spec, spec, {(each.device, each.inode) for each in created})
+        jail_check.validate_replacement(
+            self._spec, spec, {(each.device, each.inode) for each in created}
+        )
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
         """Apply a reloaded configuration, or report a failed reload if `spec` is None."""

@@ -65,6 +65,23 @@ def test_start_imports_no_heavy_or_deferred_modules(file):
     assert DEFERRED_MODULES & loaded == set()
 
 
+def test_outer_process_of_a_jail_imports_no_heavy_modules(tmp_path):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    program = (
+        "import os, sys; sys.path.append(os.environ['PACKAGES']); sys.path.append(sys.argv[1]);"
+        "import lowsuper.importer; lowsuper.importer.install();"
+        "import lowsuper.check.jail_root, lowsuper.master.jail_supervisor; print(*sys.modules)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-I", "-S", "-c", program, PACKAGE.parent],
+        env=ENV,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert HEAVY.isdisjoint(done.stdout.split())
+
+
 @pytest.mark.parametrize("keys", ["", "post_stop = true"])
 def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file, tmp_path, keys):
     """The master starts its daemons, restarts one, gives up on it and shuts down."""
