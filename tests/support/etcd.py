@@ -30,6 +30,7 @@ from pathlib import Path
 
 if __name__ != "__main__":  # the subprocesses cannot import the tests, and do not poll
     from tests.support.polling import attempts
+    from tests.support.ports import free_port
 
 DEADLINE = 20.0
 STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
@@ -38,15 +39,6 @@ MS = SECOND // 1000
 
 
 # The cluster.
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that were free a moment ago."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
 
 
 class EtcdMember:
@@ -139,7 +131,7 @@ class Cluster:
         raise AssertionError(self.members[0].log.read_text())
 
     def _make(self, attempt: int) -> list[EtcdMember]:
-        ports = free_ports(2 * self.size)
+        ports = [free_port() for _ in range(2 * self.size)]
         scheme = "https" if self.tls else "http"
         peers = {f"m{n}": f"http://127.0.0.1:{ports[self.size + n]}" for n in range(self.size)}
         members = []

@@ -19,6 +19,7 @@ from lowsuper.core.spec.values import ConfigOrigin, Endpoint, Secret
 from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, encode_config
 from tests.support.masters import DEADLINE
+from tests.support.ports import free_port
 
 SECRET = "xyzzy-plugh-a-secret-of-some-length"
 FREQ, TOLERANCE = SECOND // 5, 3 * SECOND // 2
@@ -37,14 +38,8 @@ def endpoint(host: str, port: int) -> Endpoint:
 
 
 def free_ports(*hosts: str) -> list[Endpoint]:
-    """Return addresses whose ports were free a moment ago."""
-    found = []
-    for host in hosts:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            sock.bind((host, 0))
-            found.append(endpoint(host, sock.getsockname()[1]))
-    return found
+    """Return an address with a free port for each host."""
+    return [endpoint(host, free_port()) for host in hosts]
 
 
 def make_legion(address: Endpoint, nodes: tuple[Endpoint, ...], **fields: object) -> LegionSpec:

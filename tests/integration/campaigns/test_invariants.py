@@ -23,7 +23,6 @@ from tests.support.events import killed
 from tests.support.masters import (
     DEADLINE,
     children_of,
-    free_port,
     is_alive,
     name_of,
     needs_root,
@@ -34,6 +33,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 WAIT = "until test -e go; do sleep 0.05; done"
 ROTATED = "log = {T}/log\nlog_maxsize = 10M"

@@ -22,6 +22,7 @@ from tests.support.control import wait_listening
 from tests.support.events import FILE_RECREATED, killed
 from tests.support.masters import DEADLINE, NOBODY, needs_root
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.terminals import read_until
 
 UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi")
@@ -70,13 +71,6 @@ def fetch_page(path, request=b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"):
     made = connect(path)
     made.sendall(request)
     return read_all(made)
-
-
-def free_port(family=socket.AF_INET, host="127.0.0.1"):
-    """Return a port that was free just now."""
-    with socket.socket(family) as made:
-        made.bind((host, 0))
-        return made.getsockname()[1]
 
 
 def tcp_text(host, port):
@@ -225,9 +219,10 @@ def test_tcp(masters, host):
 
 def test_ipv6(masters):
     try:
-        port = free_port(socket.AF_INET6, "::1")
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("needs: IPv6")
+    port = free_port()
     masters.start(f"stats = [::1]:{port}\nattach-daemon = sleep 1000\n")
     assert json.loads(tcp_text("::1", port))["daemons"]
 

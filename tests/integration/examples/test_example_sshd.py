@@ -14,7 +14,8 @@ import pytest
 
 from tests.integration.examples.test_examples import read_example
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, find_program, free_port, need, needs_root
+from tests.support.masters import DEADLINE, find_program, need, needs_root
+from tests.support.ports import free_port
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 

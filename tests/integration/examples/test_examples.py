@@ -18,11 +18,11 @@ from tests.support.masters import (
     DEADLINE,
     ROOT,
     find_program,
-    free_port,
     needs_root,
     wait_file,
     wait_text,
 )
+from tests.support.ports import free_port
 
 pytestmark = needs_root  # they change the user
 

@@ -13,13 +13,13 @@ from tests.integration.pidfile.test_successors import DOMAINS, ask, begin_sectio
 from tests.support.masters import (
     DEADLINE,
     find_program,
-    free_port,
     needs_root,
     send,
     wait_file,
     wait_gone,
 )
 from tests.support.polling import retry, wait_until
+from tests.support.ports import free_port
 
 
 def request(port):

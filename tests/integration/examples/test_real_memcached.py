@@ -18,7 +18,6 @@ from tests.support.masters import (
     daemon_line,
     domain_type_options,
     find_program,
-    free_port,
     is_alive,
     needs_root,
     send,
@@ -27,6 +26,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import attempts
+from tests.support.ports import free_port
 from tests.support.real_programs import (
     QUICK,
     count_starts,

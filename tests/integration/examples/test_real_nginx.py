@@ -9,7 +9,6 @@ from tests.integration.examples.test_real_memcached import connect
 from tests.support.masters import (
     children_of,
     find_program,
-    free_port,
     is_alive,
     name_of,
     needs_root,
@@ -19,6 +18,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.real_programs import (
     check_smart_lifecycle,
     count_starts,

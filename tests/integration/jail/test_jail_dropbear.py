@@ -22,6 +22,7 @@ from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import DEADLINE, ROOT, need, needs_root
 from tests.support.mounts import MountSnapshot
 from tests.support.polling import attempts
+from tests.support.ports import free_port
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -116,9 +117,7 @@ def root(tmp_path, home):
 
 @pytest.fixture
 def port():
-    """Return a port that is free now."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
+    return free_port()
 
 
 @pytest.fixture

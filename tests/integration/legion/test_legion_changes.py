@@ -13,8 +13,9 @@ import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
-from tests.support.masters import free_port, needs_root, wait_gone, wait_text
+from tests.support.masters import needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 pytestmark = needs_root
 

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.masters import RUNTIME, Master, free_port, needs_root
+from tests.support.masters import RUNTIME, Master, needs_root
+from tests.support.ports import free_port
 
 # A lowsuper wrapper that records each user lookup, its caller, and event loop creation.
 ASKED = """import os, sys

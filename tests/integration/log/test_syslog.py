@@ -20,7 +20,6 @@ from tests.support.jails import BUSYBOX, make_root
 from tests.support.masters import (
     DEADLINE,
     children_of,
-    free_port,
     name_of,
     need,
     needs_root,
@@ -28,6 +27,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 pytestmark = needs_root
 

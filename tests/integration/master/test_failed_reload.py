@@ -10,8 +10,9 @@ import pytest
 from lowsuper.client import ClientError, connect
 from tests.integration.master.test_replicas import pids
 from tests.support.control import socket_of
-from tests.support.masters import DEADLINE, free_port, needs_root, quote
+from tests.support.masters import DEADLINE, needs_root, quote
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 APP = "[daemon:app]\ncommand = echo ran $RELEASE in $(pwd); exec sleep 1000\n"
 

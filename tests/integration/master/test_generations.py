@@ -12,8 +12,9 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.integration.master.test_replicas import SLEEP, connect, pids
-from tests.support.masters import DEADLINE, free_port, name_of, read_environ, wait_gone, wait_text
+from tests.support.masters import DEADLINE, name_of, read_environ, wait_gone, wait_text
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 
 def apply(client, masters, text):

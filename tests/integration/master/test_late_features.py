@@ -13,7 +13,8 @@ import pytest
 
 import lowsuper
 from tests.support.jails import RECORD, PatchedMaster, make_root
-from tests.support.masters import RUNTIME, free_port, needs_root
+from tests.support.masters import RUNTIME, needs_root
+from tests.support.ports import free_port
 
 pytestmark = needs_root
 

@@ -8,7 +8,6 @@ import socket
 from lowsuper.core.base.units import SECOND
 from tests.support.events import NONZERO, RELOAD_REFUSED
 from tests.support.masters import (
-    free_port,
     is_alive,
     needs_root,
     overwrite_file,
@@ -18,6 +17,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 TWO = "attach-daemon2 = cmd=sleep 1000,name=two\n"

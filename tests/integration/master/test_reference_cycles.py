@@ -15,7 +15,8 @@ import pytest
 from tests.support import cycles
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.events import Event
-from tests.support.masters import DEADLINE, RUNTIME, Master, free_port, wait_file, wait_text
+from tests.support.masters import DEADLINE, RUNTIME, Master, wait_file, wait_text
+from tests.support.ports import free_port
 
 SLEEP = "command = sleep 1000\n"
 

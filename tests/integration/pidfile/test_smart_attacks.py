@@ -30,13 +30,13 @@ from tests.support.masters import (
     Master,
     domain_type_options,
     find_program,
-    free_port,
     kill_all,
     needs_root,
     send,
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.smart_daemons import (
     SOLE,
     Bystanders,

@@ -26,10 +26,10 @@ from tests.support.masters import (
     Master,
     domain_type_options,
     find_program,
-    free_port,
     kill_all,
     status_of,
 )
+from tests.support.ports import free_port
 from tests.support.smart_daemons import SOLE, Bystanders, MarkedDaemon, pid_up, query_states, show
 
 SEED = os.environ.get("LOWSUPER_SOAK_SEED", "3")

@@ -13,13 +13,13 @@ from tests.support.jails import make_root
 from tests.support.masters import (
     NOBODY,
     children_of,
-    free_port,
     name_of,
     needs_root,
     quote,
     status_of,
     wait_gone,
 )
+from tests.support.ports import free_port
 
 HTTP = "lowsuper-http"
 QUICK = "health_every = 1s\nhealth_fails = 2\nstop_timeout = 500ms\n"

@@ -14,7 +14,6 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
     children_of,
-    free_port,
     is_alive,
     name_of,
     needs_root,
@@ -24,6 +23,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 STRICT = "health_every = 500ms\nhealth_grace = 0\nhealth_fails = 1\n"
 SLEEPER = "[daemon:web]\ncommand = sleep 1000\n"

@@ -19,13 +19,13 @@ from tests.support.jails import make_root
 from tests.support.masters import (
     domain_type_options,
     find_program,
-    free_port,
     needs_root,
     quote,
     status_of,
     wait_file,
     wait_gone,
 )
+from tests.support.ports import free_port
 from tests.support.puppets import Puppet
 
 KILL_DOMAINS = ("cgroup", "shim", "pidns")

@@ -11,7 +11,8 @@ import pytest
 
 from lowsuper.linux.latch import ReadabilityLatches
 from tests.support.control import Client, socket_of
-from tests.support.masters import free_port, wait_gone
+from tests.support.masters import wait_gone
+from tests.support.ports import free_port
 
 SERVER = """
 import os, socket, sys

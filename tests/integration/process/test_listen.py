@@ -27,16 +27,11 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.smart_daemons import PYTHON
 
 SERVE = f"{PYTHON} {SUPPORT / 'serve.py'}"
 """Says what it found, and answers each client with its pid."""
-
-
-def free_port() -> int:
-    with socket.socket() as made:
-        made.bind(("127.0.0.1", 0))
-        return made.getsockname()[1]
 
 
 def read_response(address) -> str:

@@ -13,8 +13,9 @@ from tests.support.events import REEXECUTED
 from tests.support.images import build_image
 from tests.support.installed import install
 from tests.support.jails import own_mounts
-from tests.support.masters import DEADLINE, RUNTIME, free_port, kill_all, needs_root
+from tests.support.masters import DEADLINE, RUNTIME, kill_all, needs_root
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
 pytestmark = needs_root
