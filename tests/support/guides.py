@@ -43,6 +43,7 @@ _BLOCK = re.compile(
 )
 _MARKER = re.compile(r"\.\. (?:test:|code-block:: console)")
 _COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
+_PROGRESS = re.compile(r"^lowsuper: waiting for .*\n", re.MULTILINE)  # appears only on a slow host
 _UNSHARE = ("unshare", "--pid", "--net", "--mount-proc", "--kill-child")
 _SETUP = "mount -t tmpfs -o mode=755 tmpfs /run && ip link set lo up && exec bash -o pipefail"
 # Destroying the PID namespace would kill the masters before they could remove their cgroups.
@@ -65,7 +66,8 @@ class Step(NamedTuple):
     def matches(self, output: str) -> bool:
         """Return whether the actual output agrees with the guide."""
         parts = (re.escape(" ".join(part.split())) for part in self.output.split("..."))
-        return re.fullmatch(".*".join(parts), " ".join(output.split())) is not None
+        words = _PROGRESS.sub("", output).split()
+        return re.fullmatch(".*".join(parts), " ".join(words)) is not None
 
 
 def parse_guide(text: str) -> Iterator[Step]:
