@@ -46,10 +46,10 @@ pytestmark = [
 ]
 
 CROSS, QEMU = "aarch64-linux-gnu-gcc", "qemu-aarch64"
-NOT_EMULATED = ("fork", "root", "proc", "mounts", "seccomp")
+NOT_EMULATED = ("fork", "root", "proc", "mounts", "reaper", "seccomp")
 """Steps that fail otherwise in QEMU's user mode.
 
-It has a thread of its own, and neither openat2(2) nor seccomp(2).
+It has a thread of its own, and lacks open_tree(2), openat2(2) and seccomp(2).
 """
 
 
