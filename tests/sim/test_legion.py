@@ -347,6 +347,18 @@ def test_higher_valor_with_nopreempt_waits_until_the_lord_leaves():
     assert list(world.running) == [0], world.format_trace()
 
 
+@pytest.mark.parametrize("seed", [12, 19, 20, 24])
+def test_lord_with_nopreempt_stays_when_a_partition_heals_just_after_its_election(seed):
+    world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), seed).start_all()
+    world.run(40 * SECOND + seed * 137 * MS)  # varies the phase of the announcements
+    assert list(world.running) == [0], world.format_trace()
+    world.split({0})
+    assert world.run(60 * SECOND, lambda: list(world.running) == [1]), world.format_trace()
+    world.heal()
+    world.run(60 * SECOND)
+    assert (list(world.running), len(world.starts)) == ([1], 2), world.format_trace()
+
+
 @pytest.mark.parametrize("seed", [7, 77, 777, 7777])
 def test_history_is_reproducible(seed):
     first, second = play(seed), play(seed)

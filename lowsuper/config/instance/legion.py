@@ -336,6 +336,9 @@ class LegionBuilder:
         elif min_nodes > 1 and 2 * legion.quorum <= min_nodes:
             reason = f"quorum is not a majority of {min_nodes} nodes, so two lords could be elected"
             self._warn_at(origin, reason, f"use {min_nodes // 2 + 1}")
+        if legion.nopreempt and legion.quorum <= 1:
+            reason = "legion-nopreempt has no effect without a quorum of 2 or more"
+            self._warn_at(origin, reason, "set legion-quorum to a majority of the nodes")
         if legion.quorum > 1 and max_stop_timeout(legion) < MIN_STOP_TIMEOUT:
             reason = (
                 f"legion-tolerance is too short for a legion-freq of {format_duration(legion.freq)}"

@@ -318,10 +318,12 @@ class _UdpElectionStep(AnnounceStep):
             )
         )
         candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
+        # A node that returns from a partition is a candidate until it learns of this lord.
+        may_yield = not (config.nopreempt and node.state == LORD)
         candidates += [
             (m.valor, m.uuid)
             for m in members
-            if m.valor and (not binding or m.lord or m.wish == m.uuid)
+            if m.valor and (not binding or m.lord or (may_yield and m.wish == m.uuid))
         ]
         return max(candidates, key=_rank, default=(0, NULL_UUID))
 

@@ -187,6 +187,7 @@ def test_weak_legion_is_reported_at_its_line():
         ([*THREE, "legion-secret-next = l aes-256-cbc:short"], "the secret is short"),
         ([ONE.replace(SECRET, "short"), *THREE[1:]], "the secret is short enough to be guessed"),
         ([*THREE], "no quorum is set"),
+        ([*THREE, "legion-nopreempt = l"], "legion-nopreempt has no effect"),
         ([*THREE, "legion-quorum = l 4"], "quorum exceeds the number of configured nodes (3)"),
         ([*THREE, "legion-quorum = l 1"], "quorum is not a majority of 3 nodes, so two lords"),
         (
