@@ -24,7 +24,7 @@ from lowsuper.linux import capabilities, native
 
 EXTRA_MEMORY = 64 << 20
 EXTRA_MEMORY_THREADED = 1 << 30  # address space; each thread needs a stack and a malloc arena
-MAX_THREADS = 64
+MAX_THREADS = 8192  # RLIMIT_NPROC also counts the threads of the user's other processes
 MAX_CLIENT_FDS = 256
 
 _CALLS = """

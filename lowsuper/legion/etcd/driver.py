@@ -228,15 +228,19 @@ class EtcdDriver(ElectionDriver):
             self._abandoned = [thread for thread in self._abandoned if thread.is_alive]
             limit = _WATCH_THREAD_LIMIT if action.lane == WATCH_LANE else MAX_THREADS
             if len(self._abandoned) + len(self._lanes) >= limit:
-                self._refuse(action.pending)
+                self._refuse(action.pending, "too many pending requests")
                 return
-            worker = self._lanes[action.lane] = RequestThread(
-                self._create_client(), self._queue_response
-            )
+            client = self._create_client()
+            try:
+                worker = self._lanes[action.lane] = RequestThread(client, self._queue_response)
+            except RuntimeError:
+                client.close()
+                self._refuse(action.pending, "cannot start a thread; see legion-user")
+                return
         worker.send(action.pending)
 
-    def _refuse(self, pending: PendingRequest) -> None:
-        reason = "request not sent: too many pending requests"
+    def _refuse(self, pending: PendingRequest, cause: str) -> None:
+        reason = f"request not sent: {cause}"
         self._queue_response(etcd_states.RequestFailed(pending.serial, reason))
 
     def _queue_response(self, response: Response) -> None:

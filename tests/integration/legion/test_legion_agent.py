@@ -848,3 +848,28 @@ def test_uwsgi_and_an_agent_discover_each_other(agents, cipher, tmp_path):
     finally:
         uwsgi.kill()
         uwsgi.wait(DEADLINE)
+
+
+SHARED_USER = """
+import os, threading, time
+from lowsuper.legion.sandbox import confine
+ready, parent = os.pipe(), os.pipe()
+if not os.fork():
+    os.close(parent[1])
+    os.setuid({uid})
+    for _ in range(100):
+        threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
+    os.write(ready[1], b"x")
+    os.read(parent[0], 1)
+    os._exit(0)
+os.close(ready[1])
+assert os.read(ready[0], 1)
+assert not confine({uid}, {uid}, threads=True)
+threading.Thread(target=int).start()
+"""
+
+
+@needs_root
+def test_threads_of_the_same_user_do_not_use_up_those_of_the_agent():
+    command = [sys.executable, "-c", SHARED_USER.format(uid=NOBODY)]
+    subprocess.run(command, check=True, timeout=60)
