@@ -482,7 +482,9 @@ class Client:
         """
         from lowsuper.client.startup import await_up
 
-        await_up(self, answer.get("runs", {}), end, tell)
+        changed = answer.get("changes", {}).get("master", ())
+        rejoins = any(key.startswith("legion") for key in changed)
+        await_up(self, answer.get("runs", {}), end, tell, rejoins=rejoins)
 
     def signal(self, names: Names, signal: str | int) -> None:
         """Send a signal to daemons. The signal is a name or number: "HUP", "SIGHUP" or 1."""

@@ -101,6 +101,8 @@ def await_up(
     runs: dict[str, int],
     end: float | None,
     on_progress: ProgressCallback | None,
+    *,
+    rejoins: bool = False,
 ) -> None:
     """Wait until daemons that are already starting become ready.
 
@@ -108,6 +110,7 @@ def await_up(
         runs: Each daemon's run number before the start. Only a later run counts.
         end: Deadline as a `time.monotonic` value, or None for no limit.
         on_progress: Called every second with the daemons that are not ready yet.
+        rejoins: The node leaves its legions and joins them again.
 
     Raises:
         ClientError: A daemon failed to start (code `failed`).
@@ -117,7 +120,7 @@ def await_up(
         return
     with EventWaiter(master, end, on_progress, "in time") as waiter:
         pending = list(runs)
-        tracker = _StartTracker(master, runs, None, needs_new_run=True)
+        tracker = _StartTracker(master, runs, None, needs_new_run=True, rejoins=rejoins)
         while pending:
             try:
                 if pending := tracker.find_pending(pending):
@@ -235,19 +238,21 @@ class _StartTracker:
         on_trial: list[str] | None,
         *,
         needs_new_run: bool,
+        rejoins: bool = False,
     ) -> None:
         """Begin with each daemon's run number before the request.
 
         Args:
             on_trial: The daemons whose `rollout` field concerns this request; None for all.
+            rejoins: A daemon that is on standby at first waits for an election.
         """
         self._master, self._runs, self._on_trial = master, runs, on_trial
         self._needs_new_run = needs_new_run
         # The runs seen waiting for `min_uptime`. A later run means that the start failed, even if
         # the restart delay was too short to observe.
         self._watched: dict[str, int] = {}
-        # Seen while not on standby. The others may wait for an election after a changed setting.
-        self._allowed: set[str] = set()
+        # Allowed on this node at the time of the request, or since then.
+        self._allowed: set[str] = set() if rejoins else set(runs)
         self._rolled: set[str] = set()  # seen in a deployment
 
     def find_pending(self, names: list[str]) -> list[str]:

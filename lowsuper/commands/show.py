@@ -84,7 +84,9 @@ def why(call: Invocation) -> int:
         named = select_devices(status, call.names)
         devices = [x for x in status.get("devices", ()) if x in named or is_faulty(x)]
         daemons = list(map(Daemon, status["daemons"]))
-        names = [each.name for each in daemons if call.names or not _is_healthy(each)]
+        # On the lord, a daemon is on standby only while the legion's hooks run.
+        led = {x["name"] for x in status.get("legions", ()) if x["state"] == "lord"}
+        names = [x.name for x in daemons if call.names or x.standby in led or not _is_healthy(x)]
         if call.has("json"):
             if devices and not names:
                 print_json({"devices": devices})

@@ -371,6 +371,11 @@ def explain_standby(legion: str, view: LegionStatus | None, failed: Sequence[str
         )
     if view is None:
         return text
+    if view.state == "lord" and not failed:
+        return (
+            f"starts when the hooks of legion {legion} have finished (see legion-lord); "
+            "this node is the lord, so no other node runs the daemon"
+        )
     lord = next((node.name for node in view.nodes if node.uuid == view.lord), "")
     if lord:
         return f"{text} (current lord: {lord})"
