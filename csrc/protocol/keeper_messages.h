@@ -14,7 +14,8 @@
  * From the master to the keeper: SIGNAL sends the signal `value` to the daemon's process group, and
  * SIGNAL_ALL to the whole domain. KILL kills the domain. SURVIVE lets the keeper and its domain
  * outlive the master. FENCE kills the domain at `until_ns`, even if the master has died or hangs. A
- * fence deadline given at spawn time also prevents the exec once it has passed.
+ * fence deadline given at spawn time also prevents the exec once it has passed. FENCE may instead
+ * carry a timerfd that several keepers share. Its expiry is then the only deadline.
  */
 enum lowsuper_op {
 	LOWSUPER_STARTED = 1,

@@ -217,11 +217,18 @@ if TYPE_CHECKING:
         life: SavedRun
         channel: Fd
 
+    class SavedCommandFences(TypedDict):
+        """The lease timers of probes and `exec` commands, and the shims of the latter."""
+
+        timers: dict[str, Fd]
+        shims: list[tuple[int, str]]  # PID and legion
+
     class SavedLegions(TypedDict):
         """The legion agent and what it has reported."""
 
         agent: SavedAgent | None
         standing: Plain
+        commands: NotRequired[SavedCommandFences]
 
     class SavedInit(TypedDict):
         """The channel to lowsuper-init."""

@@ -27,6 +27,7 @@ from lowsuper.hooks.runner import HookRunner
 from lowsuper.legion import messages
 from lowsuper.legion.process import NAME, AgentProcess
 from lowsuper.legion.reexec_state import LegionSnapshot, load_snapshot
+from lowsuper.process.command_fences import CommandFences
 from lowsuper.process.plan import change_environment
 
 TYPE_CHECKING = False
@@ -131,6 +132,8 @@ class LegionManager:
         self._queue: list[QueuedHook] = []
         self._running: QueuedHook | None = None
         self._hooks = HookRunner(context, self._on_hook_result)
+        self._commands = CommandFences(context.children, self.on_daemon_changed)
+        context.command_fences = self._commands
 
     # Interface for the master.
 
@@ -205,7 +208,11 @@ class LegionManager:
             resigned=tuple(self._resigned),
             can_rejoin=self._can_rejoin,
         )
-        return {"agent": self._agent.save_state(), "standing": to_plain(snapshot)}
+        return {
+            "agent": self._agent.save_state(),
+            "standing": to_plain(snapshot),
+            "commands": self._commands.save_state(),
+        }
 
     def resume(self, spec: MasterSpec, saved: SavedLegions) -> None:
         """Restore the legion state and reconnect to the running agent after a re-exec.
@@ -228,6 +235,9 @@ class LegionManager:
         for name, lease in self._leases.items():
             self._deadlines[name] = lease.until
             self._set_lease_timer(name)
+            self._commands.renew(name, lease.until)
+        if "commands" in saved:  # last: in a dry run, the timers are only placeholders
+            self._commands.resume(saved["commands"])
         if snapshot.retry:
             self._loop.set_timer(_RETRY_TIMER, snapshot.retry, self._start)
         if agent is None:
@@ -429,6 +439,7 @@ class LegionManager:
         if self._accepts(lease):
             self._leases[name] = lease
             self._set_deadline(name, lease.until)
+            self._commands.renew(name, lease.until)
             self._set_lease_timer(name)
             self._try_become_lord(name)
         self._report_busy(name, self._is_busy(name))
@@ -495,6 +506,7 @@ class LegionManager:
     def _drop_lease(self, name: str, reason: str) -> None:
         """Stop a legion's daemons; fencing still kills any that outlive the lease."""
         self._leases.pop(name, None)
+        self._commands.revoke(name)
         self._hook_failed.discard(name)
         self._loop.cancel_timer((_LEASE_TIMER, name))
         self._drop_lord_hooks(name)
@@ -504,7 +516,8 @@ class LegionManager:
 
     def _is_busy(self, name: str) -> bool:
         # A queued event may still start daemons, and a lord hook's effects must be undone.
-        return name in self._lord or self._has_lord_hook(name) or self._owner.is_busy(name)
+        is_acting = name in self._lord or self._has_lord_hook(name)
+        return is_acting or self._commands.is_busy(name) or self._owner.is_busy(name)
 
     def _report_busy(self, name: str, busy: bool) -> None:
         self._busy[name] = busy

@@ -195,7 +195,7 @@ class LifecycleCommands:
         view = NamespaceView(spec, daemon_run.known_pid)
         session = ExecSession(self._context, on_outcome)
         try:
-            session.start(self._preparer.plan_of(spec), view, options)
+            session.start(self._preparer.plan_of(spec), view, options, spec.legion)
         except BaseException:
             session.close()
             raise

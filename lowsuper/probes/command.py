@@ -28,11 +28,17 @@ class ExecProbe:
     """A probe that succeeds when a command exits with status 0."""
 
     def __init__(
-        self, prober: ProbeRunner, context: ProcessContext, view: NamespaceView, plan: SpawnPlan
+        self,
+        prober: ProbeRunner,
+        context: ProcessContext,
+        view: NamespaceView,
+        plan: SpawnPlan,
+        legion: str | None = None,
     ) -> None:
-        """Start the command; results are reported to `prober`."""
+        """Start the command; results are reported to `prober`. It needs the lease of `legion`."""
         self._prober, self._context, self._view = prober, context, view
-        self._plan = plan
+        self._plan, self._legion = plan, legion or ""
+        self._fences = context.command_fences if legion else None
         self._command: CommandRun | None = None
         self._error_fd = -1
         self._stderr = b""
@@ -56,6 +62,7 @@ class ExecProbe:
     def _spawn(self) -> CommandRun:
         """Spawn the command and watch its standard error."""
         loop, null_fd = self._context.loop, self._context.null_fd
+        fence, timer_fd = self._fences.prepare(self._legion) if self._fences else (0, -1)
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._error_fd = native.move_high(read_fd)
@@ -64,7 +71,13 @@ class ExecProbe:
             fds = (FdSource(0, null_fd), FdSource(1, null_fd), FdSource(2, write_fd))
             command = CommandRun(self._context, POLICY, self._on_result)
             deadline = loop.now() + self._prober.timeout
-            command.start(self._plan.replace(fds=fds), pid=self._view.pid, deadline=deadline)
+            command.start(
+                self._plan.replace(fds=fds),
+                pid=self._view.pid,
+                deadline=deadline,
+                fence=fence,
+                timer_fd=timer_fd,
+            )
             return command
         finally:
             os.close(write_fd)
@@ -95,7 +108,8 @@ class ExecProbe:
             return
         reason = f"{self._title}: {self._describe(result)}"
         is_not_executed = self._title in ("sh", "bash") and result.status >> 8 in NOT_EXECUTED
-        if not result.timed_out and (result.failure or is_not_executed):
+        is_fenced = self._fences is not None and not self._fences.is_held(self._legion)
+        if is_fenced or (not result.timed_out and (result.failure or is_not_executed)):
             self._prober.unknown(reason, self._start)
         else:
             self._prober.fail(reason)

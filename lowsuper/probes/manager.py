@@ -316,7 +316,7 @@ class ProbeManager:
                 )
             case "exec":
                 probe_plan = build_probe_plan(target, view, launch)
-                return ExecProbe(prober, self._context, view, probe_plan)
+                return ExecProbe(prober, self._context, view, probe_plan, spec.legion)
             case "fd":
                 pipe = self._pipes.get(spec.name)
                 if pipe is None or pipe.run != prober.run:

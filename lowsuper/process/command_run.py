@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
@@ -15,7 +16,7 @@ from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.process.credentials import mount_credentials
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
-from lowsuper.process.spawn import ChildProcess, send_survive
+from lowsuper.process.spawn import ChildProcess, send_fence, send_survive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -60,11 +61,12 @@ class CommandResult(Record):
 
 
 def spawn_command(
-    spawner: Spawner, plan: SpawnPlan, pid: int, fence: Ns = 0
+    spawner: Spawner, plan: SpawnPlan, pid: int, fence: Ns = 0, timer_fd: int = -1
 ) -> tuple[SpawnPlan, ChildProcess]:
     """Spawn a command; return the completed plan and the child, or raise OSError.
 
     `pid` is the daemon whose namespaces the plan joins and whose credentials it copies, or 0.
+    See `CommandRun.start` for `fence` and `timer_fd`.
     """
     opened = []
     try:
@@ -75,7 +77,11 @@ def spawn_command(
             opened.append(os.open(f"/proc/{pid}", os.O_PATH | os.O_DIRECTORY))
             os.set_inheritable(opened[-1], True)
             plan = plan.replace(join_fd=opened[-1])
-        return plan, spawner.spawn(plan, fence=fence)
+        child = spawner.spawn(plan, fence=fence)
+        if timer_fd >= 0:
+            with suppress(OSError):  # the shim keeps the deadline `fence`
+                send_fence(child.channel_fd, fence, timer_fd)
+        return plan, child
     finally:
         for fd in opened:
             os.close(fd)
@@ -101,7 +107,9 @@ class CommandRun:
         self.has_exited = False  # the main process; a killed one may outlive its result
         self.result = CommandResult()  # as far as it is known
 
-    def start(self, plan: SpawnPlan, *, pid: int = 0, deadline: Ns = 0, fence: Ns = 0) -> None:
+    def start(
+        self, plan: SpawnPlan, *, pid: int = 0, deadline: Ns = 0, fence: Ns = 0, timer_fd: int = -1
+    ) -> None:
         """Spawn the command.
 
         Args:
@@ -110,11 +118,12 @@ class CommandRun:
             deadline: When the command is killed, or 0 for no limit.
             fence: When the shim kills the command even if the master hangs (CLOCK_BOOTTIME), or 0.
                 After that time, the command is not executed.
+            timer_fd: A timer that takes the place of `fence`; see `command_fences`.
 
         Raises:
             OSError: No process was started, and no result follows.
         """
-        self._track(*spawn_command(self._context.spawner, plan, pid, fence), deadline)
+        self._track(*spawn_command(self._context.spawner, plan, pid, fence, timer_fd), deadline)
 
     def save_state(self) -> SavedRun:
         """Return the state for `resume`. It does not include `result`."""

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.command_fences import CommandFences
     from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
@@ -41,6 +42,7 @@ class ProcessContext:
         """The exit callback of each child process, by PID. It is called before the reaping."""
         self.exited: set[int] = set()
         """Children whose exit a pidfd has reported. They can be reaped without a search."""
+        self.command_fences: CommandFences | None = None  # exists if a legion is configured
         self._finished: list[DaemonRun] = []
 
     def note_exit(self, run: DaemonRun) -> None:

@@ -3,7 +3,8 @@
 The master creates the command's pipes and pseudoterminal, so that no descriptor of the client
 reaches the daemon. Once the command runs, the client gets their other ends and the channel of the
 command's shim. The master keeps no state, so a session survives a re-exec. The shim kills the
-command when the client or the master exits. See `commands.execute` for the client's half.
+command when the client or the master exits, or when a legion's lease ends (see `command_fences`).
+See `commands.execute` for the client's half.
 """
 
 from __future__ import annotations
@@ -65,8 +66,12 @@ class ExecSession:
         self.is_pending = True
         self.failure: tuple[int, str] | None = None  # exit code and message
 
-    def start(self, plan: SpawnPlan, view: NamespaceView, options: ExecOptions) -> None:
-        """Start the command, given the plan of the daemon; or raise OSError."""
+    def start(
+        self, plan: SpawnPlan, view: NamespaceView, options: ExecOptions, legion: str | None
+    ) -> None:
+        """Start the command, given the plan and the legion of the daemon; or raise OSError."""
+        fences = self._context.command_fences
+        fence = fences.prepare(legion) if fences and legion else (0, -1)
         variables = (f"TERM={options.term}",) if options.term else ()
         command = view.plan_command(plan, options.argv, variables)
         if plan.new_pid_ns and not command.joins & mount.NEWPID and view.is_in_own_pid_namespace():
@@ -77,7 +82,9 @@ class ExecSession:
                 with suppress(OSError):  # allows the command to open /dev/stdout
                     os.fchown(source.fd, plan.uid or 0, -1)
             command = command.replace(fds=fds, log=None, has_pty="terminal" in options.streams)
-            command, child = spawn_command(self._context.spawner, command, view.pid)
+            command, child = spawn_command(self._context.spawner, command, view.pid, *fence)
+        if fences and legion:
+            fences.track(legion, child.pid)
         os.close(child.pidfd)  # the master reaps the shim like an orphan
         self.fds.insert(0, child.channel_fd)
         self._stack.callback(os.close, child.channel_fd)

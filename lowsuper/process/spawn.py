@@ -485,18 +485,18 @@ def send_survive(channel_fd: int) -> bool:
     return _command(channel_fd, lib.LOWSUPER_SURVIVE, 0)
 
 
-def send_fence(channel_fd: int, until: Ns) -> bool:
+def send_fence(channel_fd: int, until: Ns, timer_fd: int = -1) -> bool:
     """Ask the keeper to kill its domain at `until` (CLOCK_BOOTTIME); 0 cancels.
 
     The deadline also applies while the master is stopped, and after its death if the keeper
-    survives.
+    survives. A keeper that was spawned with a deadline follows `timer_fd` instead, if given.
 
     Returns:
         False if the keeper is not reading requests. A keeper that has exited needs no deadline;
         its exit is about to be reported and is handled by the restart policy.
     """
     try:
-        _command(channel_fd, lib.LOWSUPER_FENCE, 0, until)
+        _command(channel_fd, lib.LOWSUPER_FENCE, 0, until, timer_fd)
     except KernelError as error:
         if error.errno != EAGAIN:
             raise
@@ -504,9 +504,9 @@ def send_fence(channel_fd: int, until: Ns) -> bool:
     return True
 
 
-def _command(channel_fd: int, op: int, value: int, until: Ns = 0) -> bool:
+def _command(channel_fd: int, op: int, value: int, until: Ns = 0, fd: int = -1) -> bool:
     _message.op, _message.value, _message.until_ns = op, value, until
-    result = lib.lowsuper_send(channel_fd, _message, _MESSAGE_SIZE, -1)
+    result = lib.lowsuper_send(channel_fd, _message, _MESSAGE_SIZE, fd)
     # Race: the keeper and its domain exited before the request was sent.
     if result in (-EPIPE, -ECONNRESET):
         return False

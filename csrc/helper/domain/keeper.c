@@ -40,6 +40,7 @@ struct keeper_state {
 	int last_signal;		/* last signal sent to the daemon, or 0 */
 	int killing;
 	int dies_with_master;
+	int shares_fence;		/* the timer is the master's, so never set or read it */
 	struct pollfd signals;
 	struct pollfd channel;
 	struct pollfd master;
@@ -223,10 +224,24 @@ static void change_fence(struct keeper_state *state, int64_t until_ns)
 {
 	const int is_first = state->fence.fd < 0;
 
+	if (state->shares_fence)
+		return;
 	if (set_fence(state, until_ns))
 		kill_domain(state);
 	else if (is_first && state->fence.fd >= 0)
 		protect_keeper();
+}
+
+/* Replace the timer of the deadline that was given at spawn time, taking ownership of `fd`. */
+static void share_fence(struct keeper_state *state, int fd)
+{
+	if (state->shares_fence || state->fence.fd < 0) {
+		close(fd);
+		return;
+	}
+	close(state->fence.fd);
+	state->fence.fd = fd;
+	state->shares_fence = 1;
 }
 
 static void handle_message(struct keeper_state *state, const struct lowsuper_message *message)
@@ -260,7 +275,9 @@ static int read_channel(struct keeper_state *state)
 	int passed_fd;
 	const int size = lowsuper_receive(state->channel.fd, &message, sizeof message, &passed_fd);
 
-	if (passed_fd >= 0)
+	if (passed_fd >= 0 && size == (int)sizeof message && message.op == LOWSUPER_FENCE)
+		share_fence(state, passed_fd);
+	else if (passed_fd >= 0)
 		close(passed_fd);
 	if (size == (int)sizeof message)
 		handle_message(state, &message);
@@ -272,12 +289,14 @@ static int read_channel(struct keeper_state *state)
 /* Read the queued messages first: a renewal may have been sent just before the deadline. */
 static void on_fence_timer(struct keeper_state *state)
 {
-	uint64_t ticks;
-
 	while (state->channel.fd >= 0 && read_channel(state))
 		;
-	if (read(state->fence.fd, &ticks, sizeof ticks) == (ssize_t)sizeof ticks)
-		kill_domain(state);
+	/* A read would hide the expiry from the other keepers of a shared timer. */
+	if (poll(&state->fence, 1, 0) <= 0)
+		return;
+	close(state->fence.fd);
+	state->fence.fd = -1;
+	kill_domain(state);
 }
 
 /* Read the queued messages first: the master may have sent SURVIVE just before it exited. */

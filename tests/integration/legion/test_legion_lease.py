@@ -67,9 +67,14 @@ def wait_valor(legion, number, valor):
 
 def run_client(legion, *arguments, node="node1"):
     environment = {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
-    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", node]
+    command = [sys.executable, "-m", "lowsuper", arguments[0], "-n", node, *arguments[1:]]
     return subprocess.Popen(
-        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
     )
 
 
@@ -103,6 +108,55 @@ def test_command_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path
         thaw(legion.nodes[1].pid)
         if client is not None:
             client.communicate()
+
+
+@pytest.mark.parametrize("key", ["ready", "health"])
+def test_probe_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path, key):
+    path, alert = tmp_path / "pid", tmp_path / "alert"
+    health = "health_grace = 0.1\nhealth_fails = 1" if key == "health" else ""
+    begin(legion, job(f"{key} = exec:{hanging(path)}\n{health}\non_failure = touch {alert}"))
+    pid = int(wait_text(path, r"\d+")[0])
+    freeze(legion.nodes[1].pid)
+    try:
+        wait_lord(legion, 2)
+        assert not is_running(pid)
+    finally:
+        thaw(legion.nodes[1].pid)
+    legion.nodes[1].wait_event("LeadershipLost")
+    assert legion.nodes[1].stop() == 0
+    assert not alert.exists()
+
+
+def test_exec_commands_end_with_the_lease_that_a_reexec_keeps_renewing(legion, tmp_path):
+    paths = tmp_path / "first", tmp_path / "second"
+    begin(legion, job(""))
+    legion.nodes[1].wait_started("job")
+    clients = [run_client(legion, "exec", "job", "--", *hanging(each).split()) for each in paths]
+    pids = [int(wait_text(each, r"\d+")[0]) for each in paths]
+    ask(legion, 1, "reexec")
+    legion.pass_time(TOLERANCE + 1)
+    assert all(map(is_running, pids))
+    freeze(legion.nodes[1].pid)
+    try:
+        wait_lord(legion, 2)
+        assert not any(map(is_running, pids))
+    finally:
+        thaw(legion.nodes[1].pid)
+    for client in clients:
+        client.communicate(timeout=TAKEOVER)
+        assert client.returncode == 128 + signal.SIGKILL
+
+
+def test_graceful_handover_ends_an_exec_command(legion, tmp_path):
+    path = tmp_path / "pid"
+    begin(legion, job(RESIGNS))
+    legion.nodes[1].wait_started("job")
+    client = run_client(legion, "exec", "job", "--", *hanging(path).split())
+    pid = int(wait_text(path, r"\d+")[0])
+    ask(legion, 1, "signal", "job", signal=signal.SIGKILL)
+    wait_lord(legion, 2)
+    assert not is_running(pid)
+    client.communicate(timeout=TAKEOVER)
 
 
 def test_fence_of_a_command_is_renewed_across_a_reexec(legion, tmp_path):
