@@ -5,18 +5,72 @@
  * file, it must be a regular file with one hard link, owned by root, the current user or the
  * daemon's user. Otherwise a third user could receive the daemon's output or supply its input.
  *
+ * A log belongs to root, but its daemon chooses the contents, and may rename or link it to a file
+ * that root trusts. Each log therefore names its writers in extended attributes; see xattr(7).
+ *
  * This file is linked into both the extension and the helper program.
  */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <string.h>
 #include <sys/stat.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
+#include "common/accounts.h"
 #include "common/logfile.h"
 #include "protocol/constants.h"
 
 #define OPEN_ATTEMPTS 10
+#define XATTR_SIZE 4096
+#define WRITER_NAME "lowsuper.writer."
+#define SHARED_NAME "user." WRITER_NAME "4294967295"	/* NO_ID */
+
+/* A user who may write to the file can remove "user." names, but "trusted." needs CAP_SYS_ADMIN. */
+void lowsuper_log_add_writer(int fd, uint32_t uid)
+{
+	static const char *const prefixes[] = { "trusted." WRITER_NAME, "user." WRITER_NAME };
+	char buffer[64], *digits = buffer + sizeof buffer - 1;
+
+	*digits = '\0';
+	do
+		*--digits = (char)('0' + uid % 10);
+	while (uid /= 10);
+	for (size_t i = 0; i < sizeof prefixes / sizeof *prefixes; i++) {
+		const size_t length = strlen(prefixes[i]);
+
+		fsetxattr(fd, memcpy(digits - length, prefixes[i], length), "", 0, XATTR_CREATE);
+	}
+}
+
+static void copy_attribute(int old_fd, int fd, const char *name)
+{
+	char value[XATTR_SIZE];
+	const ssize_t size = fgetxattr(old_fd, name, value, sizeof value);
+
+	if (size >= 0)
+		fsetxattr(fd, name, value, (size_t)size, 0);
+}
+
+/* O_EXCL: a file that another user has moved to the name must keep its own permissions. */
+void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd)
+{
+	struct stat old;
+	int fd;
+
+	if (fstat(old_fd, &old) || !S_ISREG(old.st_mode))
+		return;
+	fd = openat(dir_fd, name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, S_IRUSR | S_IWUSR);
+	if (fd < 0)
+		return;
+	copy_attribute(old_fd, fd, SHARED_NAME);
+	(void)!fchown(fd, (uid_t)-1, old.st_gid);
+	copy_attribute(old_fd, fd, ACL_NAME);
+	fchmod(fd, old.st_mode & 0777);
+	(void)!fchown(fd, old.st_uid, (gid_t)-1);
+	close(fd);
+}
 
 static int validate(int dir_fd, int fd, int trust, uint32_t uid, int access,
 		    struct lowsuper_refusal *refusal)
@@ -77,6 +131,8 @@ int lowsuper_log_file(int dir_fd, const char *name, int trust, uint32_t uid, int
 	result = created ? 0 : validate(dir_fd, fd, trust, uid, access, refusal);
 	if (!result && fcntl(fd, F_SETFL, flags))
 		result = -errno;
+	if (!result && access != LOWSUPER_LOG_READ && uid && uid != geteuid())
+		lowsuper_log_add_writer(fd, uid);
 	if (result)
 		close(fd);
 	return result ? result : fd;

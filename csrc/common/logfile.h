@@ -1,4 +1,4 @@
-/* Open log files safely. Each function returns a descriptor, or -errno. */
+/* Open log files safely. A function with a result returns a descriptor, or -errno. */
 #ifndef LOWSUPER_LOGFILE_H
 #define LOWSUPER_LOGFILE_H
 
@@ -28,6 +28,12 @@ int lowsuper_log_file(int dir_fd, const char *name, int trust, uint32_t uid, int
 int lowsuper_log_open(const char *path, uint32_t uid, int access, struct lowsuper_refusal *refusal);
 int lowsuper_log_check(const struct lowsuper_path *path, uint32_t uid, int access,
 		       struct lowsuper_refusal *refusal);
+
+/* Record that `uid`, or any user if it is UINT32_MAX, supplies contents. Errors are ignored. */
+void lowsuper_log_add_writer(int fd, uint32_t uid);
+
+/* Create the successor of a rotated log, with its owner, mode and ACL as far as permitted. */
+void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd);
 
 /* cffi:end */
 

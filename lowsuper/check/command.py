@@ -213,6 +213,7 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
     if spec.jail.users is not None:
         found += find_user_problems(spec, read_privileges())
     outer, inner = split_jailed(spec)
+    inner = inner.replace(control_owner=None, control_allow=())  # they name users of the host
     found += find_problems(outer, host_facts)
     if not spec.jail.has_separate_root:
         found += find_problems(inner, host_facts)

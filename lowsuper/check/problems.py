@@ -12,11 +12,12 @@ from lowsuper.config.paths import (
     ETCD_FILES,
     ConfiguredPath,
     chdir_use,
+    find_origin,
     list_daemon_paths,
     list_master_paths,
 )
 from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
-from lowsuper.core.base.errors import SpawnPlanError
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec
 from lowsuper.core.spec.lifecycle import (
@@ -33,6 +34,7 @@ from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.inotify import locate_file
+from lowsuper.log.streams import backup_name, stream_of_master
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import check_switchable
 
@@ -168,6 +170,7 @@ class _ConfigChecker:
         """Run all checks and return the problems found."""
         spec = self._spec
         self._check_master_paths()
+        self._check_control_users()
         user = self._resolve(spec.user, spec.group, self._origin("uid"), add_groups=spec.add_groups)
         self._master_uid = 0 if user is None or spec.master_as_root else user.uid
         for path in list_master_paths(spec):
@@ -243,6 +246,7 @@ class _ConfigChecker:
             reason := self._facts.check_cgroup(self._spec.cgroup)
         ):
             self._report(self._origin("cgroup"), reason, is_error=True)
+        self._check_backup_name()
         for path in self._spec.master_fifo:
             self._check_parent("master-fifo", path)
         for path in self._spec.touch_reload:
@@ -251,6 +255,34 @@ class _ConfigChecker:
             self._check_parent("touch-logrotate", path, is_watched=True)
         for path in self._spec.touch_logreopen:
             self._check_parent("touch-logreopen", path, is_watched=True)
+
+    def _check_backup_name(self) -> None:
+        spec = self._spec
+        path = spec.daemonize or spec.daemonize2 or spec.logto2 or spec.logto
+        if path is None or spec.log_backupname is None:
+            return
+        stream = stream_of_master(spec, locate_file(path))
+        if "/" in stream.backup:
+            stream = stream.replace(backup=join_path(spec.chdir or "", stream.backup))
+        try:
+            backup_name(stream)
+        except KernelError as error:
+            self._report(self._origin("log-backupname"), error.advice, is_error=True)
+
+    def _check_control_users(self) -> None:
+        """Check that the users and groups in the access rules of the control socket exist."""
+        user, group = self._spec.control_owner or ("0", None)
+        named = [("control-owner", user), ("control-owner", f"@{group or 0}")]
+        named += [("control-allow", rule.who) for rule in self._spec.control_allow]
+        for key, who in named:
+            name = who.removeprefix("@")
+            if name.isdecimal():
+                continue
+            origin = find_origin(self._spec, (key,), name)
+            try:
+                self._facts.resolve_identity(*((name, "0") if name == who else ("0", name)), origin)
+            except SpawnPlanError as error:
+                self._problems.append(error.problem.replace(origin=origin))
 
     def _check_parent(self, key: str, path: str | None, *, is_watched: bool = False) -> None:
         """Check that a file's directory exists. For a watched file, only warn."""

@@ -22,6 +22,8 @@ from lowsuper.linux.native import lib
 MAX_LINKS = 40  # as in path_resolution(7)
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755
+ANY_USER = 0xFFFFFFFF
+_WRITER_PREFIXES = ("trusted.lowsuper.writer.", "user.lowsuper.writer.")
 
 
 class UntrustedPathError(LowsuperError):
@@ -34,6 +36,16 @@ def has_other_writers(fd: int, status: os.stat_result, uid: int = 0) -> bool:
         return bool(status.st_mode & stat.S_IWOTH)
     users = {status.st_uid, os.geteuid(), uid}
     return not any(lib.lowsuper_has_private_group(fd, user) for user in users)
+
+
+def list_log_writers(fd: int) -> set[int]:
+    """Return the users whose output lowsuper has written to a file; see `logfile.c`."""
+    try:
+        names = os.listxattr(f"/proc/self/fd/{fd}")  # `fd` may be an O_PATH descriptor
+    except OSError:
+        return set()  # the file system has no extended attributes
+    numbers = (name.rpartition(".")[2] for name in names if name.startswith(_WRITER_PREFIXES))
+    return {int(each) for each in numbers if each.isdecimal()}
 
 
 def is_owned(fd: int, status: os.stat_result) -> bool:

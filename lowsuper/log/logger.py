@@ -84,6 +84,7 @@ class LoggerClient:
         self._streams: dict[str, LogStream] = {}
         self._added: set[str] = set()
         self._files: dict[str, object] = {}  # the identity of each log file when it was added
+        self._parents: dict[str, object] = {}  # likewise, of its directory
         self._dropping: set[str] = set()
         self._fifos: dict[str, int] = {}  # read ends: see `_hold_fifo`
         self._started = 0.0
@@ -171,6 +172,7 @@ class LoggerClient:
         self._added.discard(name)
         self._dropping.discard(name)
         self._files.pop(name, None)
+        self._parents.pop(name, None)
         if name == MASTER and self._log.path is not None:
             self._log.open(self._log.path)
         self._send(lib.LOWSUPER_LOG_DROP, name)
@@ -219,6 +221,9 @@ class LoggerClient:
         ]
         for each in names:
             self._send(op, each)
+            # The logger opens the file in the directory that it was given.
+            if _identify(os.path.dirname(self._streams[each].path)) != self._parents.get(each):
+                self.reopen_if_moved(each)
         return bool(names)
 
     def subscribe(self, name: str, callback: Callable[[], None]) -> None:
@@ -408,6 +413,7 @@ class LoggerClient:
                 os.close(fd)
         self._added.add(stream.name)
         self._files[stream.name] = identity
+        self._parents[stream.name] = identity and _identify(os.path.dirname(stream.path))
 
     def _hold_fifo(self, stream: LogStream) -> None:
         """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.

@@ -13,16 +13,20 @@ import time
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import escape_unprintable
-from lowsuper.linux import pathpolicy
+from lowsuper.core.base.errors import LowsuperError, escape_unprintable, suppress
+from lowsuper.core.spec.model import is_rotated, master_log_use
+from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedLog
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.spec.paths import PathUse
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import DrainTimeout
@@ -245,8 +249,11 @@ class MasterLog:
         self._encode: Callable[[object], str] | None = None
         self._set_format(date_format, line_format)
         self.path: str | None = None  # absolute path of the log file
-        self.use: PathUse = "master-log"  # see `core.spec.paths.master_log_use`
+        self._use: PathUse = "master-log"
+        self._mode: int | None = None  # of `logfile-chmod`
+        self._owner: tuple[str, str] | None = None  # of `logfile-chown`
         self.tap: list[str] | None = None  # if set, receives a copy of every message
+        self._was_empty = False  # the file had no contents when it was opened
         self.uses_logger = False  # output goes through the logger's FIFO
         self.has_new = False  # lines were added since the last flush
         self.exited_daemons: list[str] = []  # exited daemons whose output must precede these lines
@@ -317,6 +324,38 @@ class MasterLog:
         """Write the remaining messages before exit; see `NonBlockingWriter.drain`."""
         self._writer.drain(drain)
 
+    def set_access(self, spec: MasterSpec) -> None:
+        """Apply `logfile-chmod` and `logfile-chown` to each file that is opened from now on."""
+        values = {hook.origin.key: hook.origin.value for hook in spec.hooks}
+        self._use, self._mode, self._owner = master_log_use(spec), None, None
+        with suppress(KeyError, ValueError):
+            self._mode = int(values["logfile-chmod"].partition(" ")[0], 8)
+        # A logger that runs as root would refuse a user's file in that user's directory.
+        if "logfile-chown" in values and not (spec.master_as_root and is_rotated(spec)):
+            self._owner = spec.user or "0", spec.group or "0"
+
+    def _apply_access(self, fd: int) -> None:
+        """Set the mode and owner of a log file. Like the startup hooks, this may fail."""
+        if not stat.S_ISREG(os.fstat(fd).st_mode):
+            return
+        if not os.geteuid():
+            lib.lowsuper_log_add_writer(fd, safepath.ANY_USER)
+        if self._mode is not None:
+            with suppress(OSError):
+                os.fchmod(fd, self._mode)
+        if self._owner is not None:
+            with suppress(OSError, LowsuperError):
+                os.fchown(fd, resolve_uid(self._owner[0]), resolve_gid(self._owner[1]))
+
+    def give_to(self, uid: int, gid: int) -> None:
+        """Let the user that the master switches to rotate a new log in that user's directory."""
+        if self.path is None:
+            return
+        with suppress(OSError), pathpolicy.ResolvedPath(self.path, "owned-log") as file:
+            is_ours = file.fd >= 0 and os.path.samestat(os.fstat(file.fd), os.fstat(2))
+            if self._was_empty and is_ours and os.fstat(file.dir_fd).st_uid == uid:
+                os.fchown(2, uid, gid)
+
     def open(self, path: str) -> None:
         """Redirect standard output and error to the file at `path`.
 
@@ -325,9 +364,12 @@ class MasterLog:
         """
         path = locate_file(path)
         try:
-            fd = open_log(path, self.use)
+            fd = open_log(path, self._use)
         except OSError as error:
             raise pathpolicy.wrap("logto", path, error) from error
+        status = os.fstat(fd)
+        self._was_empty = stat.S_ISREG(status.st_mode) and not status.st_size
+        self._apply_access(fd)
         self.flush()
         os.dup2(fd, 1)
         os.dup2(fd, 2)
@@ -379,10 +421,19 @@ class MasterLog:
             if rotate:
                 with pathpolicy.ResolvedPath(self.path, "entry") as file:
                     if not _is_special(file.fd):
-                        os.rename(file.entry, f"{file.entry}.{int(time.time())}")
+                        _rotate(file)
             self.open(self.path)
         except OSError as error:
             self.put(f"cannot reopen the log file: {error}")
+
+
+def _rotate(file: pathpolicy.ResolvedPath) -> None:
+    """Rename the log to an unused name, and create its successor."""
+    seconds = int(time.time())
+    while os.path.lexists(f"{file.entry}.{seconds}"):
+        seconds += 1
+    os.rename(file.entry, f"{file.entry}.{seconds}")
+    lib.lowsuper_log_create_like(file.dir_fd, os.fsencode(file.name), 2)
 
 
 def _is_special(fd: int) -> bool:

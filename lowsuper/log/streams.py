@@ -114,6 +114,8 @@ def backup_name(stream: LogStream) -> bytes:
     if slash and os.path.dirname(locate_file(stream.backup)) != os.path.dirname(stream.path):
         advice = "log-backupname must be in the directory of the log file"
         raise KernelError("log", EINVAL, stream.backup, advice)
+    if name == os.path.basename(stream.path):
+        raise KernelError("log", EINVAL, stream.backup, "log-backupname must differ from the log")
     return os.fsencode(name)
 
 

@@ -11,7 +11,6 @@ from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.reload import succession
 from lowsuper.core.spec.model import (
     apply_defaults,
-    master_log_use,
     uses_images,
     without_machine_section,
 )
@@ -136,7 +135,7 @@ class ConfigLoader:
         Raises:
             KernelError: The log cannot be opened. Nothing has changed.
         """
-        self._log.use = master_log_use(spec)
+        self._log.set_access(spec)
         path = self._log_path or spec.logto2 or spec.logto
         path = path and os.path.join(os.path.realpath(self.start_directory), path)
         self._log.configure(path, spec.log_date, spec.log_format)
@@ -167,17 +166,17 @@ class ConfigLoader:
             spec = apply_defaults(spec)
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
                 spec = without_machine_section(spec)
+            if spec.control_allow or spec.control_owner:
+                from lowsuper.control.permissions import resolve_permissions
+
+                resolve_permissions(spec)
             if spec.jail is not None and spec.jail.has_separate_root:
                 from lowsuper.check.jail_root import validate_jail_root
 
                 validate_jail_root(spec)
                 return spec
             resolve(spec)
-            identity = resolve_master(spec)
-            if spec.control_allow or spec.control_owner:
-                from lowsuper.control.permissions import resolve_permissions
-
-                resolve_permissions(spec, identity)
+            resolve_master(spec)
             if spec.legions:
                 from lowsuper.legion.process import find_agent_user
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.control import disabled_record
+from lowsuper.core.spec.model import is_rotated
 from lowsuper.log.logger import prepare_state_directory
 from lowsuper.log.reopen import share_pipe
 from lowsuper.log.streams import needs_logger
@@ -31,6 +32,8 @@ def switch_user(context: MasterContext, runs: DaemonRunner, spec: MasterSpec) ->
     runs.prepare_privilege_drop(spec, identity)
     if needs_logger(spec):
         prepare_state_directory(spec, identity)
+    if is_rotated(spec) and not spec.logto2:
+        context.log.give_to(identity.uid, identity.gid)
     if keeps_record(context):
         disabled_record.prepare_privilege_drop(spec, identity)
     share_pipe(1)

@@ -23,7 +23,6 @@ from lowsuper.core import reexec
 from lowsuper.core.base.errors import LowsuperError, suppress
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
 from lowsuper.core.events import DaemonStateChanged
-from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd, ports
 from lowsuper.linux.loop import format_traceback
@@ -58,7 +57,7 @@ class MasterRestorer:
         self._watched = {path for _, path, _, _ in saved["files"]}
         self.errors: list[str] = []
         log = MasterLog(spec.log_date, spec.log_format)
-        log.use = master_log_use(spec)
+        log.set_access(spec)
         log.resume(saved["log"])
         loader = ConfigLoader(saved["arguments"], saved["start"], init_channel)
         loader.set_active(spec, log, spec.daemonize or spec.daemonize2)

@@ -7,7 +7,6 @@ import os
 from lowsuper.control.instance_lock import AlreadyRunningError, InstanceLock, lock_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import Boot
-from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.supervisor import Supervisor
 from lowsuper.log.master import MasterLog
 from lowsuper.master import disabled
@@ -201,7 +200,7 @@ def _supervise(
 def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:
     """Open the master's log, after reporting the configuration's warnings."""
     log = MasterLog(spec.log_date, spec.log_format)
-    log.use = master_log_use(spec)
+    log.set_access(spec)
     path = background or _initial_log_path(spec)
     if spec.notices:
         from lowsuper.config.advice.diagnostics import format_problem

@@ -134,11 +134,14 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 pid, complete = parse_pid(_read_start(fd, status))
             except _InvalidPidfileError as refused:
                 return PidfileContents(reason=str(refused), owner=status.st_uid)
-            safe = safepath.is_owned(fd, status)
+            # A log that was renamed to the pidfile counts as a file of its daemon's user.
+            writers = safepath.list_log_writers(fd) - {os.geteuid()}
+            if len(writers) > 1 or safepath.ANY_USER in writers:
+                return PidfileContents(reason="is a log of several users", owner=status.st_uid)
             return PidfileContents(
                 pid,
-                owner=status.st_uid,
-                safe=safe,
+                owner=min(writers, default=status.st_uid),
+                safe=not writers and safepath.is_owned(fd, status),
                 complete=complete,
                 changed=status.st_ctime_ns,
             )

@@ -117,6 +117,15 @@ def _locate(path: str) -> str:
     return absolute_path(path) if is_elsewhere else located
 
 
+def _is_fixed(path: str) -> bool:
+    """Return whether no other user can have moved or linked a file to this path."""
+    try:
+        with pathpolicy.ResolvedPath(path, "input") as file:
+            return file.trust == lib.LOWSUPER_PATH_TRUSTED
+    except OSError:
+        return False
+
+
 def _read(fd: int, path: str, uid: int) -> bytes:
     status = os.fstat(fd)
     if status.st_uid not in (0, os.geteuid(), uid):
@@ -124,6 +133,9 @@ def _read(fd: int, path: str, uid: int) -> bytes:
         raise KernelError(CALL, EPERM, path, advice)
     if safepath.has_other_writers(fd, status, uid):
         advice = "must not be writable by group or others; run chmod go-w on it"
+        raise KernelError(CALL, EPERM, path, advice)
+    if safepath.list_log_writers(fd) - {uid, os.geteuid()} and not _is_fixed(path):
+        advice = "is a log with another user's output, in a path that other users can modify"
         raise KernelError(CALL, EPERM, path, advice)
     parts, size = [], 0
     while chunk := os.read(fd, MAX_BYTES):

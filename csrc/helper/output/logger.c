@@ -396,8 +396,8 @@ static void set_up(struct task *task, struct logger *logger)
 		errno = 0; /* best effort; requires CAP_SYS_RESOURCE */
 	/* Close standard error too, so that its reader gets end of file when the master exits. */
 	close_fds_except(fds, sizeof fds / sizeof *fds);
-	/* These are needed to create, rename and chmod files in other users' directories. */
-	drop_capabilities(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER);
+	/* These are needed to create, rename, chmod and chown files in other users' directories. */
+	drop_capabilities(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER | 1u << CAP_CHOWN);
 	logger->timer_fd = timerfd_create(CLOCK_REALTIME, TFD_CLOEXEC | TFD_NONBLOCK);
 	logger->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
 	logger->pipe_budget = pipe_budget();

@@ -245,7 +245,7 @@ static int rename_to_backup(const struct stream *stream)
 
 static void rotate(const struct logger *logger, struct stream *stream)
 {
-	struct stat before = { .st_mode = LOWSUPER_LOG_MODE };
+	struct stat before;
 	int err;
 
 	stream->due = DUE_NOTHING;
@@ -260,14 +260,13 @@ static void rotate(const struct logger *logger, struct stream *stream)
 		stream_notify(logger, LOWSUPER_LOG_FAILED, stream, err, 0);
 		return;
 	}
+	lowsuper_log_create_like(stream->dir_fd, stream->config.file, stream->file.fd);
 	if (!fstat(stream->file.fd, &before))
 		logger->on_rotated(&before);
 	stream->due = DUE_NOTHING;
 	err = stream_open(stream);
 	if (err)
 		stream_fail(logger, stream, err);
-	else
-		fchmod(stream->file.fd, before.st_mode & 0777);
 }
 
 static void rotate_or_reopen(const struct logger *logger, struct stream *stream)

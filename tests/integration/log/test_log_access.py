@@ -1,0 +1,160 @@
+"""The owner and mode of a log across rotations and reloads, and logs in place of trusted files."""
+
+from __future__ import annotations
+
+import os
+import struct
+
+import pytest
+
+from lowsuper.check.facts import HostFacts
+from lowsuper.check.problems import find_problems
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.native import lib
+from lowsuper.pidfile.file import read_pidfile
+from lowsuper.process import envfile
+from tests.support.control import Client, socket_of, wait_listening
+from tests.support.masters import needs_root, wait_text
+from tests.support.polling import attempts
+
+pytestmark = needs_root
+
+USER, GROUP = 4321, 4400
+ACL = "system.posix_acl_access"
+TALKER = "[daemon:d]\ncommand = sh -c 'while echo line; do sleep 0.05; done'\n"
+
+
+def access_of(path) -> tuple[int, int, int]:
+    status = path.stat()
+    return status.st_uid, status.st_gid, status.st_mode & 0o777
+
+
+def begin(masters, options: str, log, keys: str = ""):
+    """Start a master, and wait until its daemon's output has reached the log."""
+    master = masters.begin(f"master-fifo = {{T}}/fifo\n{options}\n{TALKER}{keys}")
+    wait_text(log, "line")
+    wait_listening(socket_of(masters))
+    return master
+
+
+def wait_replaced(log, inode: int) -> None:
+    for _ in attempts("the log was not replaced"):
+        if log.exists() and log.stat().st_ino != inode and "line" in log.read_text():
+            return
+
+
+@pytest.fixture
+def home(open_masters):
+    path = open_masters.directory / "home"
+    path.mkdir()
+    os.chown(path, USER, GROUP)
+    return path
+
+
+def write_log(path, uid: int, text: str) -> None:
+    with open(pathpolicy.open_log(str(path), "log", uid), "w") as file:
+        file.write(text)
+
+
+@pytest.mark.parametrize("place", [os.rename, os.symlink])
+def test_log_of_another_user_is_not_an_envfile(home, place):
+    write_log(home / "log", USER, "LD_PRELOAD=evil\n")
+    place(home / "log", home / "env")
+    for uid in (0, USER + 1):
+        with pytest.raises(KernelError):
+            envfile.read_envfile(str(home / "env"), uid)
+    assert envfile.read_envfile(str(home / "env"), USER)
+
+
+def test_file_of_root_in_a_users_directory_is_still_an_envfile(home):
+    write_log(home / "env", 0, "A=1\n")
+    assert envfile.read_envfile(str(home / "env"), 0)
+
+
+def test_log_that_no_user_can_move_may_be_an_envfile(tmp_path):
+    write_log(tmp_path / "env", USER, "A=1\n")
+    assert envfile.read_envfile(str(tmp_path / "env"), 0)
+
+
+def test_log_as_a_pidfile_belongs_to_its_writer(home):
+    write_log(home / "pid", USER, "1234\n")
+    assert read_pidfile(str(home / "pid")).owner == USER
+    write_log(home / "pid", USER + 1, "")
+    assert not read_pidfile(str(home / "pid")).pid
+
+
+@pytest.mark.parametrize("place", ["logto", "rotated logto", "log"])
+def test_rotation_keeps_the_owner_mode_and_acl(masters, place):
+    log = masters.directory / "log"
+    log.touch()
+    os.chown(log, USER, GROUP)
+    entries = [(1, 6, 0), (2, 6, USER + 1), (4, 0, 0), (16, 6, 0), (32, 0, 0)]
+    os.setxattr(log, ACL, b"\2\0\0\0" + b"".join(struct.pack("<HHI", *each) for each in entries))
+    acl, inode = os.getxattr(log, ACL), log.stat().st_ino
+    if place == "log":
+        begin(masters, "", log, f"log = {log}\nlog_maxsize = 1M")
+    else:
+        begin(masters, f"logto = {log}\n" + "log-maxsize = 1M" * (place != "logto"), log)
+    (masters.directory / "fifo").write_text("L")
+    wait_replaced(log, inode)
+    assert (access_of(log), os.getxattr(log, ACL)) == ((USER, GROUP, 0o660), acl)
+    with log.open() as file:
+        assert (safepath.ANY_USER in safepath.list_log_writers(file.fileno())) == (place != "log")
+
+
+def test_rotation_leaves_a_file_alone_that_was_moved_into_place(tmp_path):
+    (tmp_path / "secret").touch(0o600)
+    with (tmp_path / "old").open("w") as old, pathpolicy.pin("", f"{tmp_path}/old", "stat") as file:
+        os.fchmod(old.fileno(), 0o666)
+        lib.lowsuper_log_create_like(file.dir_fd, b"secret", old.fileno())
+    assert access_of(tmp_path / "secret") == (0, 0, 0o600)
+
+
+def test_rotations_within_a_second_lose_nothing(masters):
+    log = masters.directory / "log"
+    begin(masters, f"logto = {log}", log)
+    (masters.directory / "fifo").write_text("LLL")
+    for _ in attempts("a rotated file was overwritten"):
+        if len(list(masters.directory.glob("log.*"))) == 3:
+            break
+
+
+@pytest.mark.parametrize("name", ["log", "other"])
+def test_logfile_options_apply_to_the_file_that_a_reload_opens(masters, name):
+    log, new = masters.directory / "log", masters.directory / name
+    options = (
+        f"logfile-chmod = 604\nlogfile-chown\nuid = {USER}\ngid = {GROUP}\nmaster-as-root = true\n"
+    )
+    begin(masters, f"{options}logto = {log}", log)
+    log.rename(masters.directory / "moved")
+    masters.write(f"{options}logto = {new}\n{TALKER}")
+    with Client(socket_of(masters)) as client:
+        client.done("reload")
+    assert access_of(new) == (USER, GROUP, 0o604)
+
+
+def test_master_rotates_its_log_after_switching_user(open_masters, home):
+    log, options = home / "log", f"uid = {USER}\ngid = {GROUP}\nstate-dir = {{T}}/state\n"
+    begin(open_masters, f"{options}logto = {log}\nlog-maxsize = 1M", log)
+    inode = log.stat().st_ino
+    (open_masters.directory / "fifo").write_text("L")
+    wait_replaced(log, inode)
+
+
+def test_reopen_follows_the_replaced_directory_of_a_rotated_log(masters):
+    log = masters.directory / "logs" / "log"
+    log.parent.mkdir()
+    begin(masters, "", log, f"log = {log}\nlog_maxsize = 1M")
+    log.parent.rename(masters.directory / "old")
+    log.parent.mkdir()
+    (masters.directory / "fifo").write_text("l")
+    wait_text(log, "line")
+
+
+@pytest.mark.parametrize(("name", "is_valid"), [("log", False), ("../old", False), ("old", True)])
+def test_check_rejects_an_unusable_backup_name(masters, name, is_valid):
+    path = masters.write(f"logto = {{T}}/log\nlog-backupname = {{T}}/{name}\n{TALKER}")
+    problems = find_problems(load_config([str(path)], {}), HostFacts(os.environ))
+    assert is_valid == all(each.origin.key != "log-backupname" for each in problems)
