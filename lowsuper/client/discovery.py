@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 STARTUP_GRACE = 3.0  # seconds during which a new master may not have a control socket yet
+QUERY_TIMEOUT = 2.0  # seconds
 RETRY_INTERVAL = 0.03  # seconds between connection attempts
 
 
@@ -135,10 +136,22 @@ def _find_by_path(path: str) -> list[RunningMaster]:
             return [RunningMaster("", 0, "", path)]
     except OSError:
         pass  # a master may still be running a file that was deleted
-    found = discovery.select(list_instances(), path)
+    instances = list_instances()
+    found = discovery.select(instances, path) or discovery.select(map(_add_file, instances), path)
     if not found:
         raise NoMasterError("no-master", f"no master is running {path}{_alternatives('')}")
     return found
+
+
+def _add_file(instance: RunningMaster) -> RunningMaster:
+    """Query the configuration file of a master whose lock file this user cannot read."""
+    if instance.file or not instance.socket:
+        return instance
+    try:
+        with Client(instance.socket, end=monotonic() + QUERY_TIMEOUT) as master:
+            return instance.replace(file=next(iter(master.hello()["files"]), ""))
+    except ClientError:
+        return instance
 
 
 def _choose(

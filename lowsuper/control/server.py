@@ -194,12 +194,22 @@ class ControlServer:
         except OSError:  # the client has disconnected
             discard.close_connection(client)
             return
+        self.admit(client, peer, rules=rules)
+
+    def admit(
+        self,
+        client: _socket.socket,
+        peer: ClientIdentity,
+        data: bytes = b"",
+        rules: ControlPermissions | None = None,
+    ) -> None:
+        """Like `add_client`, but reject a client that lacks permission or exceeds a limit."""
         problem = self._check_admission(peer)
         if problem is not None:
             _send_rejection(client, error_response(problem))
             discard.close_connection(client)
             return
-        self.add_client(client, peer, rules=rules)
+        self.add_client(client, peer, data, rules)
 
     def will_free_slot(self) -> bool:
         """Return whether the server is full but will drop a disconnected client shortly."""

@@ -172,7 +172,7 @@ class InnerChannel:
             discard.close_connection(connection)  # the master is exiting
             return
         allowed = None if subcommands == "*" else frozenset(subcommands.split(","))
-        self.server().add_client(connection, ClientIdentity(pid, uid, allowed), data)
+        self.server().admit(connection, ClientIdentity(pid, uid, allowed), data)
 
     @property
     def has_pending_daemons(self) -> bool:

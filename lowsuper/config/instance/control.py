@@ -36,7 +36,7 @@ def parse_owner(text: str) -> tuple[str, str | None]:
 
 def parse_rule(text: str) -> ControlRule:
     """Parse an access rule: `USER|@GROUP REQUEST[,REQUEST...]|read|all`."""
-    principal, _, words = text.strip().partition(" ")
+    principal, _, words = text.strip().replace("\t", " ").partition(" ")
     names = [word for word in words.replace(",", " ").split() if word]
     if not principal.removeprefix("@") or not names:
         raise ValueError("expected USER or @GROUP followed by read, all or a list of requests")
