@@ -82,7 +82,9 @@ def perform_action(action: FileAction) -> str:
         case Unmount():
             _unmount(action)
         case WriteFile(path=path, text=text, append=append):
-            _write(path, text, os.O_CREAT | (os.O_APPEND if append else os.O_TRUNC))
+            flags = os.O_CREAT | (os.O_APPEND if append else os.O_TRUNC)
+            # Another user's FIFO or lease must not stall a reload whose daemons have stopped.
+            _write(path, text, flags if _is_fixed(path) else flags | os.O_NONBLOCK)
         case WriteFifo():
             return _write_fifo(action)
         case Unlink() | MakeDirectory() | MakeDirectories() | ChangeMode() | ChangeOwner():
@@ -170,6 +172,14 @@ def _write(path: str, text: str, flags: int) -> None:
             data = data[os.write(fd, data) :]
     except OSError as error:
         raise pathpolicy.wrap(call, path, error) from None
+
+
+def _is_fixed(path: str) -> bool:
+    try:
+        with ResolvedPath(path, "write") as file:
+            return file.is_fixed
+    except OSError:
+        return False  # opening the file reports the error
 
 
 def _is_fifo(path: str) -> bool:

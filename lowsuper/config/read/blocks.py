@@ -89,9 +89,7 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
             return RequestFailure(f"must be an integer between 0 and {_MAX_ITEMS}")
         return ControlBlock(tuple(str(number) for number in range(1, count + 1)), is_loop=True)
     if name == "for-glob":
-        paths = yield ListGlob(value)
-        assert isinstance(paths, tuple)
-        return ControlBlock(tuple(str(path) for path in paths), is_loop=True)
+        return (yield from _open_glob(value))
     response = yield from read_source(value)
     if isinstance(response, RequestFailure):
         return response
@@ -99,6 +97,14 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
     if lines[-1] == "":
         lines.pop()
     return ControlBlock(tuple(line.rstrip("\r") for line in lines), is_loop=True)
+
+
+def _open_glob(pattern: str) -> RequestGenerator[ControlBlock | RequestFailure]:
+    paths = yield ListGlob(pattern)
+    if isinstance(paths, RequestFailure):
+        return paths
+    assert isinstance(paths, tuple)
+    return ControlBlock(tuple(str(path) for path in paths), is_loop=True)
 
 
 def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) -> ControlBlock:

@@ -317,13 +317,31 @@ def _test_path(path: str, kind: str) -> bool:
     return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
 
 
-def _list_glob(pattern: str) -> tuple[str, ...]:
+def _list_glob(pattern: str) -> tuple[str, ...] | RequestFailure:
     """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
     import glob
 
     paths = sorted(glob.glob(pattern))
+    try:
+        for directory in _find_listed(pattern, paths):
+            os.close(pathpolicy.open_path(directory, "read", os.O_PATH))
+    except pathpolicy.PathRefusedError as error:
+        return RequestFailure(_describe_error(error))
+    except OSError:
+        pass  # the directory has just been removed
     marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
     return tuple(marked) or (pattern,)
+
+
+def _find_listed(pattern: str, paths: Sequence[str]) -> list[str]:
+    """Return the directories in which the wildcards of a pattern have matched."""
+    listed: list[str] = []
+    while any(char in pattern for char in "*?["):
+        pattern, name = os.path.split(pattern.rstrip("/"))
+        paths = sorted({os.path.dirname(path.rstrip("/")) for path in paths})
+        if any(char in name for char in "*?["):
+            listed = [path or "." for path in paths] + listed  # a message must name the outermost
+    return listed
 
 
 def _find_port(key: str, host: str | None) -> str | RequestFailure:
