@@ -16,9 +16,11 @@ from lowsuper.control.path_refusals import find_refused_paths
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
+from lowsuper.core.reload.changes import compare
 from lowsuper.core.reload.succession import addresses_conflict
-from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
@@ -27,7 +29,7 @@ from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process.namespaces import host_path
 from lowsuper.process.plan import build_environment, change_environment
-from lowsuper.process.user import resolve, resolve_master
+from lowsuper.process.user import reload_phases, resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +43,6 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Environment
 
 _HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
-_PATH_FIELDS = ("command", "chdir", "envfile", "root", "mounts", "log", "log_stderr")
 
 
 class Preflight:
@@ -69,16 +70,17 @@ class Preflight:
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port, identities = _group_by_port(spec), resolve(spec)
-        problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec)
+        changed = frozenset(compare(active, self._started, spec).restarted)
+        problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec, changed)
+        if self._applies:
+            problems += _check_inherited_hooks(active, spec)
         if not runs_hooks:
             problems += _check_legion_addresses(active, spec)
         for daemon in spec.daemons:
-            if daemon.pidfile is not None and daemon.legion is None:
-                continue  # it may be running already
             may_appear = runs_hooks or daemon.name in prepared
             reasons = []
-            # The address of a legion daemon may exist only on the lord.
-            listen = daemon.listen if daemon.legion is None else ()
+            # A smart daemon may be running already, and a legion's address may be on the lord.
+            listen = daemon.listen if daemon.legion is None and daemon.pidfile is None else ()
             for endpoint in {each.endpoint for each in listen} - known:
                 known.add(endpoint)
                 others = by_port.get(endpoint.port, ()) if endpoint.port else ()
@@ -86,7 +88,7 @@ class Preflight:
                 errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
                 if errno and not (may_appear and errno in _HOST_ERRNOS):
                     reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
-            if self._is_stopped_first(spec, daemon):
+            if self._is_stopped_first(spec, daemon, changed):
                 identity = identities.get(daemon.name)
                 uid = os.geteuid() if identity is None else identity.uid
                 problems += find_refused_paths(daemon, uid, directory)  # errors, as in `check`
@@ -96,11 +98,13 @@ class Preflight:
         if problems:
             raise ConfigError(problems)
 
-    def _find_prepared(self, spec: MasterSpec) -> set[str]:
+    def _find_prepared(self, spec: MasterSpec, changed: frozenset[str]) -> set[str]:
         """Return the daemons before whose start a command or a dependency may create files."""
         index = index_of(spec)
         prepared = {each.name for each in spec.daemons if each.pre_start or each.devices}
-        todo = [x.name for x in spec.daemons if not self._has_had_its_effect(x)]
+        todo = [
+            x.name for x in spec.daemons if x.name in changed or not self._has_had_its_effect(x)
+        ]
         seen = set[str]()
         for name in todo:
             for node in {*index.nodes_of(name)} - seen:
@@ -117,15 +121,20 @@ class Preflight:
         before = self._started.get(daemon.name, daemon)
         return is_through and before.replace(origin=daemon.origin, stem=daemon.stem) == daemon
 
-    def _is_stopped_first(self, spec: MasterSpec, daemon: DaemonSpec) -> bool:
+    def _is_stopped_first(
+        self, spec: MasterSpec, daemon: DaemonSpec, changed: frozenset[str]
+    ) -> bool:
         """Return whether a daemon that is serving would be stopped, with none to cover for it."""
         state, before = self._states.get(daemon.name), self._started.get(daemon.name)
         if not isinstance(state, Up) or not state.ready or before is None:
             return False
-        if not self._applies:
-            return not daemon.overlap
-        is_changed = any(getattr(before, x) != getattr(daemon, x) for x in _PATH_FIELDS)
-        return is_changed and not daemon.overlap and len(index_of(spec).siblings(daemon.name)) == 1
+        index = index_of(spec)
+        if self._applies:
+            is_alone = not daemon.overlap and len(index.siblings(daemon.name)) == 1
+            return is_alone and daemon.name in changed
+        if daemon.pidfile is not None and daemon.legion is None:
+            return daemon.pidfile != before.pidfile  # otherwise it is adopted
+        return not daemon.overlap or index.has_order
 
     def _try_address(self, endpoint: Endpoint, directory: str) -> int:
         """Return the error with which bind(2) would fail, or 0."""
@@ -189,6 +198,22 @@ def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]
     for key, subject in changes.items():
         reason = f"a running master cannot change its {subject}"
         yield ConfigProblem(find_origin(spec, (key,), ""), reason, advice=advice)
+
+
+def _check_inherited_hooks(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report changes to the hooks that set the daemons' directory or variables, for `apply`."""
+    old, new = (find_hooks(each, *reload_phases(spec)) for each in (active, spec))
+    before, after = (
+        [x for x in each if isinstance(x.action, ChangeDirectory)] for each in (old, new)
+    )
+    known = {each.action for each in old}
+    # Even a reload keeps the variable of a removed hook.
+    hooks = [x for x in new if isinstance(x.action, SetVariable) and x.action not in known]
+    if [each.action for each in before] != [each.action for each in after]:
+        hooks += (after or before)[-1:]
+    for hook in hooks:
+        reason = "apply runs no hooks, so the daemons would not get this change"
+        yield ConfigProblem(hook.origin.replace(value=""), reason, advice="use lowsuper reload")
 
 
 def _check_legion_addresses(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:

@@ -165,6 +165,47 @@ def test_apply_refuses_a_change_that_is_certain_to_fail(masters, before, after):
         assert pids(client) == running
 
 
+@pytest.mark.parametrize(
+    ("command", "keys", "change"),
+    [
+        ("apply", "", "[lowsuper]\nchdir = /"),
+        ("apply", "", "stop_timeout = 9s"),
+        ("apply", "pidfile = web.pid\ndaemonize = true", "env = V=2"),
+        ("reload", "overlap = true\nrequires = db", ""),
+    ],
+)
+def test_no_change_stops_a_daemon_whose_program_is_gone(masters, command, keys, change):
+    program = masters.directory / "program"
+    program.symlink_to("/bin/sh")
+    text = "[daemon:db]\ncommand = sleep 1001\n[daemon:web]\n"
+    text += f"command = ./program -c 'exec sleep 1000'\n{keys}\n"
+    masters.start(text)
+    with connect(socket_of(masters)) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        running = pids(client)
+        program.unlink()
+        masters.write(f"{text}{change}\n")
+        with pytest.raises(ClientError):
+            getattr(client, command)(wait=True)
+        assert pids(client) == running
+        client.stop("web", timeout=DEADLINE)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("chdir2 = /", "chdir2 = /usr"), ("chdir2 = /", ""), ("", "hook-as-user = putenv:RELEASE=2")],
+)
+def test_apply_refuses_hooks_that_change_what_daemons_inherit(masters, before, after):
+    masters.start(f"{before}\n{APP}")
+    with connect(socket_of(masters)) as client:
+        masters.write(f"{after}\n{APP}")
+        with pytest.raises(ClientError):
+            client.apply(wait=True, timeout=DEADLINE)
+        client.reload(wait=True)
+        masters.write(f"# moved down\n{after}\n{APP}env = V=2\n")
+        client.apply(wait=True, timeout=DEADLINE)
+
+
 def test_apply_lets_a_changed_dependency_create_a_missing_file(masters):
     made = masters.directory / "made"
     text = (
