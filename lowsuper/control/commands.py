@@ -20,7 +20,10 @@ from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
+from lowsuper.core.master.conditions import has_failed, is_serving
+from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import find_blocked
+from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.model import STDIN_PIPE
@@ -75,6 +78,7 @@ class CommandHandler:
             command = "rolling-restart"
         if request.command in ("restart", "try-restart"):
             self._require_sockets(names, in_turn=request.rolling)
+            self._require_oneshots([] if request.rolling else names)
         self._context.post(connection, command, *targets)
         yield LATER
         yield success_response(
@@ -87,6 +91,21 @@ class CommandHandler:
             self._master.runs.starter.require_sockets(lambda: names, in_turn=in_turn)
         except KernelError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
+
+    def _require_oneshots(self, names: list[str]) -> None:
+        """Raise RequestError if a failed oneshot would keep a serving daemon from coming back."""
+        spec, states = self._supervisor.spec, self._supervisor.states
+        index = index_of(spec)
+        failed = {name for name in index.oneshots.difference(names) if has_failed(states[name])}
+        if not failed:
+            return
+        serving = (
+            x.name for x in index.select(names) if not x.overlap and is_serving(states[x.name])
+        )
+        for name, unmet in find_unmet(spec, self._supervisor.master, serving, states).items():
+            for oneshot in index.in_file_order(failed.intersection(unmet.lost)):
+                text = f"{name} requires {oneshot}, which has failed; start it first"
+                raise RequestError(FAILED, text)
 
     def _describe_outlook(self, command: str, connection: ClientConnection) -> dict[str, object]:
         """Return the fields that tell a client how to wait for the result of a start or restart."""

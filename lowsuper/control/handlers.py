@@ -78,6 +78,7 @@ class RequestHandler:
         self._pauses.on_state_change(name, state)
         self._queries.invalidate(name)
         self._waiters.on_state_change(name)
+        self._reloads.on_state_change(name, state)
         if self._events.has_subscribers:
             self._events.publish(name, None, self._queries.render_state(name, state))
 

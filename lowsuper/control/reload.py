@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from os import getpid
+
 from lowsuper.control import describe
 from lowsuper.control.describe_changes import describe_changes
 from lowsuper.control.protocol import (
@@ -11,6 +13,7 @@ from lowsuper.control.protocol import (
     success_response,
 )
 from lowsuper.control.server import LATER
+from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
@@ -23,6 +26,7 @@ from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,6 +37,7 @@ if TYPE_CHECKING:
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import RunId
+    from lowsuper.core.daemon import State
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -51,6 +56,7 @@ class ReloadHandler:
         self._waiters = ReloadWaiters()
         self._hook_run: HookRun | None = None  # of the latest reload, until it is over
         self._unbound: dict[str, RunId] = {}  # the old runs of daemons that displace a socket
+        self._unproven = UnprovenStarts(self._supervisor)
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reload the named daemons, or else the master's configuration."""
@@ -70,6 +76,7 @@ class ReloadHandler:
         self._context.require_running()
         if self._context.front_pid and not self._master.has_pending_daemons:
             self._reject_in_jail(request)
+        before = self._supervisor.spec
         result = yield from self._load("apply", connection)
         if result is None or result.changes is None:
             return
@@ -80,11 +87,21 @@ class ReloadHandler:
         differences = result.changes
         names = [*differences.added, *differences.removed, *differences.restarted]
         runs = dict.fromkeys(self._find_on_trial(differences), 0) | dict(result.runs)
+        earlier, runs = self._unproven.add(runs)
+        is_removal = bool({x.name for x in before.daemons}.intersection(differences.removed))
+        is_repeated = bool(earlier) and not is_removal and earlier.issuperset(runs)
+        # A client in a daemon could be waiting for itself.
+        if is_repeated and not is_descendant(connection.peer.pid, getpid()):
+            runs = dict.fromkeys(sorted(earlier), 0) | runs
         envfiles = yield from self._find_changed_envfiles(connection)
         description = describe_changes(
             differences, {x: envfiles[x] for x in envfiles if x not in names}
         )
         yield success_response(changes=description, names=names, runs=runs)
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Follow the daemons that an apply has started."""
+        self._unproven.on_state_change(name, state)
 
     def _find_on_trial(self, differences: changes.ConfigDiff) -> list[str]:
         """Return the daemons that decide the result of an apply although they need no restart."""

@@ -464,6 +464,7 @@ class ConfigReloaded(Record):
 
     successions: Successions = ()  # see `core.reload.succession`
     changed: tuple[str, ...] = ()  # daemons that need a new run to use the new configuration
+    added: tuple[str, ...] = ()  # those among them that are new
 
 
 class ConfigApplied(Record):

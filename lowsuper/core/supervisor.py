@@ -226,7 +226,9 @@ class Supervisor:
                 continue
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
-            elif type(event) is HealthCheckResult and is_accompanied(name, self.table.states):
+            elif type(event) is HealthCheckResult and is_accompanied(
+                name, self.master.deployment, self.table.specs, self.table.states
+            ):
                 self._postpone_check(name)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
@@ -455,12 +457,12 @@ class Supervisor:
             self._effects.on_state_changed(each, self.table.states[each])
         self._postpone_check(alias)
 
-    def _postpone_check(self, alias: str) -> None:
-        """Schedule the next health check of an old instance, which keeps its latest result."""
-        spec, run = self.table.specs[alias], self.table.states[alias].run
+    def _postpone_check(self, name: str) -> None:
+        """Schedule the next health check of an old process, which keeps its latest result."""
+        spec, run = self.table.specs[name], self.table.states[name].run
         if spec.health is not None:
             at = self._effects.now() + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
-            self._perform_daemon(alias, spec, ScheduleHealthCheck(run, at))
+            self._perform_daemon(name, spec, ScheduleHealthCheck(run, at))
 
     def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
         """Do not leave a smart daemon running if the new configuration cannot adopt it."""
@@ -541,7 +543,7 @@ class Supervisor:
             replacements,
             diff.returning,
         )
-        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted))
+        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted), diff.added)
         self._followups.append((None, loaded if incremental else reloaded))
 
     def _restore(self) -> Iterator[None]:

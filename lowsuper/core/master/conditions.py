@@ -17,9 +17,12 @@ from lowsuper.core.events import Kill, Reload, Restart, Stop, Terminate
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.master.states import Daemons
+    from lowsuper.core.master.states import Daemons, Deployment
+    from lowsuper.core.spec.model import DaemonSpec
 
 
 def is_ready(state: State | None) -> bool:
@@ -109,8 +112,24 @@ def has_run_failed(before: State, event: DaemonEvent, after: State) -> bool:
     return after.run != before.run or not isinstance(after, alive)
 
 
-def is_accompanied(alias: str, daemons: Daemons) -> bool:
-    """Return whether an old instance runs beside a new one, which may answer its health check."""
-    name, separator, _ = alias.rpartition("~")
-    is_running = bool(separator) and isinstance(daemons.get(alias), Up)
-    return is_running and isinstance(daemons.get(name), Up | Stopping)
+def can_share_check(daemon: DaemonSpec) -> bool:
+    """Return whether another process on a daemon's sockets may answer its health check."""
+    return bool(daemon.listen) and daemon.health is not None and daemon.health.kind != "exec"
+
+
+def is_accompanied(
+    name: str, deployment: Deployment, specs: Mapping[str, DaemonSpec], daemons: Daemons
+) -> bool:
+    """Return whether a process runs beside an unproven one, which may answer its health check."""
+    if not isinstance(daemons.get(name), Up):
+        return False
+    owner, separator, _ = name.rpartition("~")
+    if separator and isinstance(daemons.get(owner), Up | Stopping):
+        return True
+    if not can_share_check(specs[name]):
+        return False
+    unproven = deployment.unproven
+    return name not in unproven and any(
+        isinstance(daemons.get(each), Up | Stopping) and specs[each].health == specs[name].health
+        for each in unproven
+    )

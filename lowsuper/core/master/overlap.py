@@ -77,6 +77,24 @@ def add_old_instances(state: MasterState, name: str, removed: Names) -> MasterSt
     return state.with_deployment(old_instances=(*others, *((name, each) for each in removed)))
 
 
+def hand_over(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> MasterState:
+    """Before replicas are stopped, let the removed daemons that cover for them cover their set."""
+    index, stopped = index_of(spec), {*names, *state.manually_stopped}
+    for name in index.in_file_order(
+        {owner for owner, _ in state.deployment.old_instances} & {*names}
+    ):
+        others = index.in_file_order(index.siblings(name) - stopped)
+        is_proven = any(
+            trials.is_fit(state, each, daemons) and not find_pending(state, each).rollout
+            for each in others
+        )
+        if others and not is_proven:
+            old = find_old_instances(state, (name,))
+            removed = tuple(each for each in old if each.partition("~")[0] != name)
+            state = add_old_instances(state, others[0], removed)
+    return state
+
+
 def start_new_instances(
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
 ) -> tuple[MasterState, Actions, Daemons]:

@@ -489,6 +489,7 @@ def _on_config_loaded(
     now: Ns,
 ) -> Result:
     """Update the daemons to match the newly activated configuration."""
+    state = reconfigure.inherit_stops(spec, state, event.added, daemons)
     state = disabled.keep_stopped(spec, state.with_reload(loading=False))
     if state.phase in (STOPPING, ENDED):
         return state, ()

@@ -19,7 +19,7 @@ from lowsuper.core.master import (
     stop_order,
     survivors,
 )
-from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
+from lowsuper.core.master.conditions import has_finished, is_inactive, is_serving, is_start_pending
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_serving_old_instances, is_stopped, select_autostart
@@ -92,6 +92,8 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     state = state.with_order(restarting=state.order.restarting.intersection(index.by_name))
     serving = find_serving_old_instances(state, daemons)
     kept = {alias for name, alias in serving.items() if name in index.by_name}
+    replaced = {name for names, _ in event.replacements for name in names}
+    kept.update(x for x in overlap.find_old_instances(state, replaced) if is_serving(daemons[x]))
     state = _add_successions(state, event.successions, daemons, kept)
     log = Log(ApplyStarted(event.added, event.removed, (*event.changed, *event.updated_in_place)))
     if state.resigned:
@@ -148,6 +150,23 @@ def remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
         for name, state in daemons.items()
         if name not in configured and is_inactive(state)
     )
+
+
+def inherit_stops(
+    spec: MasterSpec, state: MasterState, added: Names, daemons: Daemons
+) -> MasterState:
+    """Keep a daemon or replica set stopped if only its number of replicas makes it new."""
+    if not (added and state.manually_stopped):
+        return state
+    index, stopped = index_of(spec), frozenset(state.manually_stopped)
+    previous: dict[str, set[str]] = {}  # by the name of the daemon or set
+    for name in daemons.keys() - {*added}:
+        stem, _, number = name.rpartition("-")
+        is_surplus = name not in index.by_name and number.isdecimal()
+        previous.setdefault(index.set_of.get(name, stem if is_surplus else name), set()).add(name)
+    nodes = {node for node, names in previous.items() if names <= stopped}
+    heirs = (name for name in added if index.set_of.get(name, name) in nodes)
+    return state.replace(manually_stopped=tuple(dict.fromkeys((*state.manually_stopped, *heirs))))
 
 
 def forget_removed_stops(spec: MasterSpec, state: MasterState) -> MasterState:
@@ -291,7 +310,7 @@ def reload_all(
     actions = (*remove_unconfigured(spec, daemons), *actions)
     if hooks:
         return state.replace(tasks=(DRAIN, *hooks, COMMIT, START)), actions
-    state = rollout.release_all(state)
+    state = forget_removed_stops(spec, rollout.release_all(state))
     if index.has_order:
         return state.replace(tasks=(DRAIN, START)), actions
     state, starts = _start_independently(spec, state, overlapping, daemons)

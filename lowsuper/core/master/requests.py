@@ -189,6 +189,7 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
     stopped = frozenset(state.manually_stopped)
     newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
     state, logs = rollout.on_stop(spec, state, names)
+    state = overlap.hand_over(spec, state, names, daemons)
     names = (*names, *overlap.find_old_instances(state, names))
     # A reload in progress must no longer wait for these daemons to start again.
     cancelled = sum(name in newly_stopped for name in legion.find_reloading(spec, state, daemons))

@@ -240,6 +240,7 @@ def _release_retained(spec: MasterSpec, state: MasterState, daemons: Daemons) ->
     behind |= state.order.stop_queue | state.order.stopping
     retained = frozenset(pair for pair in deployment.retained if pair[0] in behind)
     released = {name for _, name in deployment.retained} - {name for _, name in retained}
+    released.difference_update(old for _, old in deployment.old_instances)  # a trial decides
     return stop_order.stop(spec, state.with_deployment(retained=retained), released, STOP, daemons)
 
 
@@ -308,14 +309,18 @@ def _replace_serving(
         if not nodes.is_abandoned(node):
             return state, ()  # such as a migration that is still running
         return _cancel(state, rollout, name, f"{node}, which is not ready")
-    # The sets of an apply follow their dependencies. A mixed queue could wait in a circle.
+    # The daemons of an apply follow their dependencies. A mixed queue could wait in a circle.
     deployment = state.deployment
     if cohort and name in deployment.pinned and index.siblings(name).issuperset(rollout.queue):
+        behind = deployment.pinned.union(find_serving_old_instances(state, daemons))
         for node in cohort.requires:
             members = index.members(node)
-            if members & deployment.failed and members & deployment.pinned:
+            others = (x for x in deployment.rollouts if x != rollout)
+            is_moving = any(members & {*x.queue, *x.updated} for x in others)
+            is_behind = not (is_moving or members.isdisjoint(behind))
+            if is_behind and members & (deployment.failed | deployment.skipped):
                 return _cancel(state, rollout, name, f"{node}, whose deployment has failed")
-            if any(members & {*x.queue, *x.updated} for x in deployment.rollouts if x != rollout):
+            if is_moving or (is_behind and members & trials.find_names(state)):
                 return state, ()
     return _replace(spec, state, rollout, name, daemons)
 

@@ -24,6 +24,7 @@ def plan(
 ) -> tuple[MasterState, ConfigApplied]:
     """Queue the rollouts for an apply; return the event with the changes that remain."""
     state, event = _end_overlaps(spec, *_take_back(spec, state, event))
+    event = _keep_replacements(spec, state, event)
     index = index_of(spec)
     adjusted = frozenset(index.set_of.keys() & event.updated_in_place) - index.oneshots
     changed = adjusted.union(event.changed)
@@ -84,6 +85,18 @@ def _end_overlaps(
     return state.with_order(successions=successions), event.replace(removed=removed)
 
 
+def _keep_replacements(spec: MasterSpec, state: MasterState, event: ConfigApplied) -> ConfigApplied:
+    """Let the removed daemons that an earlier apply has left serving keep their successors."""
+    index = index_of(spec)
+    removed = {*event.removed}.difference(*(names for names, _ in event.replacements))
+    earlier = (
+        ((old,), index.in_file_order(index.siblings(name)))
+        for name, old in state.deployment.old_instances
+        if old in removed and name in index.by_name
+    )
+    return event.replace(replacements=(*event.replacements, *earlier))
+
+
 def _release_matching(
     spec: MasterSpec, state: MasterState, event: ConfigApplied, changed: NameSet, daemons: Daemons
 ) -> MasterState:
@@ -108,9 +121,8 @@ def _find_outgoing(
     spec: MasterSpec, state: MasterState, event: ConfigApplied, changed: NameSet, daemons: Daemons
 ) -> dict[str, Names]:
     """Map daemons to the removed processes that keep serving until the former pass a trial."""
-    deployment, predecessors = state.deployment, find_predecessors(state)
-    unproven = changed.union(event.added, deployment.failed, deployment.unconfirmed)
-    unproven |= trials.find_names(state)
+    predecessors = find_predecessors(state)
+    unproven = changed.union(event.added, state.deployment.unproven)
     outgoing: dict[str, Names] = {}
     for removed, successors in event.replacements:
         serving = tuple(
@@ -122,8 +134,9 @@ def _find_outgoing(
         )
         names = _select_active(spec, state, successors, daemons)
         is_proven = any(n not in unproven and trials.is_fit(state, n, daemons) for n in names)
-        if serving and not is_proven:
-            outgoing |= dict.fromkeys(names, serving)
+        if serving and names and not is_proven:
+            merged = dict.fromkeys((*outgoing.get(names[0], ()), *serving))
+            outgoing |= dict.fromkeys(names, tuple(merged))
     return outgoing
 
 
@@ -155,21 +168,37 @@ def _find_groups(
             yield members
     doubtful = index.oneshots.intersection(event.changed).union(event.added)
     successors = {name for _, names in event.replacements for name in names}
+    followers = _find_followers(spec, affected, event.added)
     for daemon in index.select(affected - index.set_of.keys() - index.oneshots):
         cohort = index.cohort_of.get(daemon.name)
         # Without an overlap, it would be down for good if a new dependency or a migration failed.
         is_at_risk = (
             cohort is not None
             and not daemon.overlap
-            and is_serving(daemons.get(daemon.name))
-            and trials.is_settled(state, daemon.name)
             and any(
                 index.members(node) <= doubtful or not nodes.is_available(node)
                 for node in cohort.requires
             )
         )
-        if is_at_risk or daemon.name in successors:
+        can_wait = is_serving(daemons.get(daemon.name)) and trials.is_settled(state, daemon.name)
+        if (can_wait and (is_at_risk or daemon.name in followers)) or daemon.name in successors:
             yield frozenset((daemon.name,))
+
+
+def _find_followers(spec: MasterSpec, affected: NameSet, added: Names) -> set[str]:
+    """Return the affected daemons that require one which may stay on the previous release."""
+    index, followers = index_of(spec), set[str]()
+    changed = index.select(affected.difference(added, index.oneshots))
+    todo = [each.name for each in changed if each.replica or each.overlap]
+    seen = set[str]()
+    for name in todo:
+        for node in {*index.nodes_of(name)} - seen:
+            seen.add(node)
+            cohorts = (each for each in index.dependents(node) if node in each.requires)
+            names = {n for each in cohorts for n in each.names & affected} - index.oneshots
+            followers |= names
+            todo += names
+    return followers
 
 
 def _select_active(

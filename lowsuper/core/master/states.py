@@ -123,6 +123,11 @@ class Deployment(Record):
         return bool(self.rollouts or self.trials or self.retained)
 
     @property
+    def unproven(self) -> NameSet:
+        """The daemons whose trial is in progress or has ended without success."""
+        return self.failed.union(self.unconfirmed, (each.name for each in self.trials))
+
+    @property
     def is_unfinished(self) -> bool:
         """Whether a deployment is active, or has failed and has not been resolved."""
         results = self.failed or self.unconfirmed or self.skipped

@@ -9,7 +9,13 @@ from __future__ import annotations
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import CheckHealth, Dispatch
 from lowsuper.core.master import throttle
-from lowsuper.core.master.conditions import has_finished, is_healthy, is_inactive, is_serving
+from lowsuper.core.master.conditions import (
+    can_share_check,
+    has_finished,
+    is_healthy,
+    is_inactive,
+    is_serving,
+)
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import Trial
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
@@ -132,7 +138,7 @@ def _count_extra_checks(
 
     If one of those is unhealthy itself, a series would fail the release that is to replace it.
     """
-    if not daemon.listen or daemon.health is None or daemon.health.kind == "exec":
+    if not can_share_check(daemon):
         return 0
     index, name = index_of(spec), daemon.name
     sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}

@@ -12,6 +12,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.integration.master.test_replicas import SLEEP, connect, pids
+from tests.support.control import socket_of
 from tests.support.masters import DEADLINE, name_of, read_environ, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -513,3 +514,164 @@ def test_rollback_retires_the_old_instance_of_a_skipped_replica(masters):
         client.restart("web-2", wait=False)
         apply(client, masters, good)
         wait_gone(before)
+
+
+def test_repeated_apply_keeps_a_renamed_set(masters):
+    keys = f"replicas = 2\nlisten = {masters.directory}/socket\n"
+    masters.start(f"{WEB}{keys}")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client)
+        for _ in range(2):
+            apply_badly(client, masters, f"{BROKEN}{keys}".replace(":web", ":app"))
+            assert serving(client).items() >= before.items()
+        client.stop("app-1", timeout=DEADLINE)
+        assert serving(client).items() >= before.items()
+        apply(client, masters, f"{WEB}{keys}".replace(":web", ":app"))
+        for pid in before.values():
+            wait_gone(pid)
+
+
+def serving(client):
+    return {name: x.pid for name, x in client.status().items() if x.is_active and x.ready}
+
+
+@pytest.mark.parametrize(("name", "keys"), [("web", "replicas = 2"), ("app", "overlap = true")])
+def test_old_instance_covers_for_the_successor_of_its_daemon(masters, name, keys):
+    listen = f"listen = {masters.directory}/socket\n"
+    masters.start(f"{WEB}{listen}overlap = true\n")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        pid = pids(client)["web"]
+        apply_badly(client, masters, f"{BROKEN}{listen}overlap = true\n")
+        apply_badly(client, masters, f"{BROKEN}{listen}{keys}\n".replace(":web", f":{name}"))
+        assert pid in serving(client).values()
+        apply(client, masters, f"{WEB}{listen}{keys}\n".replace(":web", f":{name}"))
+        wait_gone(pid)
+
+
+def test_renamed_set_outlasts_the_daemon_that_required_it(masters):
+    keys = f"replicas = 2\nlisten = {masters.directory}/socket\n"
+    user = f"[daemon:user]\n{SLEEP}overlap = true\nmin_uptime = 0.1s\n"
+    masters.start(f"{WEB}{keys}{user}requires = web\n")
+    with connect(masters) as client:
+        client.wait("user", "ready", timeout=DEADLINE)
+        before, pid = pids(client, "web"), pids(client)["user"]
+        apply_badly(client, masters, f"{BROKEN}{keys}{user}".replace(":web", ":app"))
+        wait_until(lambda: pid not in pids(client).values(), "the old process stays")
+        assert serving(client).items() >= before.items()
+
+
+@pytest.mark.parametrize("keys", ["replicas = 2", "overlap = true"])
+@pytest.mark.parametrize("own_keys", ["", "overlap = true"])
+def test_single_daemons_stay_if_their_dependency_refuses_the_release(masters, keys, own_keys):
+    def stack(web, version):
+        common = f"{SLEEP}min_uptime = 0.1s\nenv = V={version}\n{own_keys}\n"
+        return (
+            f"[daemon:edge]\n{common}requires = proxy\n[daemon:proxy]\n{common}requires = web\n"
+            f"{web}env = V={version}\n{keys}\n"
+        )
+
+    masters.start(stack(WEB, 1))
+    with connect(masters) as client:
+        client.wait("edge", "ready", timeout=DEADLINE)
+        before = {name: pids(client)[name] for name in ("proxy", "edge")}
+        apply_badly(client, masters, stack(BROKEN, 2))
+        wait_until(lambda: client.status("edge")["edge"].rollout != "queued")
+        assert serving(client).items() >= before.items()
+        apply(client, masters, stack(WEB, 2))
+        for pid in before.values():
+            wait_gone(pid)
+
+
+def test_new_replica_cannot_fail_the_health_check_of_an_old_one(masters):
+    base, port = masters.directory, free_port()
+    # A faulty release takes over the socket, and the old one only accepts connections without it.
+    (base / "app.py").write_text(
+        "import os, select, socket, time\n"
+        "server, is_bad = socket.socket(fileno=3), 'BAD' in os.environ\n"
+        "server.setblocking(False)\n"
+        f"is_bad and open('{base}/bad', 'w')\n"
+        "while select.select([server], [], []):\n"
+        f"    if os.path.exists('{base}/bad') and not is_bad:\n"
+        "        time.sleep(1000)\n"
+        "    try:\n"
+        "        with server.accept()[0] as client:\n"
+        "            client.recv(4096)\n"
+        "            client.sendall(b'HTTP/1.0 %d X\\r\\n\\r\\n' % (500 if is_bad else 200))\n"
+        "    except OSError:\n"
+        "        pass\n"
+    )
+    text = (
+        f"[daemon:web]\ncommand = {sys.executable} {base}/app.py\nlisten = 127.0.0.1:{port}\n"
+        f"health = http://127.0.0.1:{port}/\nhealth_every = 0.1s\nreplicas = 2\n"
+    )
+    masters.start(f"{text}health_fails = 8\n")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        pid = pids(client)["web-2"]
+        apply_badly(client, masters, f"{text}health_fails = 16\nenv = BAD=1\n")
+        assert serving(client)["web-2"] == pid
+
+
+@pytest.mark.parametrize(
+    "keys",
+    ["command = false\nmin_uptime = 10s", "command = false\ntype = oneshot\nrestart = never"],
+)
+def test_repeated_apply_fails_until_the_failure_is_resolved(masters, keys):
+    text = f"[daemon:db]\n{SLEEP}[daemon:new]\n{keys}\n"
+    masters.start(f"[daemon:db]\n{SLEEP}")
+    with connect(masters) as client:
+        for _ in range(2):
+            apply_badly(client, masters, text)
+        text += f"[daemon:other]\n{SLEEP}"
+        apply(client, masters, text)  # another change has its own result
+        apply_badly(client, masters, text)
+        client.stop("new", timeout=DEADLINE)
+        apply(client, masters, text)
+
+
+def test_apply_ignores_a_daemon_that_fails_after_its_deployment(masters):
+    text = f"[daemon:web]\n{SLEEP}restart = never\nenv = V=2\n"
+    masters.start(f"[daemon:web]\n{SLEEP}")
+    with connect(masters) as client:
+        apply(client, masters, text)
+        client.signal("web", "KILL")
+        wait_until(lambda: client.status()["web"].state == "failed")
+        apply(client, masters, text)
+
+
+@pytest.mark.parametrize("command", ["apply", "reload"])
+def test_scaling_does_not_start_a_stopped_daemon(masters, command):
+    masters.start(WEB)
+    with connect(masters) as client:
+        client.stop("web", timeout=DEADLINE)
+        for keys in ("replicas = 2", "replicas = 3", "", "replicas = 2"):
+            masters.write(f"{WEB}{keys}\n")
+            getattr(client, command)(wait=True)
+            assert {each.state for each in client.status().values()} == {"stopped"}
+        client.start("web-1", timeout=DEADLINE)
+        apply(client, masters, f"{WEB}replicas = 3\n")
+        assert set(serving(client)) == {"web-1", "web-3"}
+
+
+def test_restart_stops_no_daemon_that_a_failed_migration_would_keep_down(masters):
+    flag = masters.directory / "fail"
+    masters.start(site(1, migration=f"test ! -e {flag}"))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client, "web")
+        flag.touch()
+        for command, name in ((client.start, "migrate"), (client.restart, "web")):
+            with pytest.raises(ClientError):
+                command(name, timeout=DEADLINE)
+        assert serving(client) == before
+        flag.unlink()
+        client.restart(["migrate", "web"], timeout=DEADLINE)
+
+
+def test_oneshot_that_apply_starts_can_repeat_the_apply(masters):
+    masters.start(WEB)
+    command = f"{sys.executable} -m lowsuper apply -n {socket_of(masters)}"
+    with connect(masters) as client:
+        apply(client, masters, f"{WEB}[daemon:sync]\ntype = oneshot\ncommand = {command}\n")

@@ -340,7 +340,10 @@ class Step:
         if not incremental and load(self.system, self.file).hooks:
             running = [x for x in self.processes.values() if x.phase != STOPPING]
             self.fallback = self.loaded, tuple((each.name, each.release) for each in running)
+        active = {service_of(each) for each in self.daemons.keys() - self.stopped}
+        held = {service_of(each) for each in self.stopped} - active
         self.loaded, self.has_loaded = self.file, True
+        self.stopped |= {each for each in self.daemons if service_of(each) in held}  # new replicas
         self.stopped &= self.daemons.keys()
         self.releases = {x: y for x, y in self.releases.items() if x in self.daemons}
         running = {each.daemon for each in self.processes.values()}

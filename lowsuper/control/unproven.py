@@ -1,0 +1,67 @@
+"""The starts of `apply` that have not succeeded yet, which a repeated `apply` waits for again."""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import Down, Finished, Up
+from lowsuper.core.master import find_pending
+from lowsuper.core.master.conditions import has_failed
+from lowsuper.core.master.index import index_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.daemon import State
+    from lowsuper.core.supervisor import Supervisor
+
+
+class UnprovenStarts:
+    """Follows each daemon that an apply starts, until it is up or stopped."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._old_runs: dict[str, RunId] = {}
+        self._started: set[str] = set()  # they have been up, but their trial may continue
+
+    def add(self, runs: dict[str, RunId]) -> tuple[set[str], dict[str, RunId]]:
+        """Record the old runs of the daemons that an apply affects.
+
+        Returns:
+            The daemons that are left from earlier applies, and the runs of those that it starts.
+        """
+        configured = index_of(self._supervisor.spec).by_name
+        stopped = frozenset(self._supervisor.master.manually_stopped)
+        earlier = {
+            name: run
+            for name, run in self._old_runs.items()
+            if name in configured and name not in stopped and self._is_unresolved(name)
+        }
+        runs = {name: run for name, run in runs.items() if name not in stopped}
+        self._old_runs = earlier | runs
+        self._started &= earlier.keys() - runs.keys()
+        return {*earlier}, runs
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Forget a daemon once its start and its trial have succeeded."""
+        if name not in self._old_runs:
+            return
+        if state.run > self._old_runs[name] and _has_started(state):
+            self._started.add(name)
+        if name in self._started and not find_pending(self._supervisor.master, name).rollout:
+            del self._old_runs[name]
+
+    def _is_unresolved(self, name: str) -> bool:
+        pending, state = find_pending(self._supervisor.master, name), self._supervisor.states[name]
+        if (
+            pending.start
+            or name in self._supervisor.master.deployment.pinned
+            or pending.rollout == "active"
+        ):
+            return True
+        return not (isinstance(state, Down) or _has_started(state))
+
+
+def _has_started(state: State) -> bool:
+    """Return whether a daemon has been ready for `min_uptime`, or has finished successfully."""
+    if isinstance(state, Up):
+        return state.ready and not state.confirm_at
+    return isinstance(state, Finished) and not has_failed(state)
