@@ -15,7 +15,7 @@ from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reexec import watchdog_risk
-from lowsuper.core.spec.machine import HALT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.core.spec.machine import HALT, LEASE_SCRIPT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
 from lowsuper.init import recovery
 from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
@@ -29,6 +29,7 @@ from lowsuper.linux.primitives import _socket
 from lowsuper.log.master import MasterLog
 from lowsuper.master.early import EarlyBootDaemons
 from lowsuper.master.shutdown import OrderedShutdown
+from lowsuper.network.dhcp import install
 from lowsuper.process import oom
 
 TYPE_CHECKING = False
@@ -216,6 +217,8 @@ class InitChannel:
             self._machine = machine
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
+            if not os.path.exists(LEASE_SCRIPT):  # a new DHCP client is a daemon, and starts now
+                self._master.context.attempt(lambda: install(machine.links))
         self._log_settings = {}
         if spec.logto or spec.logto2:
             self._log_settings = log_settings(spec)

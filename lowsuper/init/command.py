@@ -220,8 +220,7 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     boot.run_steps(plan_machine(machine, system))
     if not system.progress.is_complete:
         write_progress(OVER)
-    if any(interface.dhcp for interface in machine.links):
-        install([each.link.name for each in machine.links if each.link.mtu is not None])
+    install(machine.links)
 
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:

@@ -15,7 +15,7 @@ from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
 from lowsuper.linux.loop import READ
 from lowsuper.master.devices import RETRY_DELAY, observe_link
-from lowsuper.network.netlink import TIMEOUT, configure, find_index
+from lowsuper.network.netlink import TIMEOUT, configure, find_index, restore
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ class HotplugManager:
             self._is_started, self._on_change = True, on_change
             if self._disks.mounts:
                 self._loop.call_guarded(self._subscribe)
-        links = (each.link for each in self._machine.links)
-        states = {LINK + link.name: self._update_link(link) for link in links}
+        links = {each.link.name: each.link for each in self._machine.links}
+        states = {LINK + name: self._update_link(link) for name, link in links.items()}
         if self._disks.mounts:
             self._loop.call_guarded(self._update_mounts)  # an error must not affect the links
         return states | {MOUNT + target: status for target, status in self._mounts.items()}
@@ -100,6 +100,10 @@ class HotplugManager:
 
         self._loop.watch(fd, READ, on_uevent)
 
+    def _list_settings(self, name: str) -> list[NetworkLink]:
+        """Return the link keys of an interface, of which there can be several."""
+        return [each.link for each in self._machine.links if each.link.name == name]
+
     def _update_link(self, link: NetworkLink) -> DeviceStatus:
         key = LINK + link.name
         job, (index, _) = jobs.read(key), devices.query_link(link.name)
@@ -107,7 +111,8 @@ class HotplugManager:
             if os.path.exists(lease := f"{LEASE_SCRIPT}.{link.name}"):
                 os.unlink(lease)  # the address was lost with the old interface
             if index:
-                configure_link(link, waits=False)
+                for each in self._list_settings(link.name):
+                    configure_link(each, waits=False)
             else:
                 jobs.write(key, JobState(DEFERRED, media=str(index)))
             job = jobs.read(key)
@@ -118,11 +123,19 @@ class HotplugManager:
         return status
 
     def _follow_carrier(self, link: NetworkLink, state: str) -> None:
-        """Renew the lease when the carrier returns, since the cable may lead to another network."""
+        """Restore the routes and renew the lease when the carrier returns.
+
+        The interface may have been down, or the cable may lead to another network.
+        """
         current = state, devices.count_carrier_changes(link.name)  # reveals a brief interruption
         previous, self._carriers[link.name] = self._carriers.get(link.name, current), current
         if state != "up" or current == previous:
             return
+        for each in reversed(self._list_settings(link.name)) if self._may_set_up else ():
+            try:
+                restore(each)
+            except OSError as error:
+                self._master.log_line(f"{LINK}{link.name}: cannot restore the routes: {error}")
         name, supervisor = dhcp_daemon_name(link), self._master.supervisor
         client = supervisor.states.get(name)
         # SIGUSR1 could kill a client that is still starting, or one other than udhcpc.

@@ -18,7 +18,7 @@ from lowsuper.network.netlink import (
     add_address,
     add_route,
     find_index,
-    remove_addresses,
+    remove_address,
     remove_route,
     set_mtu,
 )
@@ -28,43 +28,71 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
 
+    from lowsuper.core.spec.machine import HostInterface
+
 MODE = 0o755
 MIN_MTU = 576  # some routers announce this minimum by mistake, which would disable IPv6
-METRIC = 200
-"""Base metric of routes. The interface index is added, so the first interface wins."""
+METRIC, OTHER_METRIC = 100, 200
+"""Base metrics of routes: plus the position among the link keys, or else the interface index."""
+
+SETTINGS = "/proc/sys/net/ipv4/conf"
+SHELL = "/bin/sh"
+HANDLER = f"{LEASE_SCRIPT}-handler"
+REJECTED = 3  # the exit status after an error that another attempt would not solve
+RETRY_SCRIPT = f"""#!{SHELL}
+until {HANDLER} "$@"; do
+  [ $? != {REJECTED} ] && [ "$1" = bound ] && sleep 3 || exit 1
+done
+"""
+"""udhcpc ignores a failure, as from lack of memory, and would have no address until it renews."""
 
 
-def install(fixed_mtu: list[str]) -> None:
-    """Write the udhcpc event script, using the current interpreter and module path.
-
-    Args:
-        fixed_mtu: The interfaces whose configured MTU takes precedence over that of a lease.
+def install(interfaces: Sequence[HostInterface]) -> None:
+    """Write the udhcpc event script if it is needed, using this interpreter and module path.
 
     Raises:
         KernelError: The script cannot be written.
     """
+    order = [each.link.name for each in interfaces if each.dhcp]
+    if not order:
+        return
+    fixed_mtu = [each.link.name for each in interfaces if each.link.mtu is not None]
     text = f"""#!{sys.executable} -IS
 import sys
 sys.path[:] = {sys.path!r}
 from lowsuper.network.dhcp import main
-sys.exit(main(sys.argv[1:], {fixed_mtu!r}))
+sys.exit(main(sys.argv[1:], {fixed_mtu!r}, {order!r}))
 """
+    _write_script(HANDLER, text)
+    _write_script(LEASE_SCRIPT, RETRY_SCRIPT if os.path.exists(SHELL) else text)
+
+
+def _write_script(path: str, text: str) -> None:
     try:
-        fd = os.open(LEASE_SCRIPT, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, MODE)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, MODE)
         with open(fd, "w", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
-        raise KernelError("write", error.errno or 0, LEASE_SCRIPT) from None
+        raise KernelError("write", error.errno or 0, path) from None
 
 
-def main(arguments: Sequence[str], fixed_mtu: Container[str] = ()) -> int:
-    """Handle a udhcpc event and return the exit status; see `install` for `fixed_mtu`."""
+def main(
+    arguments: Sequence[str], fixed_mtu: Container[str] = (), order: Sequence[str] = ()
+) -> int:
+    """Handle a udhcpc event and return the exit status.
+
+    Args:
+        arguments: The name of the event.
+        fixed_mtu: The interfaces whose configured MTU takes precedence over that of a lease.
+        order: The interfaces that use DHCP, by descending priority.
+    """
     event, lease = arguments[0] if arguments else "", dict(os.environ)
     if event not in ("deconfig", "bound", "renew"):
         return 0
+    os.umask(0o022)  # every user needs resolv.conf, whatever the master's umask
     name, errors = lease["interface"], []
     try:
-        interface = LeasedInterface(name)
+        interface = LeasedInterface(name, order)
         try:
             if event == "deconfig":
                 interface.release()
@@ -75,7 +103,7 @@ def main(arguments: Sequence[str], fixed_mtu: Container[str] = ()) -> int:
     except OSError as error:
         errors.append(str(error))
     sys.stderr.writelines(f"lowsuper: dhcp: {event}: {error}\n" for error in errors)
-    return 1 if errors else 0
+    return REJECTED if errors else 0
 
 
 def list_routes(lease: Mapping[str, str]) -> dict[str, str]:
@@ -97,9 +125,11 @@ def list_routes(lease: Mapping[str, str]) -> dict[str, str]:
 class LeasedInterface:
     """Applies leases to an interface. Files next to the script record what must be undone."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, order: Sequence[str]) -> None:
         """Find the interface. Call `close` when done."""
         self._name, self._index = name, find_index(name, 0)
+        self._order = order
+        self._metric = METRIC + order.index(name) if name in order else OTHER_METRIC + self._index
         self._address_file = f"{LEASE_SCRIPT}.{name}"
         self._routes_file = f"{LEASE_SCRIPT}-routes.{name}"
         self._mtu_file = f"{LEASE_SCRIPT}-mtu.{name}"  # the MTU before the first lease
@@ -114,10 +144,23 @@ class LeasedInterface:
 
         The MTU stays until the next lease, because many drivers reset the link to change it.
         """
-        remove_addresses(self._netlink, self._index)
-        update_name_servers(self._name, ())
-        with suppress(FileNotFoundError):
-            os.unlink(self._address_file)
+        self._remove_lease()
+        update_name_servers(self._name, (), order=self._order)
+
+    def _remove_lease(self) -> None:
+        """Remove the leased address and routes. Other addresses are static or belong to daemons."""
+        if not (address := _read(self._address_file)):
+            return
+        for destination in _read(self._routes_file).split():
+            with suppress(OSError, ValueError):  # an invalid route was never added
+                remove_route(self._netlink, self._index, destination, self._metric)
+        self._enable("promote_secondaries")  # keeps the other addresses of the subnet
+        remove_address(self._netlink, self._index, address)
+        os.unlink(self._address_file)
+
+    def _enable(self, setting: str) -> None:
+        with suppress(OSError):  # /proc/sys is read-only in a container
+            _write(f"{SETTINGS}/{self._name}/{setting}", "1")
 
     def apply(self, lease: Mapping[str, str], *, sets_mtu: bool) -> list[str]:
         """Apply a lease, and return an error for each setting that failed.
@@ -128,8 +171,10 @@ class LeasedInterface:
         address = f"{lease['ip']}/{lease.get('mask', '24')}"
         is_new = _read(self._address_file) != address
         if is_new:
-            remove_addresses(self._netlink, self._index)
+            self._remove_lease()
         add_address(self._netlink, self._index, address)
+        if len(self._order) > 1:
+            self._enable("ignore_routes_with_linkdown")  # the next interface takes over
         errors: list[str] = []
 
         def attempt(subject: str, function: Callable[..., object], *arguments: object) -> None:
@@ -140,7 +185,7 @@ class LeasedInterface:
 
         if sets_mtu:
             attempt("MTU", self._update_mtu, lease.get("mtu", "0"))
-        routes, metric = list_routes(lease), METRIC + self._index
+        routes, metric = list_routes(lease), self._metric
         link = self._netlink, self._index
         for destination in set(_read(self._routes_file).split()) - routes.keys():
             attempt(f"route {destination}", remove_route, *link, destination, metric)
@@ -148,7 +193,8 @@ class LeasedInterface:
             attempt(f"route {destination}", add_route, *link, destination, gateway, metric)
         attempt("routes", _write, self._routes_file, " ".join(routes))
         domains = " ".join(f"{lease.get('search', '')} {lease.get('domain', '')}".split())
-        attempt("DNS", update_name_servers, self._name, lease.get("dns", "").split(), domains)
+        servers = lease.get("dns", "").split()
+        attempt("DNS", update_name_servers, self._name, servers, domains, self._order)
         if is_new:
             _write(self._address_file, address)
             sys.stderr.write(f"lowsuper: dhcp: {self._name}: leased {address}\n")

@@ -7,12 +7,12 @@ memory for an appliance.
 from __future__ import annotations
 
 import select
-from errno import EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
+from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
 from time import monotonic
 
-from lowsuper.core.base.errors import KernelError
-from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient
+from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -24,7 +24,7 @@ _ADDRESS = Struct("=BBBBi")  # struct ifaddrmsg: family, prefix, flags, scope, i
 _ROUTE = Struct("=BBBBBBBBI")  # struct rtmsg
 _NUMBER = Struct("=I")
 
-CREATE, REPLACE = 0x400, 0x100  # NLM_F_*
+CREATE, EXCLUSIVE, REPLACE = 0x400, 0x200, 0x100  # NLM_F_*
 SET_LINK, ADD_ADDRESS, DELETE_ADDRESS, GET_ADDRESS = 19, 20, 21, 22  # RTM_*
 ADD_ROUTE, DELETE_ROUTE = 24, 25
 LINK_GROUP = 1  # RTMGRP_LINK
@@ -93,6 +93,38 @@ def configure(link: NetworkLink, timeout: float = TIMEOUT) -> None:
         netlink.close()
 
 
+def restore(link: NetworkLink) -> None:
+    """Add the IPv6 addresses and default routes that the kernel drops when an interface goes down.
+
+    Another default route stays. So does an interface whose IPv4 address an operator has removed.
+
+    Raises:
+        OSError: The kernel rejected a change.
+    """
+    index = find_index(link.name, 0)
+    netlink = NetlinkClient()
+    try:
+        if {each for each in link.addresses if ":" not in each} <= _list_addresses(netlink, index):
+            for text in link.addresses:
+                add_address(netlink, index, text)
+            for text in reversed(link.gateways):
+                with suppress(FileExistsError):
+                    add_route(netlink, index, DEFAULT, text, mode=EXCLUSIVE)
+    finally:
+        netlink.close()
+
+
+def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:
+    """Return the IPv4 addresses of an interface in CIDR notation."""
+    found = set()
+    for message in netlink.query(GET_ADDRESS, DUMP, _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)):
+        family, length, _, _, address_index = _ADDRESS.unpack_from(message)
+        if family == _socket.AF_INET and address_index == index:
+            packed = read_attributes(message[_ADDRESS.size :])[IFA_LOCAL]
+            found.add(f"{_socket.inet_ntop(family, packed)}/{length}")
+    return found
+
+
 def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     """Add an address in CIDR notation to an interface, unless it is already present."""
     address, _, length = text.partition("/")
@@ -126,9 +158,15 @@ def _describe_route(index: int, destination: str, metric: int) -> tuple[int, dic
 
 
 def add_route(
-    netlink: NetlinkClient, index: int, destination: str, gateway: str, metric: int = 0
+    netlink: NetlinkClient,
+    index: int,
+    destination: str,
+    gateway: str,
+    metric: int = 0,
+    *,
+    mode: int = REPLACE,
 ) -> None:
-    """Add a route to a destination in CIDR notation, replacing any with the same metric.
+    """Add a route to a destination in CIDR notation; REPLACE replaces one of the same metric.
 
     A gateway outside the interface's subnets, as with a /32 address, is treated as on-link. With a
     gateway of all zeros, the destination itself is on the link.
@@ -141,7 +179,7 @@ def add_route(
     for flags in (0, ON_LINK):
         body = _ROUTE.pack(family, length, 0, 0, MAIN, BOOT, scope, UNICAST, flags)
         try:
-            netlink.execute(ADD_ROUTE, CREATE | REPLACE, body, **attributes)
+            netlink.execute(ADD_ROUTE, CREATE | mode, body, **attributes)
         except OSError as error:
             if flags or error.errno not in (ENETUNREACH, EHOSTUNREACH):
                 raise
@@ -160,10 +198,14 @@ def remove_route(netlink: NetlinkClient, index: int, destination: str, metric: i
             raise
 
 
-def remove_addresses(netlink: NetlinkClient, index: int) -> None:
-    """Remove all IPv4 addresses from an interface, and with them the dependent routes."""
-    request = _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)
-    for message in list(netlink.query(GET_ADDRESS, DUMP, request)):
-        family, _, _, _, address_index = _ADDRESS.unpack_from(message)
-        if family == _socket.AF_INET and address_index == index:
-            netlink.execute(DELETE_ADDRESS, 0, message)
+def remove_address(netlink: NetlinkClient, index: int, text: str) -> None:
+    """Remove an IPv4 address in CIDR notation from an interface, if it is present."""
+    address, _, length = text.partition("/")
+    family, packed = pack_address(address)
+    attributes = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
+    body = _ADDRESS.pack(family, int(length), 0, 0, index)
+    try:
+        netlink.execute(DELETE_ADDRESS, 0, body, **attributes)
+    except OSError as error:
+        if error.errno != EADDRNOTAVAIL:
+            raise

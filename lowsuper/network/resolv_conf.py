@@ -27,13 +27,16 @@ CONFIGURED = ":"  # no interface can have this name
 MS_BIND = 0x1000
 
 
-def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -> str:
+def update_name_servers(
+    source: str, servers: Sequence[str], domain: str = "", order: Sequence[str] = ()
+) -> str:
     """Save one source's name servers, rewrite resolv.conf and return its location for the log.
 
     Args:
         source: An interface name, or `CONFIGURED`.
         servers: Addresses; empty to withdraw them. If no source has any, resolv.conf is unchanged.
         domain: Space-separated search domains.
+        order: Interfaces by descending priority.
 
     Raises:
         OSError: A file cannot be written.
@@ -43,7 +46,8 @@ def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -
     try:
         flock(fd, LOCK_EX)  # DHCP clients can run concurrently; other users cannot open the file
         _write(f"{SOURCES_DIR}/{source}", " ".join(servers) + f"\n{domain}\n")
-        entries = list(map(_read, sorted(os.listdir(SOURCES_DIR), key=_rank)))
+        sources = sorted(os.listdir(SOURCES_DIR), key=lambda each: _rank(each, order))
+        entries = list(map(_read, sources))
         merged = _join(names for names, _ in entries)
         return (
             write_servers(merged, " ".join(_join(names for _, names in entries))) if merged else ""
@@ -52,10 +56,12 @@ def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -
         os.close(fd)
 
 
-def _rank(source: str) -> int:
-    """Return a source's sort key: the configuration first, then interfaces by index."""
+def _rank(source: str, order: Sequence[str]) -> int:
+    """Return a source's sort key: the configuration, then `order`, then the others by index."""
+    if source in (preferred := (CONFIGURED, *order)):
+        return preferred.index(source)
     try:
-        return 0 if source == CONFIGURED else _socket.if_nametoindex(source)
+        return len(preferred) + _socket.if_nametoindex(source)
     except OSError:
         return 1 << 31  # the interface no longer exists
 
@@ -84,6 +90,8 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
     if domain:
         text = f"search {domain}\n{text}"
     try:
+        # The file may be a link into the directory of a resolver that does not run here.
+        os.makedirs(os.path.dirname(os.path.realpath(PATH)), 0o755, exist_ok=True)
         _write(PATH, text)
     except OSError as error:
         if error.errno not in (EROFS, EACCES, ENOENT):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.network.dhcp import HANDLER
 from tests.support.machines import Machine
 from tests.support.masters import needs_root
 
@@ -42,9 +43,9 @@ def start(tmp_path):
     (tmp_path / "etc/lowsuper").mkdir(parents=True)
     (tmp_path / "etc/serve").write_text(SERVE)
 
-    def begin(text):
+    def begin(text, links="eth0"):
         (tmp_path / "etc/lowsuper/init.ini").write_text(text)
-        machines.append(Machine(tmp_path, env={"TEST_LINK": "eth0"}))
+        machines.append(Machine(tmp_path, env={"TEST_LINK": links}))
         return machines[-1].wait_ready()
 
     yield begin
@@ -86,3 +87,77 @@ def test_renewal_replaces_the_routes_and_keeps_a_configured_mtu(start):
     assert routes == {"default via 10.0.0.3", "192.0.2.0/24 via 10.0.0.2"}
     assert renew("routes=192.0.2.7/10.0.0.2") == {"default via 10.0.0.1", "192.0.2.7 via 10.0.0.2"}
     assert renew("router=") == set()
+
+
+IDLE_CLIENT = "[daemon:dhcp-eth0]\ncommand = sleep 999\n"
+
+
+def send_event(machine, event, name="eth0", network="10.0.0"):
+    lease = (f"interface={name}", f"ip={network}.5", f"router={network}.1", f"dns={network}.1")
+    machine.run("sh", "-c", 'umask 077; exec env "$@"', "sh", *lease, LEASE_SCRIPT, event)
+
+
+def wait_until(machine, condition):
+    machine.run("sh", "-c", f"until {condition}; do sleep 0.05; done")
+
+
+def test_lease_leaves_other_addresses_alone(start):
+    machine = start(f"[machine]\nlink = eth0,address=10.7.0.9/24\nlink = eth0,dhcp\n{IDLE_CLIENT}")
+    send_event(machine, "deconfig")
+    send_event(machine, "bound")
+    machine.run("ip", "address", "add", "10.0.0.77/24", "dev", "eth0")
+    send_event(machine, "deconfig")
+    lines = machine.run("ip", "-4", "-o", "address", "show", "eth0").splitlines()
+    assert {line.split()[3] for line in lines} == {"10.7.0.9/24", "10.0.0.77/24"}
+    assert not machine.run("ip", "route", "show", "default")
+
+
+def test_first_listed_link_with_a_carrier_takes_priority(start):
+    clients = IDLE_CLIENT + IDLE_CLIENT.replace("eth0", "eth1")
+    machine = start(f"[machine]\nlink = eth1,dhcp\nlink = eth0,dhcp\n{clients}", "eth0 eth1")
+    for number in (0, 1):
+        machine.run("ip", "link", "set", f"far-eth{number}", "up")
+        send_event(machine, "bound", f"eth{number}", f"10.{number}.0")
+    assert machine.run("cat", "/etc/resolv.conf").split()[1::2] == ["10.1.0.1", "10.0.0.1"]
+    wait_until(machine, "! ip route | grep -q linkdown")
+    assert "eth1" in machine.run("ip", "route", "get", "192.0.2.1")
+    machine.run("ip", "link", "set", "far-eth1", "down")
+    wait_until(machine, "ip route get 192.0.2.1 | grep -q eth0")
+
+
+def test_lease_is_applied_although_the_first_attempt_is_killed(start):
+    machine = start(f"[machine]\nlink = eth0,dhcp\n{IDLE_CLIENT}")
+    once = "os.path.exists('/run/once') or os.mkdir('/run/once') or os.kill(os.getpid(), 9)"
+    machine.run("sed", "-i", f"1a import os; {once}", HANDLER)
+    send_event(machine, "bound")
+    assert "10.0.0.5/24" in machine.run("ip", "address")
+
+
+def test_every_user_can_read_name_servers_behind_a_dangling_link(start):
+    machine = start(f"[machine]\nlink = eth0,dhcp\n{IDLE_CLIENT}")
+    machine.run("ln", "-sf", "/run/resolver/stub/resolv.conf", "/etc/resolv.conf")
+    send_event(machine, "bound")
+    paths = ("/run/resolver", "/run/resolver/stub", "/etc/resolv.conf")
+    assert machine.run("stat", "-Lc%a", *paths).split() == ["755", "755", "644"]
+
+
+def test_client_that_a_reload_adds_can_apply_its_lease(start):
+    machine = start("[machine]\nlink = eth0\n[daemon:a]\ncommand = sleep 999\n")
+    text = f"[machine]\nlink = eth0,dhcp\n{IDLE_CLIENT}"
+    machine.run("sh", "-c", 'echo "$0" >/etc/lowsuper/init.ini', text)
+    machine.run("sh", "-c", "kill -HUP $(cat /proc/1/task/1/children | cut -d' ' -f1)")
+    machine.wait_started("dhcp-eth0")
+    send_event(machine, "bound")
+    assert "10.0.0.5/24" in machine.run("ip", "address")
+
+
+def test_static_settings_of_a_late_link_return_after_it_was_down(start):
+    keys = "link = eth0,address=10.1.0.9/24\nlink = eth0,address=10.0.0.9/24,gateway=10.0.0.1"
+    machine = start(f"[machine]\n{keys}\n[daemon:a]\ncommand = sleep 999\n")
+    machine.run("ip", "link", "delete", "eth0")
+    machine.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "far-eth0")
+    machine.run("ip", "link", "set", "far-eth0", "up")
+    wait_until(machine, "ip route | grep -q default")
+    machine.run("sh", "-c", "ip link set eth0 down; ip link set eth0 up")
+    wait_until(machine, "ip route | grep -q default")
+    assert "10.1.0.9/24" in machine.run("ip", "address")
