@@ -136,6 +136,8 @@ class IsolationPlugin:
         """Undo late effects of the previous test before a wider fixture changes the daemons."""
         if fixturedef.scope != "function":
             self._restart_exited()
+            for baseline in self._baselines.values():  # a test requests the fixture dynamically
+                baseline.stopped.clear()
 
     @pytest.fixture(autouse=True)
     def lowsuper_isolation(self) -> Iterator[None]:

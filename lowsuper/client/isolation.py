@@ -31,12 +31,16 @@ class Baseline:
         self._master, self._monitor = master, monitor
         self.states: dict[str, str] = {}
         """The state of each daemon that is meant to be running, other than jobs."""
+        self.stopped: set[str] = set()
+        """The daemons to stop again if the test starts them."""
         self._pauses = list(master.pauses)
         self._suspended = set(monitor.suspended)
         with suppress(ClientError, OSError), master.open_another() as connection:
             for name, each in connection.status().items():
                 if each.state in EXPECTED_STATES and each.type != "oneshot":
                     self.states[name] = each.state
+                elif each.state == "stopped" or (each.state == "failed" and each.type != "oneshot"):
+                    self.stopped.add(name)
             self._suspended |= _find_stopped(connection)
 
     def restore(self, timeout: float) -> None:
@@ -53,6 +57,7 @@ class Baseline:
             if names := [name for name in survivors if name in self.states]:
                 connection.restart(names, timeout=timeout)
             self._wait_for_killed(connection)
+            self._stop_started(connection, timeout)
             down = [each for each in self._select(connection) if each.state not in SERVING_STATES]
             self._start(connection, down, timeout)
             daemons = self._select(connection)
@@ -73,6 +78,12 @@ class Baseline:
     def _select(self, connection: Client) -> list[Daemon]:
         """Return the status of the expected daemons that the test has not removed."""
         return [each for name, each in connection.status().items() if name in self.states]
+
+    def _stop_started(self, connection: Client, timeout: float) -> None:
+        """Stop what the test has started, since a failing daemon would fail all later tests."""
+        active = {name for name, d in connection.status().items() if d.state in EXPECTED_STATES}
+        if names := sorted(active & self.stopped - self.states.keys()):
+            connection.stop(names, timeout=timeout)
 
     def _continue_processes(self, connection: Client) -> None:
         for each in self._select(connection):

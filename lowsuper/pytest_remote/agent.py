@@ -193,7 +193,10 @@ def _stop_service(name: str, record: Path) -> None:
         with suppress(NoMasterError), connect(instance.file) as master:
             daemons = master.status().values()
             names = [
-                each.name for each in daemons if each.state not in ("stopped", "done", "failed")
+                # Started by a pattern, an on-demand daemon waits for its trigger again.
+                f"[{each.name[0]}]{each.name[1:]}" if each.state == "listening" else each.name
+                for each in daemons
+                if each.state not in ("stopped", "done", "failed")
             ]
             if names or is_unit:
                 record.write_text(json.dumps([unit if is_unit else "", instance.file, names]))

@@ -6,6 +6,7 @@ import os
 import stat
 import tarfile
 import tempfile
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from lowsuper.core.base.errors import suppress
@@ -13,7 +14,6 @@ from lowsuper.pytest_remote.channel import MachineError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
     from lowsuper.pytest_remote.ssh import Connection
 
@@ -55,7 +55,15 @@ def _is_excluded(directory: Path) -> bool:
     return directory.name in EXCLUDED_NAMES or any(marker.exists() for marker in markers)
 
 
-def _add(archive: tarfile.TarFile, path: Path, version: Version) -> None:
+def _translate_link(path: Path, roots: Sequence[Path]) -> str:
+    """Return the target of a link's copy. An absolute path outside the project is the guest's."""
+    text, target = os.readlink(path), Path(os.path.realpath(path))
+    if os.path.isabs(text) and not _is_below(target, [root.resolve() for root in roots]):
+        return text
+    return os.path.relpath(target, path.parent.resolve())
+
+
+def _add(archive: tarfile.TarFile, path: Path, version: Version, roots: Sequence[Path]) -> None:
     entry = tarfile.TarInfo(str(path).lstrip("/"))
     entry.mode = version.mode & ~(stat.S_ISUID | stat.S_ISGID)  # root owns the copy
     if not version.mode & stat.S_IWOTH:
@@ -68,9 +76,10 @@ def _add(archive: tarfile.TarFile, path: Path, version: Version) -> None:
         return
     if stat.S_ISLNK(version.mode):
         entry.type = tarfile.SYMTYPE
-        entry.linkname = os.path.relpath(os.path.realpath(path), path.parent.resolve())
+        entry.linkname = _translate_link(path, roots)
     else:
         entry.type = tarfile.DIRTYPE
+        entry.mode |= stat.S_IRWXU  # an unprivileged login must update and remove the contents
     archive.addfile(entry)
 
 
@@ -94,18 +103,18 @@ class ProjectCopy:
             self._connection.call("delete", paths=obsolete)
         if changed := sorted(current.items() - self._copied.items()):
             try:
-                self._send(changed)
+                self._send(changed, roots)
             except OSError as error:
                 raise MachineError(f"cannot copy the project: {error}; see lowsuper_copy") from None
         self._copied = current
 
-    def _send(self, files: list[tuple[Path, Version]]) -> None:
+    def _send(self, files: list[tuple[Path, Version]], roots: Sequence[Path]) -> None:
         with tempfile.TemporaryFile() as buffer:
             with tarfile.open(fileobj=buffer, mode="w") as archive:
                 for path, version in files:
                     # Local daemons could not read such a file either.
                     with suppress(FileNotFoundError, PermissionError):
-                        _add(archive, path, version)
+                        _add(archive, path, version, roots)
             buffer.flush()
             buffer.seek(0)
             self._connection.extract(buffer, self._destination)

@@ -211,6 +211,23 @@ def test_copied_files(project):
     project.run(NOTHING, "-olowsuper_copy=. ../listed")
 
 
+def test_absolute_links_and_read_only_directory_without_sudo(project):
+    project.ssh_config.write_text(project.guest.ssh_config("guest"))
+    (project.path / "fixed").mkdir()
+    project.write("fixed/page", "old")
+    (project.path / "fixed").chmod(0o555)
+    (project.path / "inside").symlink_to(project.path / "fixed")
+    (project.path / "programs").symlink_to("/usr/bin")
+    project.write("services.ini", WEB.replace("%d", "%dinside").replace("= ", "= programs/env ", 1))
+    tests = """
+        def test_update(services):
+            Path("fixed/page").write_text("new")
+            services.restart("web")
+            assert fetch(services.address) == b"new"
+        """
+    project.run(tests)
+
+
 def test_function_scope_without_sudo(project):
     project.ssh_config.write_text(project.guest.ssh_config("guest"))
     tests = """
@@ -234,8 +251,9 @@ def test_workers_share_one_vagrant_command(project):
 
 
 def test_provisioned_daemons_never_serve_the_tests(project):
+    lazy = "[daemon:lazy]\ncommand = sleep 999\nlisten = 127.0.0.1:7000\nstart = on-demand"
     project.guest.run(
-        f"cd /etc/lowsuper; echo stale >page; echo '{FIXED}' >services.ini\n"
+        f"cd /etc/lowsuper; echo stale >page; echo '{FIXED}{lazy}' >services.ini\n"
         "lowsuper services.ini >/dev/null 2>&1 & lowsuper wait web"
     )
     try:
@@ -245,6 +263,7 @@ def test_provisioned_daemons_never_serve_the_tests(project):
         output = project.run(NOTHING, status=1)
         assert f" {project.path}/services.ini:4" in output.replace("\n", " ")
         project.guest.run("lowsuper wait web")
+        assert "listening" in project.guest.run("lowsuper status lazy || :")
     finally:
         project.guest.run("lowsuper shutdown")
 

@@ -390,6 +390,10 @@ health = exec:test ! -e %(run-dir)/sick
 health_every = 100ms
 health_fails = 1
 restart = never
+[daemon:unready]
+command = sleep 1000
+ready = file:%(run-dir)/never
+start = manual
 [daemon:lazy]
 command = sleep 1000
 listen = %(run-address):7000
@@ -484,6 +488,18 @@ class TestEarlier:
     def test_nothing(self, late_exit): pass
 
 def test_next(services): assert services.status()["app"].ready
+""",
+    "started by a test": """
+def test_start(services): services.start("unready", wait=False)
+def test_next(services): assert services.status()["unready"].state == "stopped"
+
+@pytest.fixture(scope="session")
+def starter(services): services.start("unready", wait=False)
+
+def test_dynamic(services, request): request.getfixturevalue("starter")
+def test_kept(services):
+    assert services.status()["unready"].pid
+    Path(services.directory, "never").touch()
 """,
     "on demand": """
 def test_stop(services): services.stop("lazy")
