@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grp
 import os
 import stat
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from accounts import add_accounts
 from image import Archive, BuildError, MissingError, unpack
 from programs import Programs
 from target import ARCHITECTURES, HERE, HOST, Target
@@ -98,6 +100,28 @@ def test_errors_in_the_image_fail_the_build_and_keep_the_previous_image():
     for subject in ("no-such-user", "/usr/include", "rescue.ini"):
         assert subject in result.stderr
     assert Path("out/initrd").read_text() == "previous"
+
+
+def test_added_file_does_not_silently_replace_the_configuration():
+    write("init.ini", "[daemon:new]\ncommand = sleep 9\n")
+    write("tree/init.ini", "[daemon:old]\ncommand = sleep 9\n")
+    assert build("--add=tree:/etc/lowsuper", "init.ini").returncode == 78
+
+
+def test_link_that_is_added_to_a_directory_keeps_its_name():
+    write("libanswer.so.1.2", "")
+    Path("libanswer.so.1").symlink_to("libanswer.so.1.2")
+    (archive := Archive()).directory("opt")
+    Programs(archive, Target(HOST, [])).copy(Path("libanswer.so.1"), "/opt")
+    assert archive.find("opt/libanswer.so.1")
+
+
+def test_users_keep_their_supplementary_groups(monkeypatch):
+    serial = grp.struct_group(("serial", "x", 20, ["other", "daemon"]))
+    monkeypatch.setattr(grp, "getgrall", lambda: [serial])
+    monkeypatch.setattr(grp, "getgrnam", {"serial": serial}.__getitem__)
+    add_accounts(archive := Archive(), ["daemon"], [])
+    assert archive.find("etc/group").data == b"serial:x:20:daemon\n"
 
 
 def test_missing_fsck_fails_the_build():

@@ -38,10 +38,17 @@ def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) 
             line = f"{name}:x:{user.pw_uid}:{user.pw_gid}::{user.pw_dir}:/bin/false\n"
             accounts.setdefault(name, line)
             groups.append(grp.getgrgid(user.pw_gid).gr_name)
+    members = {
+        group.gr_name: [name for name in group.gr_mem if name in accounts]
+        for group in grp.getgrall()
+    }
+    groups += filter(members.get, members)
     lines = []
     for name in dict.fromkeys(groups):
         with contextlib.suppress(KeyError):
-            lines.append(f"{name}:x:{grp.getgrnam(name).gr_gid}:\n")
+            lines.append(
+                f"{name}:x:{grp.getgrnam(name).gr_gid}:{','.join(members.get(name, ()))}\n"
+            )
     archive.file("etc/passwd", "".join(accounts.values()).encode())
     archive.file("etc/group", "".join(lines).encode())
 

@@ -11,15 +11,15 @@ import sys
 from pathlib import Path
 
 from accounts import PASSWORD_HASH
-from builder import build
+from builder import EXAMPLES, build
 from chroot import InvalidConfigError
 from emulator import NO_DISK, run, ssh
 from image import BuildError, MissingError, report
-from target import ARCHITECTURES, HERE, HOST
+from target import ARCHITECTURES, HOST
 
 from lowsuper.core.base.errors import EXIT_CONFIG
 
-EXAMPLE = HERE.parents[1] / "lowsuper/examples/appliance.ini"
+EXAMPLE = EXAMPLES / "appliance.ini"
 
 
 def main() -> int:

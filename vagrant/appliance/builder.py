@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 CONFIG = "/etc/lowsuper/init.ini"
 FALLBACK = "/etc/lowsuper/fallback.ini"
+EXAMPLES = HERE.parents[1] / "lowsuper/examples"
 HOST_KEY_MOUNT = "mount = tmp:/etc/dropbear:tmpfs:mode=700"
 DISK_MODULES = ("virtio_pci", "virtio_blk", "ext4")
 MODULES = (*DISK_MODULES, "virtio_net", "button", "evdev", "i6300esb")
@@ -73,9 +74,14 @@ class Image:
     def add_config(self, source: Path, name: str) -> None:
         """Add a configuration file, and the files that it includes if the host has them."""
         try:
-            self.archive.file(name, text := source.read_bytes())
+            text = source.read_bytes()
         except OSError as error:
             raise InvalidConfigError(f"{source}: {error.strerror}") from None
+        added = self.archive.find(name)
+        # An added file may take the place of the default configuration, which is an example.
+        if added and added.data != text and source.resolve().parent != EXAMPLES:
+            raise InvalidConfigError(f"{source}: conflicts with {name} from --add; remove one")
+        self.archive.file(name, text)
         try:
             spec = load_config([str(source)], {}, runs_commands=False)
         except ConfigError as error:  # errors count only if they recur in the image

@@ -9,8 +9,10 @@ import re
 import select
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -217,6 +219,9 @@ def run(arguments: argparse.Namespace) -> int:
     create_data_disk(arguments.data or output / "data")
     machine = Machine(output, arguments, is_quiet=bool(arguments.command))
     config = output / "ssh_config"
+    for number in (signal.SIGTERM, signal.SIGHUP):  # exit through `finally`, except under nohup
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, lambda received, _: sys.exit(128 + received))
     # The host key cannot be known in advance. Skipping the check is safe because QEMU owns the
     # port for as long as this file exists.
     config.write_text(

@@ -59,11 +59,11 @@ class Programs:
 
         A directory keeps its symbolic links, owners and modes. Root owns a single file.
         """
-        source = source.resolve(strict=True)
+        base, source = source.name, source.resolve(strict=True)
         if source.is_dir():
             return list(self._copy_tree(source, name))
         if self._archive.is_directory(name):
-            name = os.path.join(name, source.name)
+            name = os.path.join(name, base)
         entry = _read_entry(source)
         if entry.uid or entry.gid:  # do not turn it into a set-user-ID-root program
             entry = entry._replace(uid=0, gid=0, mode=entry.mode & ~(stat.S_ISUID | stat.S_ISGID))
