@@ -2,6 +2,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <sched.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
@@ -55,15 +56,43 @@ static int set_limit(const struct lowsuper_limit *limit)
 	return set_limit_to(limit, current.rlim_max);
 }
 
+/* Raise a limit far enough that `set_limit` will need no privilege. */
+static int prepare_limit(const struct lowsuper_limit *limit)
+{
+	struct lowsuper_limit ceiling = *limit;
+	struct rlimit current;
+
+	if (getrlimit((__rlimit_resource_t)limit->resource, &current))
+		return -1;
+	if (limit->hard >= 0 && (rlim_t)limit->hard < current.rlim_max)
+		ceiling.hard = current.rlim_max == RLIM_INFINITY ? -1 : (int64_t)current.rlim_max;
+	ceiling.soft = ceiling.hard;
+	return set_limit(&ceiling);
+}
+
 /*
  * This step precedes the change of user, because only root can raise a hard limit. It follows the
- * mount steps, which need free descriptors. See setrlimit(2).
+ * steps that resolve paths, which need free descriptors. A command that joins a PID namespace has
+ * yet to fork, so it gets its limit on processes later. See setrlimit(2).
  */
 int step_rlimits(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->limits; i++) {
+		const struct lowsuper_limit *const limit = &task->limits[i];
+		const int is_late = limit->resource == RLIMIT_NPROC && task_joins(task, CLONE_NEWPID);
+
 		*arg = (int32_t)i;
-		if (set_limit(&task->limits[i]))
+		if (is_late ? prepare_limit(limit) : set_limit(limit))
+			return -1;
+	}
+	return 0;
+}
+
+int step_process_limit(struct task *task, int32_t *arg)
+{
+	for (uint32_t i = 0; i < task->plan->limits; i++) {
+		*arg = (int32_t)i;
+		if (task->limits[i].resource == RLIMIT_NPROC && set_limit(&task->limits[i]))
 			return -1;
 	}
 	return 0;

@@ -155,8 +155,8 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_PROC, step_proc },
 	{ LOWSUPER_STEP_MOUNTS, step_mounts },
 	{ LOWSUPER_STEP_REAPER, step_reaper },
-	{ LOWSUPER_STEP_RLIMITS, step_rlimits },
 	{ LOWSUPER_STEP_CHDIR, step_chdir },
+	{ LOWSUPER_STEP_RLIMITS, step_rlimits },
 	{ LOWSUPER_STEP_CAPS, step_bounding },
 	{ LOWSUPER_STEP_SETGROUPS, step_setgroups },
 	{ LOWSUPER_STEP_SETRESGID, step_setresgid },
@@ -201,8 +201,12 @@ static _Noreturn void finish(struct task *task)
 
 static int finish_in_new_session(void *task)
 {
-	if (setsid() < 0)
-		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
+	static const struct step steps[] = {
+		{ LOWSUPER_STEP_SETSID, step_setsid },
+		{ LOWSUPER_STEP_RLIMITS, step_process_limit },
+	};
+
+	run_steps(task, steps, sizeof steps / sizeof *steps);
 	finish(task);
 }
 

@@ -15,6 +15,7 @@ int step_pty(struct task *task, int32_t *arg);
 
 /* rlimits.c */
 int step_rlimits(struct task *task, int32_t *arg);
+int step_process_limit(struct task *task, int32_t *arg);
 
 /* privileges.c */
 int step_bounding(struct task *task, int32_t *arg);
