@@ -7,9 +7,12 @@ enters a directory to which such a root can write must therefore stay in that di
 from __future__ import annotations
 
 import os
+from errno import EPERM
 
 from lowsuper.config.paths import list_daemon_paths, list_jail_paths, list_master_paths
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,6 +20,9 @@ if TYPE_CHECKING:
 
     from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+_REASON = "a link leads out of {}, which root in a container can modify"
+_ADVICE = "remove the link, or specify its target"
 
 
 def list_exposed(spec: MasterSpec) -> set[str]:
@@ -37,23 +43,59 @@ def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     return list(_check((*list_master_paths(spec), *list_jail_paths(spec)), exposed))
 
 
-def check_daemon(daemon: DaemonSpec, exposed: Collection[str]) -> ConfigProblem | None:
-    """Return an error if one of a daemon's host paths leaves an exposed directory."""
-    return next(_check(list_daemon_paths(daemon, is_root=True), exposed), None) if exposed else None
+def guard(spec: MasterSpec) -> None:
+    """Check the files of the master and of the daemons in images whenever this process opens one.
+
+    The helper opens the sources of mounts; see `require_daemon` and `require_jail`.
+    """
+    exposed = list_exposed(spec)
+    if not exposed:
+        pathpolicy.guard(None)
+        return
+    daemons = (each.replace(mounts=()) for each in spec.daemons if each.image is not None)
+    paths = [x for each in daemons for x in list_daemon_paths(each, is_root=True)]
+    guarded = {each.path for each in (*list_master_paths(spec), *paths) if each.root is None}
+
+    def find_redirection(path: str) -> str:
+        if "\0" in path or not (directory := find_left(path, exposed)):
+            return ""
+        path = os.path.abspath(path)
+        names = {path, path.rstrip("0123456789").removesuffix(".")}  # a log and its backups
+        if names.isdisjoint(map(os.path.abspath, guarded)):
+            return ""
+        return f"{_REASON.format(directory)}; {_ADVICE}"
+
+    pathpolicy.guard(find_redirection)
+
+
+def require_daemon(daemon: DaemonSpec, exposed: Collection[str]) -> None:
+    """Raise KernelError if one of a daemon's host paths leaves an exposed directory."""
+    _require(list_daemon_paths(daemon, is_root=True), exposed)
+
+
+def require_jail(spec: MasterSpec) -> None:
+    """Raise KernelError if a path from which a jail is built leaves an exposed directory."""
+    _require(list_jail_paths(spec), list_exposed(spec))
+
+
+def _require(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> None:
+    if exposed and (problem := next(_check(paths, exposed), None)):
+        origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
+        raise KernelError(origin.key, EPERM, origin.value, advice)
 
 
 def _check(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> Iterator[ConfigProblem]:
-    directories = set(map(os.path.realpath, exposed))
     for each in paths:
-        if each.root is None and (directory := _find_left(each.path, directories)):
-            reason = f"a link leads out of {directory}, which root in a container can modify"
-            advice = "remove the link, or specify its target"
-            yield ConfigProblem(each.origin, reason, each.daemon, advice)
+        if each.root is None and (directory := find_left(each.path, exposed)):
+            yield ConfigProblem(each.origin, _REASON.format(directory), each.daemon, _ADVICE)
 
 
-def _find_left(path: str, directories: Collection[str]) -> str:
-    """Return one of the directories that a path enters but does not end in, or ""."""
+def find_left(path: str, exposed: Collection[str]) -> str:
+    """Return an exposed directory that a path enters but does not end in, or ""."""
     parent, target = os.path.abspath(path), f"{os.path.realpath(path)}/"
+    if target == f"{parent}/":
+        return ""  # the path has no link
+    directories = set(map(os.path.realpath, exposed))
     while parent != (parent := os.path.dirname(parent)):
         reached = f"{os.path.realpath(parent)}/"
         for each in directories:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import ENOENT, EPERM
+from errno import ENOENT
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image import exposure
-from lowsuper.image.cache import ImageCache, remove_scratch, unlock
+from lowsuper.image.cache import ImageCache, ImageError, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
+from lowsuper.image.volumes import fill_volume
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -48,10 +49,12 @@ class OverlayManager:
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self._exposed: set[str] = set()
+        self._volumes: set[str] = set()  # the sources that a start has needed
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin all others."""
         self._exposed = exposure.list_exposed(spec)
+        exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
         previous = dict(self._pins)
@@ -90,9 +93,8 @@ class OverlayManager:
                 if not os.path.exists(f"{each.path}/hosts"):  # an earlier release has mounted it
                     _write_hosts(f"{each.path}/hosts", daemon)
                 return f"{each.path}/merged"
-        if problem := exposure.check_daemon(daemon, self._exposed):
-            origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
-            raise KernelError(origin.key, EPERM, origin.value, advice)
+        self.require_paths(daemon)
+        self._fill_late_volumes(daemon, root)
         path = self.create_scratch(name, root)
         try:
             _write_hosts(f"{path}/hosts", daemon)
@@ -102,6 +104,27 @@ class OverlayManager:
             self._discard(self._overlays[-1:])
             raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None
         return f"{path}/merged"
+
+    def require_paths(self, daemon: DaemonSpec) -> None:
+        """Raise KernelError if a container has redirected one of a daemon's host paths."""
+        exposure.require_daemon(daemon, self._exposed)
+
+    def _fill_late_volumes(self, daemon: DaemonSpec, root: str) -> None:
+        """Create the volumes on file systems that were mounted after the configuration was read.
+
+        Only the first start does this, so a restart does not replace a lost volume with a new one.
+        """
+        for volume in daemon.mounts:
+            if not volume.is_volume or volume.source in self._volumes:
+                continue
+            try:
+                if daemon.devices or not os.path.lexists(volume.source):
+                    fill_volume(volume, root)
+            except (ImageError, OSError) as error:
+                raise KernelError(
+                    "mounts", 0, volume.source, f"cannot create the volume: {error}"
+                ) from None
+            self._volumes.add(volume.source)
 
     def retire(self, name: str) -> None:
         """Make the next `mount` for a daemon create a new overlay."""

@@ -17,6 +17,7 @@ from lowsuper.config.daemon.images import (
 )
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
+from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
@@ -63,7 +64,7 @@ def resolve_images(
     if spec.jail is None:  # see `check.jail_root` otherwise
         resolver.problems += exposure.check_master(spec)
     if fetch and not any(problem.is_error for problem in resolver.problems):
-        resolver.problems += _fill_volumes(spec.daemons, active)
+        resolver.problems += _fill_volumes(spec, active)
     if any(problem.is_error for problem in resolver.problems):
         raise ConfigError(resolver.problems, spec)
     return spec.replace(notices=(*spec.notices, *resolver.problems))
@@ -261,15 +262,18 @@ class _Resolver:
         return daemon.replace(bounding_caps=CONTAINER_CAPS)
 
 
-def _fill_volumes(
-    daemons: Iterable[DaemonSpec], active: Iterable[DaemonSpec]
-) -> Iterator[ConfigProblem]:
+def _fill_volumes(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
     """Prepare the mounts that have the `copy` option; yield an error for each failure."""
     in_use = {(daemon.root, each) for daemon in active for each in daemon.mounts}
-    for daemon in daemons:
+    exposed = exposure.list_exposed(spec.replace(daemons=(*spec.daemons, *active)))
+    for daemon in spec.daemons:
+        disks = (x.removeprefix(MOUNT) for x in daemon.devices if x.startswith(MOUNT))
+        unmounted = [each for each in disks if not os.path.ismount(each)]
         for volume in (each for each in daemon.mounts if each.is_volume):
             if (daemon.root, volume) in in_use and os.path.lexists(volume.source):
                 continue  # its daemon may have emptied it
+            if _is_below(volume.source, unmounted) or exposure.find_left(volume.source, exposed):
+                continue  # the daemon's start fills or refuses it
             try:
                 fill_volume(volume, daemon.root or IMAGE_ROOT)
             except (ImageError, OSError) as error:

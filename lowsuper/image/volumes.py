@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 from errno import ENOENT, ENOTDIR
 
 from lowsuper.core.base.errors import suppress
-from lowsuper.image.cache import ImageError, run_utility
+from lowsuper.image.cache import ImageCache, ImageError, run_utility
 from lowsuper.image.sources import share_fd
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.native import openat2
@@ -32,24 +33,33 @@ def fill_volume(volume: BindMount, root: str) -> None:
     is_missing = not os.path.lexists(volume.source)
     fds = [_open_volume(volume.source)]
     try:
-        if os.fstat(fds[0]).st_uid != 0 or {*os.listdir(fds[0])} - {_STAGING, "lost+found"}:
+        if not (_is_new(fds[0]) or _STAGING in os.listdir(fds[0])):
+            return
+        # Another master may be filling it. Any user could hold a lock on the volume itself.
+        fds.append(os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY))
+        fcntl.flock(fds[1], fcntl.LOCK_EX)
+        if not _is_new(fds[0]):
             return
         fds.append(os.open(root, _DIRECTORY))
         try:
-            fds.append(openat2(fds[1], f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT))
+            fds.append(openat2(fds[2], f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT))
         except OSError as error:
             if error.errno in (ENOENT, ENOTDIR):
                 return
             raise
-        status, has_files = os.fstat(fds[2]), bool(os.listdir(fds[2]))
+        status, has_files = os.fstat(fds[3]), bool(os.listdir(fds[3]))
         if has_files:
-            _copy_files(fds[2], fds[0])
+            _copy_files(fds[3], fds[0])
         # An empty volume can stay root's. A reload must not undo what its daemon has set up since.
         if has_files or is_missing or status.st_uid or status.st_gid:
             os.fchmod(fds[0], stat.S_IMODE(status.st_mode))
             os.fchown(fds[0], status.st_uid, status.st_gid)
     finally:
         close_all(fds)
+
+
+def _is_new(fd: int) -> bool:
+    return os.fstat(fd).st_uid == 0 and {*os.listdir(fd)} <= {_STAGING, "lost+found"}
 
 
 def _open_volume(path: str) -> int:
@@ -72,7 +82,12 @@ def _copy_files(image_fd: int, volume_fd: int) -> None:
         if os.fstat(staging_fd).st_uid != 0 or os.listdir(staging_fd):
             raise ImageError(f"another user has replaced {_STAGING}")
         source, files = f"{share_fd(image_fd)}/.", f"{share_fd(staging_fd)}/files"
-        if not (run_utility("cp", "-a", source, files) and run_utility("sync", "-f", files)):
+        if not (
+            run_utility("cp", "-a", source, files)
+            # Unlike the overlay, a volume is not mounted with nodev.
+            and run_utility("find", files, "(", "-type", "b", "-o", "-type", "c", ")", "-delete")
+            and run_utility("sync", "-f", files)
+        ):
             raise ImageError("copying the image's files failed; check the free space")
         for name in os.listdir(files):
             os.rename(f"{files}/{name}", name, dst_dir_fd=volume_fd)

@@ -221,6 +221,7 @@ class Listener:
         directory = os.path.dirname(self.path)
         if self._dir_fd < 0 or os.path.lexists(directory):
             return
+        pathpolicy.reject_redirected(self.path)
         before = os.fstat(self._dir_fd)
         name = os.path.basename(directory)
         parent_fd, is_trusted = open_directory_of(directory)
@@ -333,7 +334,10 @@ def open_directory_of(path: str, *, guarded: bool = False) -> tuple[int, bool]:
         OSError: The directory is inaccessible or unsafe.
     """
     try:
+        pathpolicy.reject_redirected(path)
         return safepath.open_trusted(os.path.dirname(path) or "/", sticky=True), True
+    except pathpolicy.PathRefusedError as error:
+        raise pathpolicy.wrap("open", path, error) from None
     except safepath.UntrustedPathError as error:
         if guarded:
             raise KernelError("open", EACCES, os.path.dirname(path), str(error)) from None

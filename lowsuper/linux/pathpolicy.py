@@ -1,19 +1,22 @@
 """Use configured paths so that a user who controls part of one gains nothing through it.
 
 `csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
-function takes one of the uses that `core.spec.paths` defines.
+function takes one of the uses that `core.spec.paths` defines. The policy trusts root's links, so
+`guard` adds a rule for those of a container's root; see `image.exposure`.
 """
 
 from __future__ import annotations
 
 import os
-from errno import EINVAL, ENOENT
+from errno import EINVAL, ENOENT, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from lowsuper._native import Refusal
     from lowsuper.core.spec.paths import PathUse
 
@@ -68,6 +71,21 @@ class PathRefusedError(PermissionError):
     """The policy refuses a path. `strerror` names the component, its user and the remedy."""
 
 
+_find_redirection: Callable[[str], str] | None = None
+
+
+def guard(find_redirection: Callable[[str], str] | None) -> None:
+    """Set the function that returns why this process must not use a path, or ""."""
+    global _find_redirection  # noqa: PLW0603
+    _find_redirection = find_redirection
+
+
+def reject_redirected(path: str) -> None:
+    """Raise PathRefusedError if a container has redirected a path; see `guard`."""
+    if _find_redirection is not None and (reason := _find_redirection(path)):
+        raise PathRefusedError(EPERM, reason, path)
+
+
 class ResolvedPath:
     """A path that has passed the policy, held by descriptor. Use it in a `with` statement."""
 
@@ -96,6 +114,8 @@ class ResolvedPath:
         Raises:
             OSError: The path is refused, or its directory cannot be opened.
         """
+        if root_fd < 0:
+            reject_redirected(path)
         found = self._found = ffi.new("struct lowsuper_path *")
         found.root_fd, found.trusted_uid = root_fd, trusted_uid
         bits = _USES[use] | (lib.LOWSUPER_PATH_PARENTS if parents else 0)
@@ -164,6 +184,7 @@ def pin(call: str, path: str, use: PathUse) -> ResolvedPath:
 
 def open_path(path: str, use: PathUse, flags: int, mode: int = 0) -> int:
     """Open a file as `os.open` does. The caller closes the descriptor."""
+    reject_redirected(path)
     refusal = ffi.new("struct lowsuper_refusal *")
     fd = lib.lowsuper_path_open(_encode(path), _USES[use], flags, mode, refusal)
     return _check(fd, path, refusal)
@@ -188,6 +209,7 @@ def open_parent(path: str, use: PathUse) -> tuple[int, str]:
 
 def open_log(path: str, use: PathUse, uid: int) -> int:
     """Open a file for the daemon that runs as `uid`, with the further checks of `logfile.c`."""
+    reject_redirected(path)
     refusal = ffi.new("struct lowsuper_refusal *")
     fd = lib.lowsuper_log_open(_encode(path), uid, _LOG_ACCESS[use], refusal)
     return _check(fd, path, refusal)
