@@ -252,7 +252,9 @@ def _map_path(spec: DaemonSpec, path: str) -> str:
     ]
     if covering:
         bind = max(covering, key=lambda each: len(each.target))
-        return bind.source.rstrip("/") + path[len(bind.target.rstrip("/")) :]
+        rest = path[len(bind.target.rstrip("/")) :]
+        # A source that is a link must not be taken for a link in the daemon's root.
+        return bind.source.rstrip("/") + rest if rest else os.path.realpath(bind.source)
     return (spec.root or "").rstrip("/") + path
 
 
