@@ -14,6 +14,7 @@ from lowsuper.check import facts
 from lowsuper.check.jail_root import require_ids
 from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
+from lowsuper.control.preflight import list_programs
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -22,7 +23,8 @@ from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import native, passwd
 from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
-from lowsuper.process.plan import DEFAULT_PATH
+from lowsuper.process.namespaces import host_path
+from lowsuper.process.plan import DEFAULT_PATH, build_environment
 from lowsuper.process.user import read_own_identity, resolve_identity
 
 TYPE_CHECKING = False
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 
     from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.process.plan import UserIdentity
 
@@ -72,6 +74,50 @@ def validate_replacement(
         raise ConfigError(errors)
     if new.published:
         check_replacement(old, new.published)
+
+
+def validate_programs(
+    before: MasterSpec, after: MasterSpec, sources: Mapping[str, str], stopped: Collection[str]
+) -> None:
+    """Refuse a new jail that lacks the program of a daemon, if the running jail has it.
+
+    The check is skipped if a hook, `pre_start` or a dependency may create the program.
+
+    Args:
+        sources: The running jail's host directories; see `jail.root.locate_sources`.
+        stopped: The daemons that the new jail will not start.
+
+    Raises:
+        ConfigError: A program is missing.
+    """
+    previous = {each.name: each for each in before.daemons if each.name not in stopped}
+    problems = []
+    for daemon in after.daemons:
+        has_dependencies = daemon.requires or daemon.wants or daemon.after
+        if after.hooks or daemon.pre_start or has_dependencies or daemon.name not in previous:
+            continue
+        had_program = _has_program(before, previous[daemon.name], sources)
+        if had_program and _has_program(after, daemon, {}) is False:
+            reason = f"program {daemon.command.argv[0]} not found in the new jail"
+            origin = daemon.origin.replace(key="", value="")
+            problems.append(ConfigProblem(origin, reason, daemon.name))
+    if problems:
+        raise ConfigError(problems)
+
+
+def _has_program(spec: MasterSpec, daemon: DaemonSpec, sources: Mapping[str, str]) -> bool | None:
+    """Return whether a daemon's program exists in a `namespace` jail, or None if it is unknown."""
+    jail = spec.jail
+    if jail is None or jail.root is None or jail.way != NAMESPACE or daemon.root or daemon.mounts:
+        return None
+    inherited = build_environment({} if jail.image else os.environ, (*jail.image_env, *spec.env))
+    directory = os.path.join("/", spec.chdir or "", daemon.chdir or "")
+    view = daemon.replace(
+        root=sources.get(jail.root, jail.root),
+        mounts=tuple(x.replace(source=sources.get(x.source, x.source)) for x in jail.keeps),
+    )
+    programs = [host_path(view, each) for each in list_programs(daemon, inherited, directory)]
+    return any(map(os.path.exists, programs)) if programs else None
 
 
 def find_jail_refusals(spec: MasterSpec) -> list[ConfigProblem]:

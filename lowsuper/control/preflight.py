@@ -272,14 +272,14 @@ def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) ->
         directory = daemon.chdir or "/"
         if not (path := host_path(daemon, directory)).startswith(f"{daemon.root}/"):
             paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
-        candidates = _list_programs(daemon, build_environment({}, daemon.image_env), directory)
+        candidates = list_programs(daemon, build_environment({}, daemon.image_env), directory)
         programs = [host_path(daemon, each) for each in candidates]
     elif daemon.root or daemon.mounts or has_private_mounts(daemon):
         programs = []
     else:
         directory = os.path.join(directory, daemon.chdir or "")
         paths += [("chdir", directory)] if daemon.chdir else []
-        programs = _list_programs(daemon, build_environment(os.environ, spec.env), directory)
+        programs = list_programs(daemon, build_environment(os.environ, spec.env), directory)
         if spec.hooks and "/" not in daemon.command.argv[0]:
             programs = []  # a hook may have changed PATH
     yield from (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
@@ -288,7 +288,7 @@ def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) ->
         yield f"program {name}: {os.strerror(ENOENT)}"
 
 
-def _list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) -> list[str]:
+def list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) -> list[str]:
     """Return the paths at which a daemon's program is sought, or none if they are unknown."""
     program = daemon.command.argv[0]
     has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand

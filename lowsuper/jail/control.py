@@ -46,6 +46,7 @@ from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import has_smart_daemons
 from lowsuper.core.verbs import REQUESTS
 from lowsuper.jail.handover import encode_daemons
+from lowsuper.jail.root import locate_sources
 from lowsuper.linux import discard, native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
@@ -53,7 +54,7 @@ from lowsuper.process.listen import list_low_ports
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Generator, Iterator
     from typing import Protocol
 
     from lowsuper.control.disabled_record import DisabledRecord
@@ -97,6 +98,7 @@ if TYPE_CHECKING:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
         disabled: tuple[str, ...]  # the names that the record should contain
+        sources: dict[str, str]  # what `locate_sources` returned when the jail was created
 
         def find_disabled_record(self) -> DisabledRecord:
             """Return the record of disabled daemons; raise an error if there is none."""
@@ -135,22 +137,35 @@ def _cgroup_types(spec: MasterSpec) -> set[str]:
     return {each.file.partition(".")[0] for daemon in spec.daemons for each in daemon.cgroup}
 
 
-def _compare(
-    read: Callable[[], MasterSpec], before: MasterSpec
-) -> tuple[MasterSpec, changes.ConfigDiff]:
-    """Load the configuration and return it with its differences from `before`."""
+def _compare(outer: OuterProcessView) -> tuple[MasterSpec, changes.ConfigDiff]:
+    """Load the configuration and return it with its differences from the running jail."""
+    before, read = outer.spec, outer.preview
     running = {daemon.name: daemon for daemon in before.daemons}
     new = keep_names(before, running, preview(lambda: changes.reject_emptied_files(before, read())))
-    return new, changes.compare(before, running, new)
+    diff, switched = changes.compare(before, running, new), _find_switched_links(outer)
+    fields = dict.fromkeys(each.field for each in switched)
+    return new, diff.replace(master=(*diff.master, *fields), values=(*diff.values, *switched))
 
 
-def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterator[bytes]:
+def _find_switched_links(outer: OuterProcessView) -> list[changes.FieldChange]:
+    """Return the mounted directories whose path names another one now, such as a new release."""
+    jail = outer.spec.jail
+    assert jail is not None
+    return [
+        changes.FieldChange("", jail.way if path == jail.root else "namespace-keep-mount", old, new)
+        for path, new in locate_sources(jail).items()
+        if (old := outer.sources.get(path, new)) != new
+    ]
+
+
+def _prepare_apply(outer: OuterProcessView) -> Iterator[bytes]:
     """Yield the encoded daemons for the jailed master, then the new configuration.
 
     Raises:
         RequestError: The configuration is invalid or its changes require a reload.
     """
-    new, diff = _compare(read, before)
+    before = outer.spec
+    new, diff = _compare(outer)
     if diff.master:
         options = ", ".join(diff.master)
         raise RequestError(
@@ -335,7 +350,7 @@ class OuterRequestHandler:
         """
 
         def compare() -> bytes:
-            new, diff = _compare(self._outer.preview, self._outer.spec)
+            new, diff = _compare(self._outer)
             return config_reader.dump((describe_changes(diff), encode_daemons(new.daemons)))
 
         data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
@@ -390,7 +405,7 @@ class OuterRequestHandler:
             raise self._unavailable()
         current = {daemon.name: daemon for daemon in outer.spec.daemons}
         data = yield from self._workers.gather(
-            connection, lambda _: _prepare_apply(outer.preview, outer.spec), config_reader.TIMEOUT
+            connection, lambda _: _prepare_apply(outer), config_reader.TIMEOUT
         )
         if not data:
             raise RequestError(

@@ -109,6 +109,12 @@ def enter(
         _set_hostname(jail.hostname)
 
 
+def locate_sources(jail: JailSpec) -> dict[str, str]:
+    """Return the directory that each of a jail's host directories names now, without links."""
+    paths = (jail.root or "", *(bind.source for bind in jail.keeps))
+    return {path: os.path.realpath(path) for path in paths if os.path.isdir(path)}
+
+
 def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
     """Restrict the finished mounts, then join the user namespace, which locks the restrictions."""
     if jail.read_only:

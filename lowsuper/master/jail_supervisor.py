@@ -34,6 +34,7 @@ from lowsuper.core.events import (
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.values import EnvChange
+from lowsuper.image import exposure
 from lowsuper.jail import lifecycle
 from lowsuper.jail.cgroups import OuterCgroups
 from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
@@ -41,9 +42,9 @@ from lowsuper.jail.ids import describe_ids, prepare
 from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
 from lowsuper.jail.resolver import ResolverFile
-from lowsuper.jail.root import CreatedMountPoint
+from lowsuper.jail.root import CreatedMountPoint, locate_sources
 from lowsuper.jail.setns import NamespaceClient
-from lowsuper.linux import pidfd
+from lowsuper.linux import pathpolicy, pidfd
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.statedir import close_all
@@ -136,6 +137,7 @@ class JailSupervisor:
         self._offers: list[tuple[str, MasterSpec]] = []  # sent for `apply`, and not confirmed yet
         self._last_offer = 0
         self._stopped: set[str] = set()  # daemons that an operator has stopped
+        self.sources: dict[str, str] = {}  # of the current jail; see `locate_sources`
         self._attempted: set[HookAction] = set()  # the hooks of earlier jails
         self._runtime = ProcessRuntime(
             log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
@@ -470,6 +472,7 @@ class JailSupervisor:
         self.disabled = tuple(sorted({*self.disabled, *stored}))
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
+            pathpolicy.guard(None)  # the paths are those of the host
             for pipe in pipes:
                 os.dup2(pipe.fd, pipe.target)
             if jail_spec.image is not None:
@@ -488,6 +491,8 @@ class JailSupervisor:
             )
 
         try:
+            exposure.require_jail(self._spec)
+            self.sources = locate_sources(jail_spec)
             if self._overlays is not None and jail_spec.image and jail_spec.root:
                 scratch = self._overlays.create_scratch("", jail_spec.root)
                 jail_spec = jail_spec.replace(scratch=scratch)
@@ -558,6 +563,9 @@ class JailSupervisor:
         jail_check.validate_replacement(
             self._spec, spec, {(each.device, each.inode) for each in created}
         )
+        jail_check.validate_programs(
+            self._spec, spec, self.sources, {*self._stopped, *self.disabled}
+        )
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
         """Apply a reloaded configuration, or report a failed reload if `spec` is None."""
@@ -597,6 +605,7 @@ class JailSupervisor:
             self._overlays = OverlayManager()
         if self._overlays is not None:
             self._overlays.configure(spec)
+        exposure.guard(spec)
         watched = [
             (absolute_path(path, self._directory.base), self._touch_callback(path))
             for path in spec.touch_reload

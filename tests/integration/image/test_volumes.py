@@ -6,7 +6,7 @@ import tarfile
 
 import pytest
 
-from tests.support.image_host import IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -84,3 +84,38 @@ def test_link_of_a_container_does_not_redirect_the_log(host, layout):
     host.write(f"logto = /run/out/log\n{layout}control = true")
     host.output("lowsuper app.ini", 78)
     assert host.output("cat /run/private/file") == ""
+
+
+def test_volume_is_created_on_a_disk_that_is_mounted_later(host):
+    host.build(files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
+    host.output("mkdir /run/volumes")
+    keys = "requires = mount:/run/volumes\nmounts = /run/volumes/data:/data:copy"
+    host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
+    assert host.output("ls /run/volumes; mount -t tmpfs disk /run/volumes") == ""
+    host.wait("lowsuper is-ready db")
+    assert host.output("cat /run/volumes/data/seed") == "seed\n"
+    host.output("mv /run/volumes/data /run/volumes/lost; ! lowsuper restart db")
+    host.stop()
+
+
+def test_device_nodes_are_not_copied(host):
+    zero = {"type": tarfile.CHRTYPE, "devmajor": 1, "devminor": 5}
+    files = {"/data/seed": "", "/data/zero": zero}
+    host.build(files=files, Cmd=["sh", "-c", "ls /data >/out/result"])
+    assert host.run_once(VOLUME) == "seed"
+
+
+def test_master_waits_for_another_one_that_fills_the_volume(host):
+    host.build(files={"/data/seed": "seed\n"}, Cmd=["sh", "-c", "ls -A /data >/out/result"])
+    host.write(f"{VOLUME}\ncontrol = true")
+    host.output(f"lowsuper image pull {IMAGE}; mkdir -p /run/volumes/data/.lowsuper-copy")
+    host.output(f"exec 7<{CACHE}/roots; flock 7; lowsuper app.ini >>log 2>&1 7<&- & master=$!")
+    host.wait("ls -l /proc/$master/fd | grep '/roots$'")
+    host.output("mv /run/volumes/data/.lowsuper-copy /run/volumes/data/other")
+    assert host.output("exec 7<&-; wait $master; cat /run/out/result") == "other\n"
+
+
+def test_outer_mount_is_attached_first_however_it_is_spelled(host):
+    host.build(Cmd=["sh", "-c", "ls /a/b >/out/result"])
+    host.output("mkdir /run/outer /run/inner; touch /run/inner/file")
+    assert host.run_once(LAYOUTS["daemon"] + "mounts = /run/inner:/a/b;/run/outer:/././a") == "file"

@@ -1,0 +1,102 @@
+"""A link that root in a container puts into a shared directory gives it no file of the host."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.image_host import LAYOUTS, Host, in_both_layouts
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+DAEMON = LAYOUTS["daemon"]
+SNAPSHOT = "stat -c '%n %u %s' /run/private /run/empty /run/private/*"
+
+
+@pytest.fixture
+def host(tmp_path):
+    """Yield a host, and verify afterwards that its private directories are unchanged."""
+    with Host(tmp_path) as shell:
+        shell.build(files={"/data": {"uid": 4321}, "/data/seed": "x"}, Cmd=["sleep", "1000"])
+        shell.output("mkdir /run/private /run/empty /run/out/d; chmod 755 /run/out")
+        shell.output("seq -f secret%g 2000 >/run/private/file")
+        before = shell.output(SNAPSHOT)
+        yield shell
+        assert shell.output(SNAPSHOT) == before
+
+
+def redirect(host, target="/run/private"):
+    host.output(f"mv /run/out/d /run/out/old; ln -s {target} /run/out/d")
+
+
+@pytest.mark.parametrize(
+    ("keys", "target"),
+    [
+        ("mounts = /run/out/d:/data:copy", "/run/empty"),
+        ("listen = /run/out/d/socket", "/run/private"),
+        ("log = /run/out/d/file\nlog_maxsize = 4k", "/run/private"),
+        ("log = /run/out/d/file", "/run/private"),
+    ],
+)
+def test_refused_daemon_neither_changes_nor_reads_host_files(host, keys, target):
+    redirect(host, target)
+    alert = "on_failure = sh -c 'cat >/out/input; touch /out/done'"
+    second = DAEMON.replace("daemon:app", "daemon:b")
+    host.start(f"{DAEMON}{second}restart = never\n{alert}\n{keys}")
+    host.wait("lowsuper is-failed b")
+    if keys.startswith("log"):
+        host.wait("test -e /run/out/done")
+    assert "secret" not in host.run("lowsuper logs b; cat /run/out/input")[1]
+    host.stop()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "log = /run/out/d/file\nstop_command = echo text\npost_stop = echo text",
+        "mounts = /run/out/d:/d\npost_stop = touch /d/new",
+    ],
+)
+def test_commands_do_not_follow_a_new_link(host, keys):
+    host.start(DAEMON + keys)
+    redirect(host)
+    host.output("lowsuper stop app")
+    host.stop()
+
+
+def test_relay_keeps_its_log(host):
+    host.start(f"{DAEMON}log = /run/out/d/file")
+    redirect(host)
+    host.output("lowsuper apply")
+    host.wait("grep 'cannot reopen log' log")
+    host.stop()
+
+
+@in_both_layouts
+def test_master_keeps_its_log(host, layout):
+    host.start(f"logto = /run/out/d/file\nmaster-fifo = /run/fifo\n{layout}")
+    redirect(host)
+    host.output("echo l >/run/fifo")
+    host.wait("grep 'a link leads out' /run/out/old/file")
+    host.stop()
+
+
+def test_crashed_jail_is_not_rebuilt_through_a_link(host):
+    host.start(f"namespace-keep-mount = /run/out/d:/d\n{LAYOUTS['jail']}")
+    redirect(host)
+    is_init = r"grep -q '^NSpid:.*\s.*\s1$' /proc/$p/status"
+    children = "$(cat /proc/$master/task/$master/children)"
+    host.output(f"for p in {children}; do if {is_init}; then kill -9 $p; fi; done")
+    host.wait("grep 'a link leads out' log")
+    host.output("rm /run/out/d; mv /run/out/old /run/out/d")
+    host.wait("lowsuper is-ready app")
+    host.stop()
+
+
+def test_daemon_without_an_image_still_follows_the_link(host):
+    host.output("mkdir /run/logs")
+    redirect(host, "/run/logs")
+    keys = "command = sh -c 'echo text; exec sleep 1000'\nlog = /run/out/d/file\nlog_maxsize = 4k"
+    host.start(f"{DAEMON}[daemon:plain]\n{keys}")
+    host.wait("cat /run/logs/file", "text")
+    host.stop()
