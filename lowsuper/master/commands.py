@@ -189,10 +189,11 @@ class LifecycleCommands:
         """
         self.require_access(spec, client)
         daemon_run = self._table.current.get(spec.name)
-        if daemon_run is None or _has_lost_main(daemon_run):
+        pid = 0 if daemon_run is None else _find_context(spec, daemon_run)
+        if not pid:
             raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")
         options = ExecOptions(request.argv, request.streams, request.term, request.size)
-        view = NamespaceView(spec, daemon_run.known_pid)
+        view = NamespaceView(spec, pid)
         session = ExecSession(self._context, on_outcome)
         try:
             session.start(self._preparer.plan_of(spec), view, options, spec.legion)
@@ -281,10 +282,8 @@ class LifecycleCommands:
         daemon_run = self._table.current.get(name)
         if daemon_run is None:
             batch = batch.replace(pid=0)
-        elif batch.pid and _has_lost_main(daemon_run):  # its pid may be reused
-            batch = batch.replace(pid=find_reaper(batch.spec, daemon_run))
-        elif batch.pid:
-            batch = batch.replace(pid=daemon_run.known_pid)  # it may have handed over
+        elif batch.pid:  # that process may have exited or handed over
+            batch = batch.replace(pid=_find_context(batch.spec, daemon_run))
         job.error, process = "", self._create_process(job)
         # Until the process enforces it, the deadline covers an internal error in its start.
         self._loop.set_timer(job.timer, batch.deadline, lambda: self._abort(job, "timed out"))
@@ -440,6 +439,11 @@ def _describe(batch: CommandBatch, error: str) -> str:
     command = parse_lifecycle_command(batch.commands[0]).command
     program = "" if command.compound else find_program_name(command.text)
     return f"{program or 'the command'} {error}"
+
+
+def _find_context(spec: DaemonSpec, daemon_run: DaemonRun | SmartDaemonRun) -> int:
+    """Return the process whose namespaces a command joins, or 0."""
+    return find_reaper(spec, daemon_run) if _has_lost_main(daemon_run) else daemon_run.known_pid
 
 
 def _has_lost_main(daemon_run: DaemonRun | SmartDaemonRun) -> bool:

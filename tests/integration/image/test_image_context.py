@@ -23,6 +23,15 @@ def _private_mounts():
         yield
 
 
+def run_client(masters, *words):
+    return subprocess.check_output(
+        [sys.executable, "-m", "lowsuper", *words],
+        stdin=subprocess.DEVNULL,
+        env={RUNTIME: f"{masters.directory}/.run"},
+        timeout=DEADLINE,
+    )
+
+
 @pytest.mark.parametrize(
     "layout", ["[daemon:app]\nimage = {}", "namespace-image = {}\n[daemon:app]"]
 )
@@ -34,13 +43,7 @@ def test_enter_and_exec_get_the_environment_of_the_image(masters, tmp_path, layo
     master = masters.start(f"[uwsgi]\nimage-dir = {{T}}/images\n{settings}\n")
     target = master.pid if layout.startswith("namespace") else master.pid_of("app")
     for words in (("enter", str(target)), ("exec", "app")):
-        output = subprocess.check_output(
-            [sys.executable, "-m", "lowsuper", *words, "--", "show"],
-            stdin=subprocess.DEVNULL,
-            env={RUNTIME: f"{masters.directory}/.run"},
-            timeout=DEADLINE,
-        )
-        assert output == b"hello /opt\n"
+        assert run_client(masters, *words, "--", "show") == b"hello /opt\n"
     master.stop()
 
 
@@ -121,6 +124,16 @@ def test_program_in_the_background_is_probed_and_stopped_in_its_container(master
     stop = "stop_command = echo found $(cat /proc/$(cat /pid)/comm)"
     master = start_image(masters, f"{keys}\n{stop}")
     wait_text(tmp_path / "probed", "(?m)^-$")
+    run_client(masters, "exec", "app", "--", "test", "-e", "/pid")
     master.signal(signal.SIGTERM)
     master.wait_output("^found sleep$")
     assert master.wait() == 0
+
+
+def test_small_limits_leave_room_for_the_setup_of_commands(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"], User="61234:61234")
+    keys = "rlimit_nofile = 8\nrlimit_nproc = 2\npre_start = sleep 0"
+    probe = "ready = exec:grep -q 'processes  *2  *2 ' /proc/self/limits"
+    master = start_image(masters, f"{keys}\n{probe}")
+    run_client(masters, "wait", "app")
+    assert master.stop() == 0
