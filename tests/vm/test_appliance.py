@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from qemu import PROCESSOR, QUICK
 
+from tests.support.masters import wait_file
+
 PROGRAM = Path(__file__).parents[2] / "vagrant/appliance/appliance.py"
 
 
@@ -52,6 +54,14 @@ def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
     # The appliance generated the key itself, so the key is unique.
     assert host_key == "/etc/dropbear/dropbear_ed25519_host_key"
     assert "the master exited with 0" in console
+
+    # Another process could take over the port of a terminated machine.
+    with subprocess.Popen([sys.executable, PROGRAM, "run", "--output", tmp_path, ":"]) as process:
+        try:
+            wait_file(tmp_path / "ssh_config")
+        finally:
+            process.terminate()
+    assert not (tmp_path / "ssh_config").exists()
 
 
 JAIL = """

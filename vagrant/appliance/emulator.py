@@ -224,12 +224,13 @@ def run(arguments: argparse.Namespace) -> int:
             signal.signal(number, lambda received, _: sys.exit(128 + received))
     # The host key cannot be known in advance. Skipping the check is safe because QEMU owns the
     # port for as long as this file exists.
-    config.write_text(
+    text = (
         f"Host appliance\n  HostName 127.0.0.1\n  Port {machine.port}\n  User root\n"
         f'  IdentityFile "{output.absolute()}/key.openssh"\n  UserKnownHostsFile /dev/null\n'
         "  StrictHostKeyChecking no\n  LogLevel ERROR\n"
     )
     try:
+        config.write_text(text)
         if not arguments.command:
             report(f"SSH port: {machine.port}; to log in: {format_command('ssh', output)}")
             report(f"or, with OpenSSH: ssh -F {shlex.quote(str(config.absolute()))} appliance")
