@@ -84,7 +84,9 @@ def find_replacements(started: Mapping[str, DaemonSpec], after: MasterSpec) -> S
             continue
         # A removed smart daemon keeps running, unless it is a surplus replica.
         traits = () if daemon.pidfile else _find_shareable(daemon, daemon)
-        related = sorted(group_by_trait[each] for each in traits if each in group_by_trait)
+        known = group_by_trait.keys() & traits
+        # Different services may run one command, so an address is the better evidence.
+        related = sorted(group_by_trait[x] for x in known - {_command_of(daemon)} or known)
         own = replica_set_of(daemon) or ("" if daemon.pidfile else name)
         for group in ([own] if own in groups else related)[:1]:
             removed.setdefault(group, []).append(name)

@@ -675,3 +675,15 @@ def test_oneshot_that_apply_starts_can_repeat_the_apply(masters):
     command = f"{sys.executable} -m lowsuper apply -n {socket_of(masters)}"
     with connect(masters) as client:
         apply(client, masters, f"{WEB}[daemon:sync]\ntype = oneshot\ncommand = {command}\n")
+
+
+def test_renamed_set_waits_for_the_successor_on_its_socket(masters):
+    keys = f"replicas = 2\nlisten = {masters.directory}/socket\n"
+    masters.start(f"{WEB}{keys}")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = pids(client)
+        same_command = f"{WEB}replicas = 1\n".replace(":web", ":admin")
+        apply_badly(client, masters, f"{same_command}{BROKEN}{keys}".replace(":web", ":app"))
+        wait_until(lambda: client.status()["admin-1"].rollout is None)
+        assert serving(client).items() >= before.items()
