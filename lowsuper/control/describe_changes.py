@@ -103,6 +103,8 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return None
         case (int(count), int(time)) if field == "max_restarts":
             return f"{count} in {format_duration(time)}"
+        case (str(user), group) if field == "control_owner":
+            return f"{user}:{group}" if group else user
         case bool():
             return "true" if value else "false"
         case str():

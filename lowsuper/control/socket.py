@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.plan import UserIdentity
 
+    SocketAccess = tuple[int, tuple[int, int]]
+    """The mode, and the UID and GID; -1 keeps the ID that a new file gets."""
+
 MODE = 0o660
 PUBLIC_MODE = 0o666  # with control-allow; the server checks each client's credentials
 
@@ -29,28 +32,8 @@ def find_socket_path(spec: MasterSpec, instance_lock: InstanceLock) -> str:
     return spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
 
 
-def open_control_socket(
-    spec: MasterSpec,
-    instance_lock: InstanceLock,
-    loop: EventLoop,
-    watcher: FileWatcher,
-    *,
-    log_line: Callable[[str], None],
-    server: Callable[[], ControlServer],
-    identity: UserIdentity | None = None,
-) -> ConnectionAcceptor | None:
-    """Listen on the control socket; return None if it is disabled or cannot be created.
-
-    A failure is logged.
-
-    Args:
-        instance_lock: Its files are recreated, like the socket file, if they are removed.
-        server: Returns the server. It is not called until a client connects.
-        identity: The user that the master will switch to, if any.
-    """
-    path = find_socket_path(spec, instance_lock)
-    if path == NO_SOCKET:
-        return None
+def find_access(spec: MasterSpec, identity: UserIdentity | None) -> SocketAccess:
+    """Return the socket file's mode and owner. `identity` is the user that the master becomes."""
     owner = -1, -1
     if identity is not None or spec.control_owner is not None:
         from lowsuper.control.permissions import resolve_owner
@@ -59,6 +42,31 @@ def open_control_socket(
     mode = PUBLIC_MODE if spec.control_allow else MODE
     if spec.control_mode is not None:
         mode = spec.control_mode
+    return mode, owner
+
+
+def open_control_socket(
+    spec: MasterSpec,
+    instance_lock: InstanceLock,
+    loop: EventLoop,
+    watcher: FileWatcher,
+    *,
+    log_line: Callable[[str], None],
+    server: Callable[[], ControlServer],
+    access: Callable[[], SocketAccess],
+) -> ConnectionAcceptor | None:
+    """Listen on the control socket; return None if it is disabled or cannot be created.
+
+    A failure is logged.
+
+    Args:
+        instance_lock: Its files are recreated, like the socket file, if they are removed.
+        server: Returns the server. It is not called until a client connects.
+        access: Returns the mode and owner for each new socket file.
+    """
+    path = find_socket_path(spec, instance_lock)
+    if path == NO_SOCKET:
+        return None
     endpoint = Endpoint(path, "unix", path)
     try:
         return ConnectionAcceptor(
@@ -66,7 +74,7 @@ def open_control_socket(
             watcher,
             log_line,
             key="control",
-            listen=lambda: Listener("bind", endpoint, mode, owner, guarded=True),
+            listen=lambda: Listener("bind", endpoint, *access(), guarded=True),
             on_client=lambda client: server().accept(client),
             is_full=lambda: server().will_free_slot(),
             companions=instance_lock,

@@ -499,6 +499,10 @@ class ConnectionAcceptor:
 
     # The socket file.
 
+    def set_access(self, mode: int, owner: tuple[int, int]) -> None:
+        """Change the mode and owner of the socket file, or raise OSError."""
+        self._listener.set_access(mode, owner)
+
     def follow_path(self) -> None:
         """Create the socket again if its path now leads to another directory."""
         if is_displaced(self._listener.path, self._listener.file):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.control import socket as control_socket
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import (
     DaemonFileTouched,
     FifoCommand,
@@ -73,6 +73,7 @@ class MasterInterfaces:
     _permissions: ControlPermissions | None = None
     _acceptor: ConnectionAcceptor | None = None
     _service_manager: NotifyClient | None = None
+    _access: control_socket.SocketAccess  # set when the socket is opened
     _control_path: str | None = None  # a reload does not move the socket
     _is_open = _removes_fifo = False
 
@@ -113,7 +114,7 @@ class MasterInterfaces:
     def configure(self, spec: MasterSpec) -> None:
         """Apply a new configuration, logging any interface that cannot be opened."""
         self._permissions = None
-        for configure in (self._configure_fifo, self._share_namespaces):
+        for configure in (self._configure_fifo, self._share_namespaces, self._update_access):
             try:
                 configure(spec)
             except KernelError as error:
@@ -217,6 +218,7 @@ class MasterInterfaces:
         if self._instance_lock is None:
             return
         self._is_open, self._control_path = True, spec.control_socket
+        self._access = control_socket.find_access(spec, self._find_identity())
         self._acceptor = control_socket.open_control_socket(
             spec,
             self._instance_lock,
@@ -224,8 +226,22 @@ class MasterInterfaces:
             self._runtime.watcher,
             log_line=self._log.put,
             server=self.get_server,
-            identity=self._find_identity(),
+            access=lambda: self._access,
         )
+
+    def _update_access(self, spec: MasterSpec) -> None:
+        """Give the control socket the mode and owner that new access rules need."""
+        if self._acceptor is None:
+            return
+        try:
+            access = control_socket.find_access(spec, self._find_identity())
+            if access != self._access:
+                mode, (uid, gid) = access
+                owner = os.geteuid() if uid < 0 else uid, os.getegid() if gid < 0 else gid
+                is_same_owner, self._access = (uid, gid) == self._access[1], access
+                self._acceptor.set_access(mode, (-1, -1) if is_same_owner else owner)
+        except (OSError, LowsuperError) as error:
+            self._log.put(f"cannot change the permissions of the control socket: {error}")
 
     @property
     def has_control_socket(self) -> bool:

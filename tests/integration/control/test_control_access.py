@@ -74,3 +74,27 @@ def test_reload_of_a_jail_refuses_an_unknown_user_in_a_rule(masters):
     masters.write(f"{text}control-allow = no-such-user read\n")
     with Client(socket_of(masters)) as client:
         client.refused("reload")
+
+
+def test_reload_adapts_the_socket_file_to_the_rules(open_masters):
+    open_masters.start(WEB)
+    path = socket_of(open_masters)
+    wait_listening(path)
+    with Client(path) as root:
+        for rule, mode, uid in [
+            ("control-allow = nobody read", 0o666, 0),
+            ("control-owner = nobody", 0o660, NOBODY),
+            ("", 0o660, 0),
+        ]:
+            open_masters.write(f"{WEB}{rule}")
+            root.done("reload", wait=True)
+            assert (os.stat(path).st_mode & 0o777, os.stat(path).st_uid) == (mode, uid)
+
+
+def test_diff_shows_the_owner_of_the_socket(masters):
+    masters.start(f"{WEB}control-owner = nobody:root")
+    wait_listening(socket_of(masters))
+    masters.write(f"{WEB}control-owner = nobody")
+    with Client(socket_of(masters)) as client:
+        (value,) = client.done("diff")["changes"]["values"]
+    assert (value["old"], value["new"]) == ("nobody:root", "nobody")
