@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from errno import EACCES, EFBIG, EINVAL, EISDIR, ENOENT, EPERM
 
 from lowsuper.config.paths import (
     ConfiguredPath,
@@ -19,6 +20,7 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
+from lowsuper.process import envfile
 from lowsuper.process.envfile import EXPOSED, require_protected
 from lowsuper.process.user import reload_phases
 
@@ -85,6 +87,41 @@ def find_refused_paths(daemon: DaemonSpec, uid: int, directory: str) -> Iterator
             yield ConfigProblem(each.origin, reason, daemon.name)
     if directory and uid != os.geteuid():
         yield from find_exposed_envfiles(daemon, directory)
+
+
+def find_unusable_files(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
+    """Yield the logs and input files whose owner, mode or contents would make a start fail.
+
+    The arguments are those of `find_refused_paths`, which reports the links.
+    """
+    has_templates = daemon.env_default or daemon.env_expand or daemon.expand_command
+    for each in list_daemon_paths(daemon, is_root=False):
+        path, reason = os.path.join(directory, each.path), ""
+        if each.use not in ("input", "log") or not path.startswith("/"):
+            continue
+        refusal, is_link = find_refusal(each.replace(path=path), uid, 0)
+        if is_link or path.startswith(("/dev/fd/", "/proc/")):  # these depend on the process
+            continue
+        if each.use == "log":
+            reason = os.strerror(EISDIR) if os.path.isdir(path) else refusal
+        elif has_templates or each.path not in [x.removeprefix("-") for x in daemon.expand_file]:
+            reason = _try_input(daemon, each.path, path, uid)
+        if reason:
+            yield ConfigProblem(each.origin, reason, daemon.name)
+
+
+def _try_input(daemon: DaemonSpec, configured: str, path: str, uid: int) -> str:
+    """Return the lasting error with which a daemon's input file cannot be read, or ""."""
+    is_required = configured in (*daemon.expand_file, *(x.path for x in daemon.credentials))
+    is_parsed = daemon.envfile_syntax == "sh" and {configured, f"-{configured}"} & {*daemon.envfile}
+    try:
+        data = envfile.read_bytes(path if is_required else f"-{path}", uid)
+        if is_parsed:
+            envfile.parse(data, path)
+    except KernelError as error:
+        if error.errno in (EACCES, EFBIG, EINVAL, ENOENT, EPERM):
+            return f"{error.subject}: {error.advice or os.strerror(error.errno or 0)}"
+    return ""
 
 
 def has_root_access(daemon: DaemonSpec, uid: int) -> bool:

@@ -12,7 +12,7 @@ import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
 from lowsuper.config.paths import find_origin
-from lowsuper.control.path_refusals import find_refused_paths
+from lowsuper.control.path_refusals import find_refused_paths, find_unusable_files
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -92,6 +92,7 @@ class Preflight:
                 identity = identities.get(daemon.name)
                 uid = os.geteuid() if identity is None else identity.uid
                 problems += find_refused_paths(daemon, uid, directory)  # errors, as in `check`
+                problems += () if may_appear else find_unusable_files(daemon, uid, directory)
                 reasons += () if may_appear else _find_missing_files(spec, daemon, directory)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
