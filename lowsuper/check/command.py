@@ -34,6 +34,7 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.image import exposure
 from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 from lowsuper.linux import stdio
 from lowsuper.linux.capabilities import find_unavailable
@@ -98,8 +99,11 @@ def read_and_check(
     args: Sequence[str], *, runs_commands: bool
 ) -> tuple[MasterSpec | None, Sequence[ConfigProblem]]:
     """Load and validate a configuration; return the possibly partial spec and all problems."""
+    inputs: list[tuple[str, str]] = []
     try:
-        spec: MasterSpec | None = load_config(args, os.environ, runs_commands=runs_commands)
+        spec: MasterSpec | None = load_config(
+            args, os.environ, runs_commands=runs_commands, inputs=inputs
+        )
         problems = list(spec.notices if spec else ())
     except ConfigError as error:
         spec, problems = error.spec, list(error.problems)
@@ -109,6 +113,7 @@ def read_and_check(
         spec, image_problems = check_images(spec)
         problems += image_problems
     if spec is not None:
+        problems += exposure.check_inputs(spec, inputs)
         facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
         reported = {(problem.origin, problem.reason) for problem in problems}
         invalid_origins = {problem.origin for problem in problems if problem.is_error}

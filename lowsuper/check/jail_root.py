@@ -13,22 +13,25 @@ from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
 
 _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
-def validate_jail_root(spec: MasterSpec) -> None:
+def validate_jail_root(spec: MasterSpec, inputs: Sequence[tuple[str, str]] = ()) -> None:
     """Verify that the jail's root exists and defines the configured users and groups.
 
     The check is skipped if a hook runs before the jail is entered, because it may create them.
+    `inputs` is the list that `load_config` has filled.
 
     Raises:
         ConfigError: The root directory does not exist, or a jail has redirected a host path.
         PlanError: A user or group is unknown in the jail.
     """
-    if problems := exposure.check_master(spec):
+    if problems := exposure.check_master(spec) + exposure.check_inputs(spec, inputs):
         raise ConfigError(problems)
     jail = spec.jail
     if jail is None or jail.root is None or any(hook.phase in OUTER_PHASES for hook in spec.hooks):

@@ -11,7 +11,7 @@ from errno import EPERM
 
 from lowsuper.config.paths import list_daemon_paths, list_jail_paths, list_master_paths
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
@@ -33,7 +33,10 @@ def list_exposed(spec: MasterSpec) -> set[str]:
         mounts = list(jail.keeps) if jail.image else []
     else:
         mounts = [each for each in jail.keeps if each.mapped]
-    return {each.source for each in mounts if not each.read_only}
+    exposed = {each.source for each in mounts if not each.read_only}
+    if jail and jail.root and jail.users is not None and not (jail.image or jail.overlay):
+        exposed.add(jail.root)  # it is mapped too
+    return exposed
 
 
 def check_master(spec: MasterSpec) -> list[ConfigProblem]:
@@ -41,6 +44,20 @@ def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     if not (exposed := list_exposed(spec)):
         return []
     return list(_check((*list_master_paths(spec), *list_jail_paths(spec)), exposed))
+
+
+def check_inputs(spec: MasterSpec, inputs: Iterable[tuple[str, str]]) -> list[ConfigProblem]:
+    """Return an error for each redirected file whose contents are in the configuration.
+
+    `inputs` has the path of each file, and its resolved path at the time when it was read.
+    """
+    exposed = list_exposed(spec)
+    origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
+    return [
+        ConfigProblem(origin, f"{path}: {_REASON.format(directory)}", advice=_ADVICE)
+        for path, target in inputs
+        if (directory := find_left(path, exposed, target))
+    ]
 
 
 def guard(spec: MasterSpec) -> None:
@@ -90,9 +107,9 @@ def _check(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> Iterato
             yield ConfigProblem(each.origin, _REASON.format(directory), each.daemon, _ADVICE)
 
 
-def find_left(path: str, exposed: Collection[str]) -> str:
+def find_left(path: str, exposed: Collection[str], resolved: str = "") -> str:
     """Return an exposed directory that a path enters but does not end in, or ""."""
-    parent, target = os.path.abspath(path), f"{os.path.realpath(path)}/"
+    parent, target = os.path.abspath(path), f"{resolved or os.path.realpath(path)}/"
     if target == f"{parent}/":
         return ""  # the path has no link
     directories = set(map(os.path.realpath, exposed))

@@ -43,14 +43,19 @@ _UNQUOTED = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01234
 
 
 def resolve_images(
-    spec: MasterSpec, *, fetch: bool, is_check: bool = False, active: Sequence[DaemonSpec] = ()
+    spec: MasterSpec,
+    *,
+    fetch: bool,
+    is_check: bool = False,
+    active: Sequence[DaemonSpec] = (),
+    inputs: Sequence[tuple[str, str]] = (),
 ) -> MasterSpec:
     """Return the configuration with its images applied.
 
     Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
     With `fetch`, volumes are also filled, unless the `active` daemons already use them.
     With `is_check`, the wrong architecture is an error. A master only warns, because some images
-    are mislabeled.
+    are mislabeled. `inputs` is the list that `load_config` has filled.
 
     Raises:
         ConfigError: An image is unavailable or does not fit the configuration.
@@ -62,7 +67,7 @@ def resolve_images(
         spec = spec.replace(daemons=tuple(map(resolver.resolve_daemon, spec.daemons)))
     resolver.check_ports()
     if spec.jail is None:  # see `check.jail_root` otherwise
-        resolver.problems += exposure.check_master(spec)
+        resolver.problems += exposure.check_master(spec) + exposure.check_inputs(spec, inputs)
     if fetch and not any(problem.is_error for problem in resolver.problems):
         resolver.problems += _fill_volumes(spec, active)
     if any(problem.is_error for problem in resolver.problems):

@@ -158,11 +158,12 @@ class ConfigLoader:
         try:
             if cwd_fd >= 0:
                 _chdir_or_root(self.start_directory)
-            spec = load_config(self.arguments, self.environ, is_reload=is_reload)
+            inputs: list[tuple[str, str]] = []
+            spec = load_config(self.arguments, self.environ, is_reload=is_reload, inputs=inputs)
             if uses_images(spec):
                 from lowsuper.image.resolve import resolve_images
 
-                spec = resolve_images(spec, fetch=fetch, active=self.active_daemons)
+                spec = resolve_images(spec, fetch=fetch, active=self.active_daemons, inputs=inputs)
             spec = apply_defaults(spec)
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
                 spec = without_machine_section(spec)
@@ -173,7 +174,7 @@ class ConfigLoader:
             if spec.jail is not None and spec.jail.has_separate_root:
                 from lowsuper.check.jail_root import validate_jail_root
 
-                validate_jail_root(spec)
+                validate_jail_root(spec, inputs)
                 return spec
             resolve(spec)
             resolve_master(spec)

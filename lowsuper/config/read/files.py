@@ -29,6 +29,7 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec import hook as actions
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
 from lowsuper.linux import pathpolicy
@@ -65,13 +66,14 @@ class RequestExecutor:
         self._environ = dict(environ)
         self._runs_commands = runs_commands
         self._is_reload = is_reload
+        self.inputs: list[tuple[str, str]] = []  # see `load_config`
 
     def execute(self, request: Request) -> Response:
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         response: Response
         match request:
             case ReadFile(path, is_trusted):
-                response = _try_read(lambda: _read_text(path, is_trusted=is_trusted))
+                response = _try_read(lambda: _read_text(path, self.inputs, is_trusted=is_trusted))
             case RunCommand(text):
                 response = FileContents(UNKNOWN)
                 if self._runs_commands:
@@ -81,7 +83,7 @@ class RequestExecutor:
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
             case ReadDirectory(path):
-                response = _read_directory(path)
+                response = _read_directory(path, self.inputs)
             case GetHostInfo(name):
                 response = "01"[self._is_reload] if name == "reload" else _FACTS[name]()
             case FindPort(key, host):
@@ -95,11 +97,13 @@ def load_config(
     *,
     runs_commands: bool = True,
     is_reload: bool = False,
+    inputs: list[tuple[str, str]] | None = None,
 ) -> MasterSpec:
     """Load the configuration specified by command-line arguments and the environment.
 
     If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
-    value of the `if-reload` condition.
+    value of the `if-reload` condition. `inputs` receives the absolute and the resolved path of each
+    file that was read under the path policy.
 
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
@@ -112,6 +116,8 @@ def load_config(
             request = reader.send(source.execute(request))
     except StopIteration as stop:
         spec: MasterSpec = stop.value
+    if inputs is not None:
+        inputs += source.inputs
     if spec.limits or (spec.nice or 0) < 0:
         spec = _clamp_limits(spec)
     return _follow_links(spec)
@@ -202,12 +208,17 @@ def _describe_error(error: OSError) -> str:
 # Files.
 
 
-def _open(path: str, *, is_trusted: bool = False) -> int:
+def _open(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool = False) -> int:
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
-    return os.open(path, flags) if is_trusted else pathpolicy.open_path(path, "read", flags)
+    if is_trusted:
+        return os.open(path, flags)
+    fd = pathpolicy.open_path(path, "read", flags)
+    with suppress(OSError):  # /proc or the working directory may be missing
+        inputs.append((os.path.abspath(path), os.readlink(f"/proc/self/fd/{fd}")))
+    return fd
 
 
-def _read_text(path: str, *, is_trusted: bool) -> FileContents:
+def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) -> FileContents:
     """Return a file's text, absolute path and inode number.
 
     Raises:
@@ -220,7 +231,7 @@ def _read_text(path: str, *, is_trusted: bool) -> FileContents:
         raise _UnreadableError("missing path")
     if "\0" in path:
         raise _UnreadableError("path must not contain a NUL byte")
-    file_fd = _open(path, is_trusted=is_trusted)
+    file_fd = _open(path, inputs, is_trusted=is_trusted)
     try:
         mode = os.fstat(file_fd).st_mode
         if stat.S_ISDIR(mode):
@@ -277,7 +288,9 @@ def _decode(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
+def _read_directory(
+    path: str, inputs: list[tuple[str, str]]
+) -> tuple[tuple[str, str], ...] | RequestFailure:
     """Read the variables of a daemontools envdir; an empty value unsets its variable."""
     variables: list[tuple[str, str]] = []
     try:
@@ -291,16 +304,16 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
             continue
         if "=" in name:
             return RequestFailure(f"invalid variable name {name}")
-        response = _try_read(lambda full_path=full_path: _read_variable(full_path))  # type: ignore[misc]
+        response = _try_read(lambda full_path=full_path: _read_variable(full_path, inputs))  # type: ignore[misc]
         if isinstance(response, RequestFailure):
             return RequestFailure(f"{name}: {response.reason}", response.advice)
         variables.append((name, response.text))
     return tuple(variables)
 
 
-def _read_variable(path: str) -> FileContents:
+def _read_variable(path: str, inputs: list[tuple[str, str]]) -> FileContents:
     """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
-    file_fd = _open(path)
+    file_fd = _open(path, inputs)
     try:
         data = _read_all(file_fd)
     finally:

@@ -9,6 +9,7 @@ import pytest
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
 from tests.support.control import Client, socket_of
+from tests.support.jails import make_root
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -52,3 +53,44 @@ def test_fifo_of_a_user_does_not_stall_a_write_hook(open_masters, home):
         client.refused("reload", wait=True)
         client.wait("running", "web")
     assert master.stop() == 0
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "logto = ROOT/tmp/link",
+        "hook-pre-jail = write:ROOT/tmp/link text",
+        "env = X=@(ROOT/tmp/link)",
+        "envdir = ROOT/tmp",
+    ],
+)
+def test_link_in_the_root_of_a_confined_jail_does_not_lead_out(masters, line):
+    root, secret = make_root(masters.directory / "root"), masters.directory / "secret"
+    secret.write_text("secret")
+    (root / "tmp" / "link").symlink_to(secret)
+    jail = f"namespace = {root}\nnamespace-user = true\n"
+    master = masters.begin(f"{jail}{line.replace('ROOT', str(root))}\n{WEB}")
+    assert master.wait() == 78
+    assert "a link leads out of" in master.text
+    assert secret.read_text() == "secret"
+
+
+@pytest.mark.parametrize(
+    ("key", "damage"),
+    [
+        ("envfile = FILE", lambda path: path.chmod(0o666)),
+        ("envfile = -FILE", lambda path: path.write_text("A='1\n")),
+        ("credential = name:FILE", lambda path: path.unlink()),
+        ("log = FILE", lambda path: os.chown(path, USER, USER)),
+    ],
+)
+def test_reload_keeps_a_daemon_whose_file_would_be_refused(open_masters, home, key, damage):
+    file = home / "file"
+    file.write_text("A=1\n")
+    open_masters.start(f"{WEB}{key.replace('FILE', str(file))}\nenvfile = -{home}/missing\n")
+    with Client(socket_of(open_masters)) as client:
+        client.done("reload", wait=True)
+        (before,) = client.wait("ready", "web")
+        damage(file)
+        client.refused("reload")
+        assert client.daemon("web")["pid"] == before["pid"]
