@@ -7,8 +7,8 @@ import os
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
-from lowsuper.convert import compose_command, compose_container, compose_network
-from lowsuper.convert.compose_project import ProjectReader, as_mapping
+from lowsuper.convert import compose_command, compose_container, compose_network, order
+from lowsuper.convert.compose_project import ProjectReader, as_list, as_mapping
 from lowsuper.convert.compose_values import NO_EQUIVALENT, ServiceValues, format_value, locate
 from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.convert.yaml_loader import Scalar
@@ -72,7 +72,7 @@ _DEPENDENCY_REASONS = {  # by condition, and whether the other service has a rea
     ("service_started", True): "the daemon also waits for the service's health check",
     ("service_healthy", False): "the service has no health check here; set its ready key",
 }
-_DOCKERFILE_USER = re.compile(r"^[ \t]*USER[ \t]+(\S+)", re.IGNORECASE | re.MULTILINE)
+_INSTRUCTION = re.compile(r"^[ \t]*(FROM|USER)[ \t]+(\S.*)", re.IGNORECASE | re.MULTILINE)
 _DOCKER_BACKOFF = "100ms..1m"
 _ROOT = ("0", "root")
 
@@ -114,6 +114,7 @@ class _Project:
         self.uses_images = images
         self.host_names = ""  # of all services, separated by spaces
         self.service_names: set[str] = set()
+        self.volume_owners: dict[str, str] = {}  # directory name -> volume
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
@@ -159,6 +160,7 @@ class _Project:
                     raise ConvertError(f"{location}: service {service.name}: {error}") from None
         for service in converters:
             service.add_dependencies()
+        order.add_indirect(config)
         _report_port_conflicts({service.name: service for service in converters})
         return config
 
@@ -171,6 +173,20 @@ class _Project:
             self.config.add_comment(
                 f"To resolve service names, add this to /etc/hosts: 127.0.0.1 {' '.join(services)}"
             )
+
+
+def _find_stage_user(dockerfile: str, target: str) -> str:
+    """Return the user of a build stage. If that is unknown, any stage's non-root user counts."""
+    users, stage = {"": "root"}, ""
+    for instruction, text in _INSTRUCTION.findall(dockerfile):
+        words = [word for word in text.split() if not word.startswith("--")] or [""]
+        if instruction.upper() == "USER":
+            users[stage] = words[0].partition(":")[0]
+        else:
+            stage = words[2].lower() if len(words) > 2 else ""
+            users[stage] = users.get(words[0].lower(), "root")
+    unknown = next((user for user in users.values() if user not in _ROOT), "root")
+    return users.get(target.lower() or stage, unknown)
 
 
 def _report_port_conflicts(services: dict[str, _Service]) -> None:
@@ -190,6 +206,7 @@ class _Service:
         directory = os.path.dirname(name.path if isinstance(name, Scalar) else project.path)
         self._values = ServiceValues(self._daemon, directory, project.find_variables(directory))
         self._values.main_directory = os.path.dirname(project.path)
+        self._values.volume_owners = project.volume_owners
         self._has_image = project.uses_images and bool(service.get("image"))
         self._dependencies: list[tuple[str, str]] = []  # condition and service
         self._optional: set[str] = set()  # dependencies with `required: false`
@@ -221,6 +238,20 @@ class _Service:
             self._dependencies.append((condition, other))
             if condition == "service_completed_successfully":
                 self._project.oneshots.add(other)
+        for other in self._list_implied_dependencies():
+            if other in self._project.service_names and all(
+                other != x for _, x in self._dependencies
+            ):
+                self._dependencies.append(("service_started", other))
+
+    def _list_implied_dependencies(self) -> list[str]:
+        """Return the services that Compose starts first although `depends_on` omits them."""
+        links = (*as_list(self._get("links")), *as_list(self._get("volumes_from")))
+        modes = (format_value(self._get(key)) for key in ("network_mode", "ipc", "pid"))
+        return [
+            *(format_value(each).partition(":")[0] for each in links),
+            *(each.partition(":")[2] for each in modes if each.startswith("service:")),
+        ]
 
     def convert(self) -> None:
         daemon, values = self._daemon, self._values
@@ -244,6 +275,7 @@ class _Service:
                 )
             elif value and key not in (*_HANDLED_KEYS, "profiles", "cap_add", "cap_drop"):
                 self._convert_key(key, value)
+        self._report_lost_files()
         if values.needs_dotenv:
             for directory in dict.fromkeys((values.directory, os.path.dirname(self._project.path))):
                 daemon.set("expand_file", "-" + os.path.join(directory, ".env"))
@@ -251,6 +283,14 @@ class _Service:
         if "COMPOSE_PROJECT_NAME" in str(self._service) and "COMPOSE_PROJECT_NAME" not in variables:
             locate(self._project.config, self.name)
             values.report("COMPOSE_PROJECT_NAME", None, "not set by lowsuper; add it to .env")
+
+    def _report_lost_files(self) -> None:
+        """Report a long-running service that has only its image's overlay to write to."""
+        daemon = self._daemon
+        is_persistent = not self._has_image or compose_container.has_writable_mount(daemon)
+        if not is_persistent and not daemon.get("type"):
+            reason = "the files that a run writes are deleted when it exits; add a volume for data"
+            self._values.report("image", self._get("image"), reason)
 
     def _convert_image(self) -> None:
         daemon, values = self._daemon, self._values
@@ -271,6 +311,9 @@ class _Service:
         if self._has_image:
             if entrypoint is not None:
                 self._daemon.set("entrypoint", "none")
+                if not text:
+                    reason = "the image's Cmd is not used without its Entrypoint; set command"
+                    self._values.report("entrypoint", None, reason)
             elif command is not None and not text:
                 self._values.report("command", None, "cannot be empty; the image's Cmd is used")
         elif self._project.uses_images and self._service.get("build"):
@@ -316,8 +359,7 @@ class _Service:
         if build and not text:
             name = self._values.resolve("dockerfile", options.get("dockerfile")) or "Dockerfile"
             text = self._project.read_optional(os.path.join(self._build_context(), name))
-        users: list[str] = _DOCKERFILE_USER.findall(str(text))
-        return users[-1].partition(":")[0] if users else "root"
+        return _find_stage_user(str(text), self._values.resolve("target", options.get("target")))
 
     def _build_context(self) -> str:
         """Return the build context, which stands in for the image's working directory."""
@@ -460,6 +502,8 @@ class _Service:
                 if names:
                     daemon.set(key, names)
                     reason = _DEPENDENCY_REASONS.get((condition, other in self._project.probed))
+                    if key == "after" and other in self._project.oneshots:
+                        reason = "the daemon waits until the service has completed"
                 else:
                     reason = "ignored because the service does not start automatically"
                 if reason:

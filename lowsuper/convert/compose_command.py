@@ -123,7 +123,8 @@ def _avoid_temporary_server(words: list[str]) -> list[str]:
     is_script = words[:2] == ["sh", "-c"] and len(words) == 3
     parts = words[2].split(" ") if is_script else list(words)
     names = [part.rpartition("/")[2] for part in parts]
-    if "pg_isready" in names:  # a host in the command comes later, and takes precedence
+    if "pg_isready" in names and not {"which", "command", "type"} & {*names}:
+        # A host in the command comes later, and takes precedence.
         parts.insert(names.index("pg_isready") + 1, "--host=127.0.0.1")
     elif "ping" in names and {"mysqladmin", "mariadb-admin"} & {*names}:
         parts.insert(names.index("ping"), "--protocol=tcp")
@@ -164,12 +165,21 @@ def convert_healthcheck(
     probe = _format_probe(values, words[1:])
     ready = _avoid_temporary_server(words[1:]) if has_image else words[1:]
     daemon.set("ready", probe if ready == words[1:] else _format_probe(values, ready, "READY"))
+    if "timeout" not in options or not is_restarted:  # otherwise reported below
+        reason = _HEALTH_REASONS["timeout"] if is_restarted else "a check times out after 10 s"
+        values.report("healthcheck: timeout", options.get("timeout", "30s"), reason)
     if not is_restarted:
         reason = "used for readiness only, because a failed check would stop the daemon permanently"
         values.report("healthcheck", value, reason)
         return
     values.report("healthcheck", None, "unlike Compose, lowsuper restarts an unhealthy daemon")
     daemon.set("health", probe)
+    # Zero selects the default.
+    options = {
+        key: item
+        for key, item in options.items()
+        if key == "start_period" or item not in ("0", "0s")
+    }
     if "interval" not in options:
         daemon.set("health_every", _DEFAULT_HEALTH_INTERVAL)
     for key, item in values.items(options):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import zlib
 
 from lowsuper.config.daemon.keys import find_key, sanitize_name
 from lowsuper.convert.compose_project import as_list, as_mapping
@@ -16,6 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.convert.compose_project import Mapping
     from lowsuper.convert.compose_values import ServiceValues
+    from lowsuper.convert.model import DaemonSection
     from lowsuper.convert.yaml_loader import Value
 
 LIMIT_KEYS = {
@@ -128,7 +130,8 @@ def find_host_path(values: ServiceValues, volumes: Value, path: str) -> str:
 def convert_volumes(values: ServiceValues, volumes: Value) -> None:
     """Convert `volumes` to `mounts`. A volume becomes a directory in the project directory."""
     parsed = [(entry, _parse_volume(values, entry)) for entry in as_list(volumes)]
-    by_target = {volume[1]: (entry, volume) for entry, volume in parsed}  # the last entry wins
+    # The last entry for a target wins.
+    by_target = {volume[1].rstrip("/") or "/": (entry, volume) for entry, volume in parsed}
     config = values.daemon.config
     for target in sorted(by_target):  # parents first
         entry, (source, _, is_read_only, is_bind) = by_target[target]
@@ -143,7 +146,11 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
         if not is_bind:
             parent = os.path.join(values.main_directory, ".volumes")  # volumes are shared by name
             name = source or values.daemon.name + target
-            source = os.path.join(parent, name if "\0" in name else sanitize_name(name))
+            name = name if "\0" in name else sanitize_name(name)
+            owner = source or f"{values.daemon.name}:{target}"
+            if values.volume_owners.setdefault(name, owner) != owner:
+                name += f"-{zlib.crc32(os.fsencode(owner)):08x}"
+            source = os.path.join(parent, name)
             reason = f"stored in {source}; copy the data of an existing volume there"
             values.report("volumes", target, reason)
             if not is_copied:
@@ -154,6 +161,11 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
         mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
         options = ",".join(["ro"] * is_read_only + ["copy"] * is_copied)
         values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
+
+
+def has_writable_mount(daemon: DaemonSection) -> bool:
+    """Return whether a daemon in an image has a place for files that outlast a run."""
+    return any(not each.value.endswith((":ro", ":ro,copy")) for each in daemon.find("mounts"))
 
 
 def report_shared_volumes(values: ServiceValues, volumes: Value) -> None:

@@ -54,7 +54,8 @@ def list_extra_hosts(service: Mapping) -> set[str]:
 
 def convert_extra_hosts(values: ServiceValues, value: Value) -> None:
     """Convert `extra_hosts`, whose entries are NAME=ADDRESS or NAME:ADDRESS."""
-    for name, addresses in as_mapping(value).items():
+    entries = [value] if isinstance(value, dict) else as_list(value)  # a name can be repeated
+    for name, addresses in (item for each in entries for item in as_mapping(each).items()):
         for address in as_list(addresses) or [None]:
             text = values.resolve("extra_hosts", name if address is None else f"{name}:{address}")
             host, _, ip = text.partition(":")

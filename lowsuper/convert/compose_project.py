@@ -38,16 +38,41 @@ def as_mapping(value: Value) -> Mapping:
     return result
 
 
+def _list_hosts(value: Value) -> list[Value]:
+    """Return either form of `extra_hosts` as a list."""
+    if not isinstance(value, dict):
+        return as_list(value)
+    return [
+        each.derive(f"{name}={each}") if isinstance(each, Scalar) else each
+        for name, addresses in value.items()
+        for each in as_list(addresses)
+    ]
+
+
+def _as_build(value: Value) -> Value:
+    return {"context": value} if isinstance(value, str) else value
+
+
+_NORMALIZERS: dict[str, Callable[[Value], Value]] = {
+    "environment": as_mapping,
+    "depends_on": as_mapping,
+    "env_file": as_list,
+    "extra_hosts": _list_hosts,
+    "build": _as_build,
+}
+"""For the keys that have two forms, the conversion to the form that can be merged."""
+
+
 def merge(base: Value, override: Value, key: str = "") -> Value:
     """Merge an overriding value into an inherited value by the rules of Compose."""
     if key in _REPLACED and not isinstance(override, dict):
         return override
     if override is None:
         return base
-    if key in ("environment", "depends_on"):
-        base, override = as_mapping(base), as_mapping(override)
-    elif key == "env_file":
-        base, override = as_list(base), as_list(override)
+    if key == "depends_on" and isinstance(override, list):  # a short entry resets the condition
+        return as_mapping(base) | as_mapping(override)
+    if key in _NORMALIZERS and base is not None:
+        base, override = _NORMALIZERS[key](base), _NORMALIZERS[key](override)
     if isinstance(override, dict):
         inherited = base if isinstance(base, dict) else {}
         names = {name: name for name in override}  # equal, but with the overriding location

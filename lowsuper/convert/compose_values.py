@@ -61,6 +61,7 @@ class ServiceValues:
         self.daemon = daemon
         self.directory = directory
         self.main_directory = directory  # differs for a service of an included file
+        self.volume_owners: dict[str, str] = {}  # directory name -> volume, for the whole project
         self.needs_dotenv = False
         self._variables = variables
 

@@ -6,6 +6,8 @@ import os
 import re
 
 from lowsuper.convert.model import ConvertedConfig, ConvertError
+from lowsuper.convert.programs import keep_shell
+from lowsuper.convert.quoting import template
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.command import parse_command
 from lowsuper.process import envfile
@@ -53,11 +55,12 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
         seen.add(name)
         daemon = config.add_daemon(name)
         try:
-            daemon.set("command", _add_port_offset(command, offset))
+            daemon.set("command", keep_shell(_add_port_offset(command, offset), base_dir))
         except ValueError as error:
             raise ConvertError(f"line {number}: {error}") from None
         daemon.set("env_default", f"PORT=${{PORT-{_FIRST_PORT}}}")
         daemon.set("env_default", f"HONCHO_PROCESS_NAME={name}.1")
+        daemon.set("env_default", f"PWD={template(base_dir)}")  # as a shell would set it
         daemon.set("envfile", f"-{env_path}")
         if syntax != "sh":
             daemon.set("envfile_syntax", syntax)

@@ -6,10 +6,14 @@ that lowsuper expands at startup.
 
 from __future__ import annotations
 
+import fnmatch
+import glob
+import itertools
 import os
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.convert import order
 from lowsuper.convert.model import (
     NEW_LOG_REASON,
     REFERENCE,
@@ -43,6 +47,7 @@ _UNLIMITED_LOG_SIZE = "1000000G"
 _USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """lowsuper changes these variables along with the user, whereas supervisord does not."""
 _INIT_SCRIPT = re.compile(r"([\w/]*/)?((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?) +(re)?start")
+_DETACH_OPTIONS = frozenset(("--detach", "--daemonize", "--background", "--fork"))
 
 _CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
 _SECTION_REASONS = {
@@ -122,9 +127,29 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
         _SupervisordConverter(parser, config).convert()
     except ConvertError as error:
         raise ConvertError(f"{config.location}: {error}") from None
+    if not parser.has_section("supervisord") and os.path.isfile(path):
+        _report_parent(config, path, read_matching)
     if missing and not config.daemons:
         raise ConvertError(f"no daemons found; no file matches the [include] pattern {missing[0]}")
     return config
+
+
+def _report_parent(config: ConvertedConfig, path: str, read_matching: GlobReader) -> None:
+    """Report the settings that programs inherit from a main file that includes `path`."""
+    directory = os.path.dirname(path)
+    for place in dict.fromkeys((directory, os.path.dirname(directory), "/etc")):
+        parser, main = Parser(), os.path.join(place, "supervisord.conf")
+        try:
+            for name, content in read_matching(glob.escape(main)):
+                parser.add_file(content, name)
+        except ConvertError:
+            continue
+        patterns = parser.section("include", config).raw("files").replace("%(here)s", place).split()
+        if any(fnmatch.fnmatch(path, os.path.normpath(os.path.join(place, x))) for x in patterns):
+            section = parser.section("supervisord", config)
+            for key in ("user", "environment", "umask", "directory"):
+                if section.raw(key) not in ("", "root"):
+                    config.comment_on(key, None, f"not inherited; convert {main} instead")
 
 
 def _require_variables(text: str) -> str:
@@ -179,6 +204,7 @@ class _SupervisordConverter:
         if self._socket_mode is not None:
             self._config.set("chmod-socket", f"{self._socket_mode:03o}")
         self._convert_priorities()
+        order.add_indirect(self._config)
         self._report_groups()
 
     def _open(self, title: str) -> Section:
@@ -226,7 +252,11 @@ class _SupervisordConverter:
         nodaemon = section.flag("nodaemon")
         if section.entries and not (nodaemon or uses_stdout):
             config.add_comment("lowsuper runs in the foreground; use daemonize = FILE to detach.")
-        for name, text in parse_environment(section.text("environment")).items():
+        variables = parse_environment(section.text("environment", is_expanded_twice=True))
+        for name, text in variables.items():
+            if any(each[2] != name and each[2] in variables for each in REFERENCE.finditer(text)):
+                reason = f"{name} may get the new value of a variable instead of the inherited one"
+                config.comment_on("environment", None, reason)
             config.set("env", f"{name}={_require_variables(text)}")
             self._names[f"ENV_{name}"] = text
             if name in _USER_VARIABLES:
@@ -264,7 +294,10 @@ class _SupervisordConverter:
             section.report("logfile", "lowsuper logs to standard error; use logto for a log file")
             return
         self._has_log = True
-        self._config.set("logto", _expand_home(file))
+        # supervisord opens its log after it has changed its user.
+        is_root = section.raw("user") in ("", "root", "0")
+        option = "logto" if is_root or not os.path.isabs(section.text("logfile")) else "logto2"
+        self._config.set(option, _expand_home(file))
         if is_new_log(file):
             section.report("logfile", NEW_LOG_REASON)
         if size != "0":
@@ -368,14 +401,9 @@ class _SupervisordConverter:
         for name, priority in self._priorities.items():
             names.setdefault(priority, []).append(name)
         ranks = sorted(names)
-        not_started = {
-            daemon.name for daemon in self._config.daemons if not daemon.starts_automatically
-        }
         before: dict[str, list[str]] = {}
-        earlier: list[str] = []
-        for rank in ranks:
-            before |= dict.fromkeys(names[rank], earlier)
-            earlier = [name for name in names[rank] if name not in not_started] or earlier
+        for earlier, rank in itertools.pairwise(ranks):
+            before |= dict.fromkeys(names[rank], names[earlier])
         for daemon in self._config.daemons:
             if before.get(daemon.name):
                 daemon.set("after", " ".join(before[daemon.name]))
@@ -401,6 +429,10 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
     if not words:
         raise ConvertError("missing command")
+    if re.search(r"\bsupervisorctl\b", text):
+        section.report("command", "supervisorctl cannot control lowsuper; use lowsuper or after")
+    if _DETACH_OPTIONS.intersection(words[-1:]):
+        section.report("command", "a server in the background is stopped; run it in the foreground")
     if _INIT_SCRIPT.fullmatch(text):
         reason = (
             "sleep keeps the server from being stopped; run it in the foreground to supervise it"
@@ -490,7 +522,12 @@ def _read_log(section: Section, stream: str) -> tuple[str, tuple[str, int] | Non
     """Return the `log` value of a stream and, for a file, its maximum size and backups."""
     key = f"{stream}_logfile"
     rotation = section.size(f"{key}_maxbytes", "50MB"), section.number(f"{key}_backups", 10)
-    file = section.text(key, "auto").strip()
+    file = section.text(key, "auto", is_expanded_twice=True).strip()
+    if REFERENCE.search(file) and (current := resolve(file)).lower() in _STREAMS:
+        section.report(key, f"variable replaced by its current value, {current}")
+        file = current
+    elif REFERENCE.fullmatch(file):
+        section.report(key, "the variable must name a regular file")
     if section.flag(f"{stream}_syslog"):
         if _STREAMS.get(file.lower()) in ("ring", "null", "syslog"):
             return "syslog", None

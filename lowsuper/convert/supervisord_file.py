@@ -84,11 +84,12 @@ class Section:
         value, self._config.location = self.entries.get(key, (default, self._location))
         return value
 
-    def text(self, key: str, default: str = "") -> str:
+    def text(self, key: str, default: str = "", *, is_expanded_twice: bool = False) -> str:
         """Return a value in which environment variables are markers."""
         value = self.raw(key, default)
         self.names["here"] = os.path.dirname(self._config.location)
-        return expand(value, self.names)
+        text = expand(value, self.names)
+        return text.replace("%%", "%") if is_expanded_twice else text
 
     def number(self, key: str, default: int) -> int:
         """Return an integer."""

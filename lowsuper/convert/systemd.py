@@ -13,6 +13,7 @@ from lowsuper.convert.model import (
     Setting,
     variable_marker,
 )
+from lowsuper.convert.programs import read_script
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd_restart import ANY_CODE, read_statuses, read_timeout
 from lowsuper.convert.systemd_syntax import split_words, unquote
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")
+_RESULT_VARIABLE = re.compile(r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID)\b")
+_BACKGROUND = re.compile(r"(?<![&>|])&(?![&>])|--(daemon|detach|fork|background)|-agent\b| start\b")
 _MAIN_PID = variable_marker("~", "MAINPID")
 _TYPES = ("simple", "exec", "idle", "forking", "oneshot", "dbus", "notify", "notify-reload")
 _HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esac; exit $s'
@@ -119,12 +122,27 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     systemd_exec.apply(unit, bypass)
     triggers.apply()
     systemd_restart.apply(unit, kind, success)
-    if any(each.key == "ExecStart" for each in commands["pre_start"]):
-        _report_earlier_commands(unit)
+    _report_failure_handling(unit)
+    if earlier := [each for each in commands["pre_start"] if each.key == "ExecStart"]:
+        _report_earlier_commands(unit, earlier)
 
 
-def _report_earlier_commands(unit: Unit) -> None:
+def _report_failure_handling(unit: Unit) -> None:
+    """Report the settings that act differently after a crash or a failed start."""
+    daemon = unit.daemon
+    if unit.raw("KillMode") == "mixed" and daemon.get("restart") != "never":
+        unit.report("KillMode", "a restart waits up to TimeoutStopSec for remaining processes")
+    if daemon.get("ready") == "notify" and daemon.get("restart") == "on-failure":
+        unit.report("Type", "an exit with status 0 before READY=1 causes no restart")
+    if all(map(daemon.get, ("stop_command", "ready", "start_timeout"))):
+        unit.report("ExecStop", "also runs after a start timeout")
+
+
+def _report_earlier_commands(unit: Unit, commands: list[_Command]) -> None:
     """Report the settings that do not apply to ExecStart commands that became `pre_start`."""
+    scripts = (f"{' '.join(each.words)}\n{read_script(each.words[0])}" for each in commands)
+    if not unit.flag("RemainAfterExit") and any(map(_BACKGROUND.search, scripts)):
+        unit.report("ExecStart", "processes that one command leaves behind end before the next")
     if unit.raw("SuccessExitStatus"):
         unit.report("SuccessExitStatus", "applies only to the last command")
     if any(line.key.startswith("cgroup_") for line in unit.daemon.lines):
@@ -142,6 +160,8 @@ def _convert_post_start(unit: Unit) -> None:
         return
     job = daemon.config.add_daemon(f"{daemon.name}-post")
     unit.report("ExecStartPost", f"runs once, as the daemon {job.name}, and not after a restart")
+    if daemon.get("pidfile"):
+        unit.report("ExecStartPost", "runs once the pidfile exists, even if ExecStart still runs")
     unit.daemon, options = job, list(daemon.config.master)
     systemd_exec.apply(
         unit, _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
@@ -299,7 +319,8 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
                 reason = f"prefix {char} ignored; the command runs with the daemon's privileges"
                 daemon.comment_on(command.key, None, reason)
         text = (join_templates if uses_templates else join)(list(command.words))
-        if found := re.search(r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID)\b", text):
+        script = read_script(command.words[0]) if key in ("stop_command", "post_stop") else ""
+        if found := _RESULT_VARIABLE.search(f"{text} {script}"):
             daemon.comment_on(command.key, None, f"lowsuper does not set {found[1]}")
         daemon.set(key, "".join(char for char in supported if char in command.prefixes) + text)
     if uses_templates:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_limits
+from lowsuper.convert import systemd_limits, systemd_mounts
 from lowsuper.convert.model import (
     NEW_LOG_REASON,
     UNDETERMINED_USER,
@@ -14,7 +14,7 @@ from lowsuper.convert.model import (
     is_new_log,
     user_name,
 )
-from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path, template
+from lowsuper.convert.quoting import mkdirs_hook, template
 from lowsuper.convert.systemd_syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
@@ -52,7 +52,6 @@ def apply(unit: Unit, bypass: str) -> None:
     """Convert the execution settings; `bypass` is a `+` or `!` prefix that all commands have."""
     daemon = unit.daemon
     user = _convert_user(unit, is_bypassed=bool(bypass))
-    _convert_working_directory(unit, user)
     daemon.set("umask", unit.raw("UMask") or "022")
     if unit.choice("IgnoreSIGPIPE", "true", ("true", "false")) == "true":
         daemon.set("ignore_sigpipe", "true")
@@ -67,6 +66,7 @@ def apply(unit: Unit, bypass: str) -> None:
         if not is_root and not daemon.get("no_new_privs") and _implies_no_new_privileges(unit):
             daemon.set("no_new_privs", "true")
         _convert_capabilities(unit, is_root=is_root)
+    _convert_working_directory(unit, user, [x for paths in directories.values() for x in paths])
 
 
 def _implies_no_new_privileges(unit: Unit) -> bool:
@@ -96,14 +96,18 @@ def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
     return UNDETERMINED_USER
 
 
-def _convert_working_directory(unit: Unit, user: str) -> None:
+def _convert_working_directory(unit: Unit, user: str, created: list[str]) -> None:
     value = unit.text("WorkingDirectory") or ("~" if unit.is_user_unit else "/")
     directory = value.removeprefix("-")
     if directory == "~":
         directory = entry.pw_dir if (entry := find_user(user or "root")) else "~"
     if not directory.startswith("/"):
         unit.report("WorkingDirectory", "cannot resolve the directory; use an absolute path")
-    elif value.startswith("-") and not os.path.isdir(directory):
+    elif value.startswith("-") and systemd_mounts.is_hidden(unit.daemon, directory):
+        if not unit.raw("BindPaths") and directory.rstrip("/") not in ("/tmp", "/var/tmp"):  # noqa: S108
+            unit.report("WorkingDirectory", "using / because the sandbox hides the directory")
+            directory = "/"
+    elif value.startswith("-") and not os.path.isdir(directory) and directory not in created:
         unit.report("WorkingDirectory", "using / because the directory does not exist now")
         directory = "/"
     unit.daemon.set("chdir", directory)
@@ -185,6 +189,8 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
         for key, paths in directories.items()
         if paths
     }
+    if pidfile := unit.text("PIDFile"):
+        variables["PIDFILE"] = os.path.join("/run", pidfile)
     variables |= _read_user_variables(unit, user) | _read_environment(unit)
     has_files = bool(unit.raw("EnvironmentFile"))
     unset = set(unit.words("UnsetEnvironment"))
@@ -236,6 +242,9 @@ def _convert_streams(unit: Unit) -> None:
     errors = _read_output(unit, "StandardError", "inherit", inherited=output)
     if errors != output:
         daemon.set("log_stderr", errors or "stderr")
+    has_tag = {output, errors} & {"journal", "syslog"}
+    if has_tag and unit.text("SyslogIdentifier") not in ("", daemon.name):
+        unit.report("SyslogIdentifier", "the tag is the daemon's name; rename the daemon")
 
 
 def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
@@ -280,47 +289,7 @@ def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
     if not is_read_only and not unit.raw("RootDirectory"):
         protects_etc = unit.raw("ProtectSystem") == "full"
         writable = [path for path in writable if protects_etc and path.startswith("/etc/")]
-    _convert_mounts(unit, writable)
-
-
-def _convert_mounts(unit: Unit, writable: list[str]) -> None:
-    daemon, root = unit.daemon, unit.text("RootDirectory").rstrip("/")
-    mounts = {path: f"{path}:{path}" for path in writable}
-    for key in ("ReadWritePaths", "BindPaths", "ReadOnlyPaths", "BindReadOnlyPaths"):
-        for word in unit.words(key):
-            source, *rest = word.lstrip("-+").split(":")
-            target = rest[0] if rest else source
-            if key.startswith("Read") and root:
-                target = target if "+" in word[:2] else target.removeprefix(root)
-                source = root + target
-            if key == "ReadWritePaths" and os.path.realpath(source) in writable:
-                continue
-            if target == "/" and key == "ReadOnlyPaths":
-                daemon.set("protect_system", "strict")
-            elif ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
-                daemon.comment_on(
-                    key, word, "unsupported path or option; add it to the mounts key manually"
-                )
-            elif word.startswith("-") and not os.path.exists(source):
-                daemon.comment_on(
-                    key, word, "skipped because the path does not exist at conversion time"
-                )
-            else:
-                mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
-                _create_mount_point(unit, source, root + target)
-    for target in sorted(mounts):  # parents first
-        daemon.set("mounts", mounts[target])
-
-
-def _create_mount_point(unit: Unit, source: str, path: str) -> None:
-    """Add hooks that create a missing mount point, as systemd does."""
-    if path == source or os.path.lexists(path):
-        return
-    is_file = not os.path.isdir(source) and (os.path.exists(source) or source.startswith("/dev/"))
-    config = unit.daemon.config
-    config.set("hook-as-root", mkdirs_hook(os.path.dirname(path) if is_file else path))
-    if is_file:
-        config.set("hook-as-root", f"append:{quote_hook_path(path)}")
+    systemd_mounts.apply(unit, writable)
 
 
 def _read_capabilities(unit: Unit, key: str) -> set[str] | None:

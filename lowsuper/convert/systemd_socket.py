@@ -10,6 +10,7 @@ from operator import and_
 
 from lowsuper.convert.model import ConvertError, find_user, user_name
 from lowsuper.convert.quoting import mkdirs_hook
+from lowsuper.convert.systemd_syntax import BOOLEANS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ def _convert_addresses(unit: Unit) -> list[str]:
     any_host = "[::]" if os.path.exists("/proc/net/if_inet6") else ""
     addresses = [unit.expand(value) for value in unit.values("ListenStream")]
     addresses = [f"{any_host}:{each}" if each.isdecimal() else each for each in addresses]
-    if unit.raw("BindIPv6Only") == "ipv6-only":
+    only = unit.raw("BindIPv6Only")
+    if only == "ipv6-only" or BOOLEANS.get(only.lower()) == "true":
         for port in [each.removeprefix("[::]:") for each in addresses if each.startswith("[::]:")]:
             if f"0.0.0.0:{port}" in addresses:
                 addresses.remove(f"0.0.0.0:{port}")

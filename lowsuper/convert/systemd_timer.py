@@ -24,6 +24,7 @@ _SHORTHANDS = {
     "quarterly": "0 0 1 1,4,7,10 *",
     "semiannually": "0 0 1 1,7 *",
     "yearly": "@yearly",
+    "semi-annually": "0 0 1 1,7 *",
     "annually": "@yearly",
 }
 _DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
@@ -67,6 +68,9 @@ def apply(unit: Unit) -> None:
             runs_at_start = True
             reason = _HAS_SCHEDULE if has_calendar else "the job first runs when lowsuper starts"
             daemon.comment_on(each.key, each.value, reason)
+    if daemon.get("every") and not runs_at_start:
+        reason = "the job also runs when lowsuper starts, whereas this timer waits for a first run"
+        daemon.comment_on(unit.name, None, reason)
     if has_schedule:
         if jitter not in ("", "0"):
             daemon.set("jitter", jitter)

@@ -23,11 +23,14 @@ from lowsuper.config.read.ini import (
     JSON,
     XML,
     YAML,
+    build_magic,
     find_format,
     is_daemon_or_machine,
 )
 from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.convert.model import UNDETERMINED_USER, Comment, ConvertedConfig, ConvertError
+from lowsuper.convert.programs import keep_shell
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
 
@@ -74,6 +77,7 @@ _MAX_OPTIONS = 50_000
 _SECTIONS = ("uwsgi", "lowsuper")
 _UWSGI_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
 """Matches `ini = :uwsgi`, which must be updated because that section is renamed."""
+_OWN_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*)%p:")
 _MAGIC = re.compile("%(.)")
 _REFERENCE = re.compile(r"[%$@]\(([^()]*)\)")
 _CONDITION = re.compile(r"^[ \t]*if[-_](?:not[-_])?opt[ \t]*=[ \t]*([^=\s]+)", re.MULTILINE)
@@ -83,7 +87,15 @@ _PERCENT = "\U000f0025"  # a private-use character that hides `%` from the parse
 _DAEMON_NAME = re.compile(
     r"^[ \t]*attach-daemon2[ \t]*=(?:.*,)?[ \t]*name[ \t]*=([^,\n]*)", re.MULTILINE
 )
-_PATH_MAGIC_VARIABLES = frozenset("dDcCpPiIjJ0123456789")
+_PATH_MAGIC = "dDcCpPeE0123456789"
+_DIFFERENT_EFFECTS = {
+    "master-as-root": "the daemons run as uid, whereas uWSGI runs them as root",
+    **dict.fromkeys(
+        ("if-plugin", "if-not-plugin", "ifplugin"), "lowsuper has no plugins; check this block"
+    ),
+    **dict.fromkeys(_PRE_APP, _PRE_APP_REASON),
+}
+"""Options that are copied, but that lowsuper does not apply as uWSGI does."""
 _KEEP_QUOTES = ("command", "touch", "mounts")
 
 
@@ -161,13 +173,11 @@ class _UwsgiConverter:
         self._text = text = "\n".join(line for _, line in lines)
         self._unconditional: set[str] = set()  # options that the main section always sets
         self._base_dir = os.path.dirname(path)
-        name = os.path.basename(path).replace("%", "%%")
-        # The result of converting a vassal or a Debian application must be saved elsewhere.
-        is_watched = self._base_dir.endswith(("/vassals", *_DEBIAN_DIRECTORIES))
+        # The result has another path. Standard input has none, so only its name is replaced.
+        magic = build_magic(os.path.basename(path), path, 0, "")
         self._magic = {
-            **dict.fromkeys("dD" if is_watched else "", self._base_dir.replace("%", "%%") + "/"),
-            **dict.fromkeys("nN", name.rpartition(".")[0] or name),
-            **dict.fromkeys("sSoO", name),
+            letter: magic[letter.lower()].replace("%", "%%")
+            for letter in "nNsSoO" + (_PATH_MAGIC if os.path.isfile(path) else "")
         }
         self._config = ConvertedConfig()
         self._used = _find_used(text)
@@ -175,19 +185,20 @@ class _UwsgiConverter:
         self._ignored: set[str] = set()  # server options that remain in the result
         self._comments: list[Comment | Setting] = []
         self._in_block = False
+        self._directory = ""  # the value of chdir, if it is certain
 
     def convert(self) -> ConvertedConfig:
         found = re.findall(r"^[ \t]*\[daemon:([^]\n]*)\]", self._text, re.MULTILINE)
         found += _DAEMON_NAME.findall(self._text)
         self._config.used_names = {name.strip() for name in found}
-        if any(found in _PATH_MAGIC_VARIABLES for found in _MAGIC.findall(self._text)):
-            self._config.add_comment(
-                f"Keep this file in {self._base_dir}: variables such as %d depend on its path."
-            )
         section = ""
         for number, raw in self._lines:
             self._config.at(number)
-            line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), raw.strip())
+            line = _OWN_SECTION_INCLUDE.sub(r"\1:", raw.strip())
+            line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), line)
+            if line[:1] not in ";#" and {*_MAGIC.findall(line)} & {*_PATH_MAGIC, *"iIjJ"}:
+                reason = "a magic variable now describes the new file; replace it with its value"
+                self._config.comment_on(line.partition("=")[0].strip(), None, reason)
             line = _IMMEDIATE_ID.sub("", line)
             self._report_shared_effect(section, line)
             if line.startswith("["):
@@ -196,6 +207,7 @@ class _UwsgiConverter:
                     self._ignored |= _SERVER_OPTIONS
                 self._config.verbatim_lines += [] if section in _SECTIONS else ["", line]
             elif section not in _SECTIONS:
+                self._report_different_effect(section, line)
                 if not is_daemon_or_machine(section) and (name := _server_option(line)):
                     self._ignored.add(name)
                 self._config.verbatim_lines += (
@@ -207,6 +219,7 @@ class _UwsgiConverter:
                 self._convert_option(line, is_server=section == "uwsgi")
         self._config.master += self._comments
         self._add_inherited_settings()
+        self._replace_shell()
         if self._ignored:
             self._config.add_comment(
                 "These options name files or addresses that the running uWSGI uses."
@@ -230,6 +243,22 @@ class _UwsgiConverter:
                 self._config.comment_on(key, None, _RUNS_TWICE)
         elif options.find_reader_option(key) in FORMATS and not value.startswith(":"):
             self._config.comment_on(key, value, _INCLUDED)
+
+    def _report_different_effect(self, section: str, line: str) -> None:
+        key, _, value = (part.strip() for part in line.partition("="))
+        if section not in ("", "lowsuper") and key in _DIFFERENT_EFFECTS:
+            self._config.comment_on(key, value, _DIFFERENT_EFFECTS[key])
+
+    def _replace_shell(self) -> None:
+        """Keep the effects of the shell that uWSGI uses for every daemon."""
+        for daemon in self._config.daemons:
+            directory = daemon.get("chdir") or self._directory
+            if directory.startswith(("/", "%(", "$(")) and not daemon.find("root", "image"):
+                daemon.set("env_default", f"PWD={directory}", raw=True)
+            [line] = daemon.find("command")
+            with suppress(ValueError):  # lowsuper check reports an invalid command
+                text = keep_shell(line.value, directory or self._base_dir)
+                daemon.lines[daemon.lines.index(line)] = line.replace(value=text)
 
     def _add_inherited_settings(self) -> None:
         """Prepend what Debian or an Emperor provides, so that the file can still override it."""
@@ -268,12 +297,15 @@ class _UwsgiConverter:
             self._in_block = True
         elif not self._in_block:
             self._unconditional.add(key)
+        if key == "chdir":
+            self._directory = "" if self._in_block else value
         is_used = key in self._used or self._keeps_all
-        if is_server and self._omit_server_option(line, is_used=is_used or bool(reader)):
+        if is_server and self._replace_server_option(line, is_used=is_used or bool(reader)):
             return
         # A refused option would make the result invalid, so keep it only for a known use.
         is_placeholder = key in self._used or (is_used and options.explain_unsupported(key) is None)
         if reader or row is not None or self._in_block or is_placeholder:
+            self._report_different_effect("uwsgi" if is_server else "lowsuper", line)
             self._config.set(line, "", raw=True)
         elif (refusal := options.explain_unsupported(key)) is not None:
             self._config.comment_on(key, value, "; ".join(filter(None, refusal)))
@@ -284,9 +316,16 @@ class _UwsgiConverter:
         else:
             self._config.set(line, "", raw=True)
 
-    def _omit_server_option(self, line: str, *, is_used: bool) -> bool:
-        """Disable a line that would harm uWSGI; return True if it became a comment."""
+    def _replace_server_option(self, line: str, *, is_used: bool) -> bool:
+        """Disable a line that would harm uWSGI or gain a meaning; return True if replaced."""
         key, _, value = (part.strip() for part in line.partition("="))
+        if key == "chdir2" and key not in self._used:
+            self._config.comment_on(key, value, "uWSGI applies this only to its workers")
+            return True
+        if key in self._used and options.find_row(key) is not None and options.is_extension(key):
+            # The lines that use this placeholder may become comments, which makes it an option.
+            self._config.set(f"set-ph = {key}={value}", "", raw=True)
+            return True
         name = _server_option(line)
         if name and not is_used:
             self._config.comment_on(key, value, _OWNED)
@@ -349,5 +388,5 @@ def _read_smart(value: str, *, daemonize: bool) -> dict[str, str]:
         raise ValueError("placeholder contains a space")
     lines = {"command": line.command, "pidfile": line.pidfile}
     if line.freq is not None:
-        lines["freq"] = f"{line.freq / SECOND:g}s"
+        lines["freq"] = f"{line.freq / SECOND:.12g}s"
     return lines | ({"daemonize": "true"} if daemonize else {})

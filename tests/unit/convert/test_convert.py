@@ -127,7 +127,7 @@ def test_priority_becomes_an_order_and_groups_are_kept():
         "[program:last]\ncommand=sleep 1\n"
     )
     assert daemons["web"].after == ("db",)
-    assert daemons["last"].after == ("web",)
+    assert daemons["last"].after == ("web", "db")  # web may have exited
     assert daemons["db"].groups == ("site",)
 
 
@@ -136,7 +136,10 @@ def test_program_without_autostart_is_manual():
         "[program:a]\ncommand=sleep 1\npriority=2\n"
         "[program:b]\ncommand=sleep 2\nautostart=false\npriority=1\n"
     )
-    assert [(each.start, each.after) for each in daemons.values()] == [("auto", ()), ("manual", ())]
+    assert [(each.start, each.after) for each in daemons.values()] == [
+        ("auto", ("b",)),
+        ("manual", ()),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,35 @@
+"""Keeps the stop order of daemons that depend on each other only through a third daemon."""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.model import ConvertedConfig
+
+_KEYS = ("after", "wants", "requires")
+
+
+def add_indirect(config: ConvertedConfig) -> None:
+    """Order each daemon `after` the dependencies of those dependencies that need not be running.
+
+    A migration that has completed no longer keeps its database from stopping before its dependents.
+    """
+    direct = {
+        each.name: [name for line in each.find(*_KEYS) for name in line.value.split()]
+        for each in config.daemons
+    }
+    may_exit = {each.name for each in config.daemons if each.find("restart", "start")}
+    for daemon in config.daemons:
+        seen = {daemon.name, *direct[daemon.name]}
+        pending, added = list(direct[daemon.name]), []
+        expanded: set[tuple[str, ...]] = set()  # replicas share their dependencies
+        for name in pending:
+            if name in may_exit and (others := tuple(direct[name])) not in expanded:
+                expanded.add(others)
+                new = [other for other in dict.fromkeys(others) if other not in seen]
+                seen.update(new)
+                pending += new
+                added += new
+        if added:
+            config.count_size(len(text := " ".join(added)))
+            daemon.set("after", text)

@@ -1,0 +1,39 @@
+"""Inspects the programs that commands name, without running them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+from lowsuper.core.spec.command import parse_command
+
+_HEAD_SIZE = 1 << 16
+
+
+def _read_head(program: str, directory: str) -> str:
+    """Return the start of a program's file, or "" if it cannot be read."""
+    try:
+        path = os.path.join(directory, program) if "/" in program else shutil.which(program)
+        if not path or not os.path.isfile(path):
+            return ""
+        with open(path, "rb") as file:
+            return file.read(_HEAD_SIZE).decode("latin-1")
+    except (OSError, ValueError):
+        return ""
+
+
+def read_script(program: str) -> str:
+    """Return the start of a script, or "" for any other program."""
+    head = _read_head(program, "/")
+    return head if head.startswith("#!") else ""
+
+
+def keep_shell(text: str, directory: str) -> str:
+    """Return a command that still uses a shell if its program is a script without a #! line.
+
+    Raises:
+        ValueError: The command is invalid.
+    """
+    command = parse_command(text)
+    head = "" if command.shell else _read_head(command.argv[0], directory)
+    return f"exec {text}" if head and not head.startswith(("#!", "\x7fELF")) else text

@@ -1,0 +1,135 @@
+"""Converts the bind, read-only and writable paths of systemd.exec(5) to `mounts`.
+
+ReadWritePaths and ReadOnlyPaths only change the access to what the service already sees. A bind
+mount instead exposes the host's files, so it must not cover a protection or another bind mount.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.convert.model import DaemonSection
+    from lowsuper.convert.systemd_unit import Unit
+
+_HOMES = ("/home", "/root", "/run/user")
+_TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # nothing is created there
+_SHARED_DEVICES = ("/dev/shm", "/dev/mqueue", "/dev/hugepages")  # noqa: S108
+_SYSTEM = ("/usr", "/boot", "/efi")
+_UNENFORCED = ("InaccessiblePaths", "InaccessibleDirectories", "TemporaryFileSystem")
+_READ_ONLY = {"true": _SYSTEM, "full": (*_SYSTEM, "/etc"), "strict": ("/",)}
+
+
+def apply(unit: Unit, writable: list[str]) -> None:
+    """Set `mounts`, after the protections. `writable` lists the directories of the service."""
+    daemon, root = unit.daemon, unit.text("RootDirectory").rstrip("/")
+    writable = [*writable, *([] if root else _list_unprotected_homes(unit))]
+    mounts = {path: f"{path}:{path}" for path in writable}
+    binds: dict[str, str] = {}  # target -> source
+    for key in ("BindPaths", "BindReadOnlyPaths", "ReadWritePaths", "ReadOnlyPaths"):
+        is_bind = key.startswith("Bind")
+        for word in unit.words(key):
+            source, *rest = word.lstrip("-+").split(":")
+            if ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and not is_bind):
+                reason = "unsupported path or option; add it to the mounts key manually"
+                daemon.comment_on(key, word, reason)
+                continue
+            target = os.path.normpath(rest[0] if rest else source)
+            if not is_bind:
+                target = target if "+" in word[:2] else target.removeprefix(root) or "/"
+                parent = _find_parent(target, binds)
+                if not parent and _is_settled(daemon, key, word, target, writable):
+                    continue
+                source = binds[parent] + target.removeprefix(parent) if parent else root + target
+            elif daemon.get("protect_home") == "true" and _find_parent(target, _HOMES):
+                daemon.note(f"{key} = {word}: hidden by ProtectHome, as in systemd")
+                continue
+            stays_read_only = not is_bind and mounts.get(target, "").endswith(":ro")
+            if stays_read_only or (
+                word[:1] == "-" and not _keeps_optional(unit, key, word, source)
+            ):
+                continue
+            mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
+            if is_bind:
+                binds[target] = source
+                _create_mount_point(unit, source, root + target)
+    for target in sorted(mounts, key=os.path.realpath):  # parents first
+        daemon.set("mounts", mounts[target])
+
+
+def is_hidden(daemon: DaemonSection, path: str) -> bool:
+    """Return whether a protection replaces the host's files at a path."""
+    path = os.path.realpath(path)
+    has_private_devices = daemon.get("private_devices") and not _find_parent(path, _SHARED_DEVICES)
+    return bool(
+        (daemon.get("private_tmp") and _find_parent(path, _TEMPORARY))
+        or (has_private_devices and _find_parent(path, ("/dev",)))
+        or (daemon.get("protect_home") in ("true", "tmpfs") and _find_parent(path, _list_homes()))
+    )
+
+
+def _list_unprotected_homes(unit: Unit) -> list[str]:
+    """Return what ProtectSystem leaves to ProtectHome, but not /run/user, which can vanish."""
+    if unit.daemon.get("protect_system") != "strict" or unit.daemon.get("protect_home"):
+        return []
+    if any(each.key in _UNENFORCED for each in unit.settings):  # these may hide a home directory
+        return []
+    return [each for each in _list_homes()[:2] if os.path.isdir(each)]
+
+
+def _list_homes() -> list[str]:
+    return [*map(os.path.realpath, _HOMES)]
+
+
+def _find_parent(path: str, directories: Iterable[str]) -> str:
+    """Return the deepest of the directories that is or contains a path, or ""."""
+    return max((each for each in directories if f"{path}/".startswith(f"{each}/")), default="")
+
+
+def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable: list[str]) -> bool:
+    """Return whether an entry of ReadWritePaths or ReadOnlyPaths must not become a mount."""
+    real_path = os.path.realpath(path)
+    if is_hidden(daemon, path):
+        if key == "ReadOnlyPaths" and _find_parent(real_path, _TEMPORARY):
+            daemon.comment_on(key, word, "the private directory stays writable")
+        else:
+            daemon.note(f"{key} = {word}: does not expose the host's files, as in systemd")
+        return True
+    if key == "ReadOnlyPaths":
+        if path == "/":
+            daemon.set("protect_system", "strict")
+            daemon.comment_on(key, word, "/dev, /proc and /sys stay writable")
+        return path == "/"
+    homes = _list_homes() if daemon.get("protect_home") else []
+    if real_path in (*_READ_ONLY.get(daemon.get("protect_system"), ()), *homes):
+        daemon.note(f"{key} = {word}: the protection of this path takes precedence, as in systemd")
+        return True
+    return real_path in writable
+
+
+def _keeps_optional(unit: Unit, key: str, word: str, source: str) -> bool:
+    """Return whether a path with the `-` prefix is mounted, and report what that changes."""
+    if not os.path.exists(source):
+        reason = "skipped because the path does not exist at conversion time"
+        unit.daemon.comment_on(key, word, reason)
+        return False
+    if os.path.realpath(source).startswith(("/run/", "/dev/", *(f"{x}/" for x in _TEMPORARY))):
+        reason = "the daemon cannot start if this path is missing, as it may be after a reboot"
+        unit.daemon.comment_on(key, word, reason)
+    return True
+
+
+def _create_mount_point(unit: Unit, source: str, path: str) -> None:
+    """Add hooks that create a missing mount point, as systemd does."""
+    if path == os.path.normpath(source) or os.path.lexists(path):
+        return
+    is_file = not os.path.isdir(source) and (os.path.exists(source) or source.startswith("/dev/"))
+    config = unit.daemon.config
+    config.set("hook-as-root", mkdirs_hook(os.path.dirname(path) if is_file else path))
+    if is_file:
+        config.set("hook-as-root", f"append:{quote_hook_path(path)}")
