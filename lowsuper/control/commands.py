@@ -260,6 +260,8 @@ class CommandHandler:
             text = f"{names[0]}: this node is not the lord of legion {legion}"
             if (legion, names[0]) in self._supervisor.master.resigned:
                 text += f"; use lowsuper reset-failed {names[0]} to end its resignation"
+            elif (view := self._master.legions.get(legion or "")) and view.state == "lord":
+                text = f"{names[0]}: {describe.explain_standby(view.legion, view)}"
             raise RequestError(NOT_POSSIBLE, text)
         return eligible
 

@@ -18,7 +18,7 @@ from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
-from lowsuper.core.reload.changes import compare
+from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.model import has_private_mounts
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from lowsuper.core.daemon import State
+    from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.netlink import NetlinkClient
@@ -70,12 +71,15 @@ class Preflight:
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port, identities = _group_by_port(spec), resolve(spec)
-        changed = frozenset(compare(active, self._started, spec).restarted)
+        differences = compare(active, self._started, spec)
+        changed = frozenset(differences.restarted)
         problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec, changed)
         if self._applies:
             problems += _check_inherited_hooks(active, spec)
         if not runs_hooks:
             problems += _check_legion_addresses(active, spec)
+        if self._applies and changes_legions(active, spec):
+            problems += self._check_legion_releases(spec, differences)
         for daemon in spec.daemons:
             may_appear = runs_hooks or daemon.name in prepared
             reasons = []
@@ -98,6 +102,26 @@ class Preflight:
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         if problems:
             raise ConfigError(problems)
+
+    def _check_legion_releases(
+        self, spec: MasterSpec, differences: ConfigDiff
+    ) -> list[ConfigProblem]:
+        """Report a release that would start untried, after the lord has resigned and returned."""
+        daemons = index_of(spec).by_name
+        fields, candidates = dict(differences.changed), {x.name for x in spec.legions if x.valor}
+        for name in differences.restarted:
+            daemon = daemons[name]
+            stays = daemon.legion in candidates and "legion" not in fields[name]
+            # The default and the maximum of stop_timeout depend on the legion's options.
+            is_release = fields[name] != ("stop_timeout",)
+            if stays and is_release and is_serving(self._states.get(name)):
+                reason = "cannot try a changed daemon while a legion option changes too"
+                advice = (
+                    "apply the two changes separately, or use lowsuper reload to skip the trial"
+                )
+                origin = daemon.origin.replace(key="", value="")
+                return [ConfigProblem(origin, reason, name, advice=advice)]
+        return []
 
     def _find_prepared(self, spec: MasterSpec, changed: frozenset[str]) -> set[str]:
         """Return the daemons before whose start a command or a dependency may create files."""

@@ -63,6 +63,33 @@ def test_apply_that_ends_the_leadership_awaits_no_daemon(masters, options):
         assert not control.request("apply")["runs"]
 
 
+def test_apply_of_a_release_together_with_a_legion_option_is_refused(masters, options):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        options += "legion-scroll = l new\n"
+        masters.write(options + JOB.replace("600", "601"))
+        with pytest.raises(ClientError, match="separately"):
+            control.apply()
+        assert control.status()["job"].pid == pid
+        masters.write(f"{options}{JOB}stop_timeout = 1\n")
+        control.apply()
+        wait_until(lambda: wait_job(control) != pid, "the daemon was not restarted")
+
+
+def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, options):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        wait_job(control)
+        masters.write(f"{options}{JOB}ready = file:{masters.directory}/never\n")
+        response = control.request("apply")
+        masters.write(options.replace(" 10 ", " 0 ") + JOB)
+        control.request("apply")
+        wait_until(lambda: control.status()["job"].standby, "the node is still the lord")
+        with pytest.raises(ClientError, match="no longer the lord"):
+            control.await_up(response, time.monotonic() + 10)
+
+
 @pytest.mark.parametrize(("old", "new"), [("/bin/", "/missing/"), ("127.0.0.1", "192.0.2.1")])
 def test_missing_program_or_legion_address_is_refused(masters, options, old, new):
     masters.start(options + JOB)
@@ -120,6 +147,9 @@ def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
     pid = int(wait_text(path, r"\d+")[0])
     masters.write(options + JOB)
     with connect(socket_of(masters)) as control:
+        assert "legion-lord" in control.request("why", name="job")["decision"]
+        with pytest.raises(ClientError, match="legion-lord"):
+            control.request("start", names=["job"])
         control.apply()
         wait_gone(pid)
         wait_job(control)
