@@ -275,7 +275,6 @@ class _Service:
                 )
             elif value and key not in (*_HANDLED_KEYS, "profiles", "cap_add", "cap_drop"):
                 self._convert_key(key, value)
-        self._report_lost_files()
         if values.needs_dotenv:
             for directory in dict.fromkeys((values.directory, os.path.dirname(self._project.path))):
                 daemon.set("expand_file", "-" + os.path.join(directory, ".env"))
@@ -283,14 +282,6 @@ class _Service:
         if "COMPOSE_PROJECT_NAME" in str(self._service) and "COMPOSE_PROJECT_NAME" not in variables:
             locate(self._project.config, self.name)
             values.report("COMPOSE_PROJECT_NAME", None, "not set by lowsuper; add it to .env")
-
-    def _report_lost_files(self) -> None:
-        """Report a long-running service that has only its image's overlay to write to."""
-        daemon = self._daemon
-        is_persistent = not self._has_image or compose_container.has_writable_mount(daemon)
-        if not is_persistent and not daemon.get("type"):
-            reason = "the files that a run writes are deleted when it exits; add a volume for data"
-            self._values.report("image", self._get("image"), reason)
 
     def _convert_image(self) -> None:
         daemon, values = self._daemon, self._values
@@ -302,6 +293,9 @@ class _Service:
             daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
         if not self._service.keys() & {"network_mode", "ports", "expose"}:
             values.report("image", self._get("image"), _HOST_PORTS)
+        if self.name not in self._project.oneshots:
+            reason = "files outside volumes are deleted at each exit; keep all data in volumes"
+            values.report("image", self._get("image"), reason)
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")

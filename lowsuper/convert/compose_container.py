@@ -17,7 +17,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.convert.compose_project import Mapping
     from lowsuper.convert.compose_values import ServiceValues
-    from lowsuper.convert.model import DaemonSection
     from lowsuper.convert.yaml_loader import Value
 
 LIMIT_KEYS = {
@@ -161,11 +160,6 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
         mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
         options = ",".join(["ro"] * is_read_only + ["copy"] * is_copied)
         values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
-
-
-def has_writable_mount(daemon: DaemonSection) -> bool:
-    """Return whether a daemon in an image has a place for files that outlast a run."""
-    return any(not each.value.endswith((":ro", ":ro,copy")) for each in daemon.find("mounts"))
 
 
 def report_shared_volumes(values: ServiceValues, volumes: Value) -> None:

@@ -193,19 +193,12 @@ def test_anonymous_volumes_get_different_directories(convert):
 
 
 @pytest.mark.parametrize(
-    ("settings", "added"),
-    [
-        ("volumes: ['.:/d:ro']", "image"),
-        ("volumes: ['.:/d'], entrypoint: []", "entrypoint"),
-    ],
+    ("settings", "keys"),
+    [("volumes: ['.:/d']", ["image"]), ("entrypoint: []", ["image", "entrypoint"])],
 )
-def test_difference_of_an_image_is_reported(convert, settings, added):
-    def count(text):
-        return convert(compose(f"image: a, network_mode: host, {text}"), images=True)[1].count(
-            added
-        )
-
-    assert count(settings) == count("volumes: ['.:/d']") + 1
+def test_discarded_files_and_command_of_an_image_are_reported(convert, settings, keys):
+    text = f"services: {{a: {{image: a, network_mode: host, {settings}}}}}"
+    assert convert({"compose.yaml": text}, images=True)[1] == keys
 
 
 def test_health_check_defaults(convert):

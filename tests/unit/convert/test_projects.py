@@ -132,7 +132,7 @@ def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
         (f"{tmp_path}/a;b", "/data/in", True),
         ("/x", "/y", False),
     ]
-    assert losses == {"compose.yaml:5", "compose.yaml:6"}
+    assert losses == {"compose.yaml:4", "compose.yaml:5", "compose.yaml:6"}
 
 
 def test_extra_hosts_take_precedence_over_services(convert):
