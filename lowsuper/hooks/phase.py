@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.values import EnvChange
+    from lowsuper.linux.native import SignalInfo
     from lowsuper.log.master import MasterLog
     from lowsuper.process.spawn import Spawner
 
@@ -120,7 +121,7 @@ class _PhaseRunner:
         self._log.flush()
         self._loop.close()
 
-    def _on_signal(self, _signal: int) -> None:
+    def _on_signal(self, _info: SignalInfo) -> None:
         while (pid := pidfd.peek_child()) != 0:
             callback = self._context.children.pop(pid, None)
             if callback is not None:

@@ -23,6 +23,7 @@ it.
 
 from __future__ import annotations
 
+import os
 import select
 from _heapq import heappop, heappush
 from errno import EEXIST, ENOMEM, ENOSPC
@@ -47,6 +48,27 @@ MAX_IDLE_EVENTS = 2  # one child exit causes two events: its pidfd and SIGCHLD
 YIELD_TIME = 0.001  # seconds
 SUSPEND_TIME: Ns = 1_000_000_000
 ERROR_REPEAT_INTERVAL: Ns = 60_000_000_000  # minimum interval between reports of the same error
+
+
+class DuplicateSignals:
+    """Recognizes a signal that our process group leader has just sent before.
+
+    timeout(1) signals first its child and then the whole process group.
+    """
+
+    def __init__(self, window: Ns) -> None:
+        self._window = window
+        self._deadlines: dict[int, Ns] = {}  # by signal: until when a repeat is ignored
+
+    def is_duplicate(self, info: native.SignalInfo) -> bool:
+        """Record a signal, and return whether it repeats an earlier one within the window."""
+        if info.pid == 0 or info.pid != os.getpgrp():
+            return False
+        now = monotonic_ns()
+        if now < self._deadlines.get(info.signo, 0):
+            return True
+        self._deadlines[info.signo] = now + self._window
+        return False
 
 
 class EventLoop:
@@ -117,17 +139,19 @@ class EventLoop:
             if error.errno not in (ENOMEM, ENOSPC):
                 raise  # otherwise close() or the next iteration unregisters it
 
-    def watch_signals(self, signals: Iterable[int], callback: Callable[[int], None]) -> None:
-        """Block `signals` permanently and pass each received signal number to `callback`."""
+    def watch_signals(
+        self, signals: Iterable[int], callback: Callable[[native.SignalInfo], None]
+    ) -> None:
+        """Block `signals` permanently and pass each received signal to `callback`."""
         self._signal_fd = native.signalfd_create(signals)
 
-        pending: list[int] = []
+        pending: list[native.SignalInfo] = []
 
         def dispatch_next() -> None:
             callback(pending.pop(0))
 
         def on_signals() -> None:
-            pending.extend(native.signalfd_read(self._signal_fd))
+            pending.extend(native.signalfd_read_infos(self._signal_fd))
             while pending:
                 self.call_guarded(dispatch_next)
 

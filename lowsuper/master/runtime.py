@@ -10,11 +10,11 @@ import os
 import resource
 from time import monotonic_ns
 
-from lowsuper.core.base.signals import SIGCHLD, SIGINT
+from lowsuper.core.base.signals import SIGCHLD, SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import SignalReceived
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import FileWatcher
-from lowsuper.linux.loop import EventLoop, format_traceback
+from lowsuper.linux.loop import DuplicateSignals, EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
 from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
@@ -30,9 +30,12 @@ if TYPE_CHECKING:
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.hooks.runner import HookRunner
+    from lowsuper.linux.native import SignalInfo
     from lowsuper.log.master import MasterLog
 
 NICE = -10
+STOP_SIGNALS = (SIGTERM, SIGINT, SIGQUIT)  # the second one kills the daemons
+DUPLICATE_WINDOW = 250_000_000  # short, because a script may repeat the signal on purpose
 SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
 
@@ -88,6 +91,7 @@ class ProcessRuntime(ProcessContext):
         self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
         reserve_descriptor()
         loop = EventLoop(log.put)
+        self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         loop.watch_signals(SIGNALS, self._on_signal)
         log.attach(loop)
         null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
@@ -98,11 +102,11 @@ class ProcessRuntime(ProcessContext):
         gc.disable()
         gc.freeze()  # startup objects are permanent, so the collector can skip them
 
-    def _on_signal(self, signal: int) -> None:
-        if signal == SIGCHLD:
+    def _on_signal(self, info: SignalInfo) -> None:
+        if info.signo == SIGCHLD:
             self._on_sigchld()
-        else:
-            self.post_master(SignalReceived(signal))
+        elif info.signo not in STOP_SIGNALS or not self._duplicates.is_duplicate(info):
+            self.post_master(SignalReceived(info.signo))
 
     def _on_sigchld(self) -> None:
         """Reap children. While many daemons exit, postpone the search for orphans."""

@@ -16,7 +16,7 @@ from lowsuper.core.base.errors import KernelError, assert_never
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.linux import mount, native, pathpolicy, pidfd, unix
-from lowsuper.linux.loop import READ, EventLoop
+from lowsuper.linux.loop import READ, DuplicateSignals, EventLoop
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.process.spawn import HELPER, wait_readable
 from lowsuper.process.terminal import TerminalJob, list_children, monitor_command
@@ -94,7 +94,7 @@ class CommandRunner:
         self._queue: list[Event] = []
         self._code: int | None = None
         self._monitor_fd = 0
-        self._duplicate_deadlines: dict[int, Ns] = {}  # by signal: until when a repeat is ignored
+        self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         self._is_up = self._is_jailed = self._was_stopped = False
 
     def run(self) -> int:
@@ -181,21 +181,8 @@ class CommandRunner:
                 self._reap()
             elif signum in (_signal.SIGCONT, _signal.SIGTSTP):
                 self._forward_signal(signum)
-            elif signum not in self._ignored and not self._is_duplicate(signum, info.pid):
+            elif signum not in self._ignored and not self._duplicates.is_duplicate(info):
                 self._queue.append(SignalReceived(signum))
-
-    def _is_duplicate(self, signum: int, sender: int) -> bool:
-        """Return whether a signal duplicates one that our process group leader just sent.
-
-        timeout(1) signals first its child and then the whole process group.
-        """
-        if sender == 0 or sender != os.getpgrp():
-            return False
-        now = self._loop.now()
-        if now < self._duplicate_deadlines.get(signum, 0):
-            return True
-        self._duplicate_deadlines[signum] = Ns(now + DUPLICATE_WINDOW)
-        return False
 
     def _forward_signal(self, signum: int) -> None:
         if self._monitor_fd:

@@ -39,11 +39,11 @@ def main() -> int:
     report = Path(sys.argv.pop(1))
     handle = ProcessRuntime._on_signal
 
-    def on_signal(runtime: ProcessRuntime, number: int) -> None:
-        if number == signal.SIGUSR2:
+    def on_signal(runtime: ProcessRuntime, info) -> None:
+        if info.signo == signal.SIGUSR2:
             write_report(report)
         else:
-            handle(runtime, number)
+            handle(runtime, info)
 
     ProcessRuntime._on_signal = on_signal
     gc.collect = lambda _generation=2: 0

@@ -7,6 +7,9 @@ import time
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.linux.loop import DuplicateSignals
+from lowsuper.linux.native import SignalInfo
+from lowsuper.master.runtime import ProcessRuntime
 from tests.support.events import NONZERO, killed
 from tests.support.masters import is_alive, wait_gone
 
@@ -43,6 +46,19 @@ def test_stop_signal_exits_with_0(masters, name):
         )
     assert master.has_event("DaemonStopped", name="one", status=killed(signal.SIGTERM))
     assert master.lines[-1] == "lowsuper: shutdown complete; exit status 0"
+
+
+def test_duplicate_signal_from_timeout_counts_once(monkeypatch):
+    """timeout(1) leads the process group, and signals first its child and then that group."""
+    monkeypatch.setattr(os, "getpgrp", lambda: 77)
+    posted = []
+    runtime = ProcessRuntime.__new__(ProcessRuntime)
+    runtime.post_master, runtime._duplicates = posted.append, DuplicateSignals(3600 * SECOND)
+    signals = signal.SIGTERM, signal.SIGTERM, signal.SIGHUP, signal.SIGHUP
+    for number in signals:
+        runtime._on_signal(SignalInfo(number, 77, 0, 0))
+    runtime._on_signal(SignalInfo(signal.SIGTERM, 78, 0, 0))
+    assert [each.signal for each in posted] == [*signals[1:], signal.SIGTERM]
 
 
 def test_master_without_daemons_exits_with_0(masters):
