@@ -97,6 +97,8 @@ class LogPrinter:
                 owner.names += log.names
                 owner.label = response["file"].rpartition("/")[2]
                 return False
+        if response.get("event") == "lost" and not self._is_json:
+            print_error(f"{log.label}: some output was overwritten before it could be read")
         lines = []
         for text in response.get("lines", [response["line"]] if "line" in response else ()):
             log.stamp = split_stamp(text)[0] or log.stamp

@@ -66,7 +66,7 @@ class MemoryUsageReader:
     def _read_one(self, leaf: str | None, pid: int | None) -> int | None:
         """Return the cgroup's memory.current, or else the total RSS of its processes."""
         if leaf is None:
-            return None if not pid else resident_size(pid)
+            return sum(resident_size(each) or 0 for each in with_descendants([pid or 0])) or None
         parent = leaf.rpartition("/")[0]
         if parent not in self._unaccounted:
             text = read_head(f"{leaf}/memory.current")

@@ -56,6 +56,7 @@ else:
 
 MAX_BUFFERED_EVENTS = 2000
 CHUNK_SIZE = 16 * 1024
+MAX_LINE_SIZE = 1024 * 1024  # a longer line is split, as in a rotated log
 DEFAULT_LINES = 10
 
 _event_types: dict[type, tuple[str, frozenset[str]]] = {}
@@ -253,7 +254,7 @@ def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
             yield PARK
             continue
         *lines, partial = (partial + data).split(b"\n")
-        if len(partial) > CHUNK_SIZE:
+        if len(partial) > MAX_LINE_SIZE:
             lines.append(partial)
             partial = b""
         for start in range(0, len(lines), 64):

@@ -305,6 +305,38 @@ def test_logs_of_several_are_followed_by_name(masters, shell, tmp_path):
     assert shell.pipe("logs", "-f", "web", "db", "--timeout", "0.1").returncode != 0
 
 
+@pytest.mark.parametrize("log", ["ring:1M", "ring:4k"])
+def test_followed_long_line_is_whole_or_reported_as_lost(masters, shell, tmp_path, log):
+    os.mkfifo(tmp_path / "gate")
+    (tmp_path / "line").write_text("x" * 40000 + "\n")
+    command = f"echo one; read x <{tmp_path}/gate; cat {tmp_path}/line; echo two; exec sleep 1000"
+    masters.start(daemons(f"name=web,log={log},cmd={command}"))
+    with subprocess.Popen(
+        [*PROGRAM, "logs", "-f", "web", "--timeout", str(DEADLINE)],
+        env=shell.env,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        assert process.stdout.readline() == "one\n"
+        (tmp_path / "gate").write_text("go\n")
+        is_whole = process.stdout.readline() == (tmp_path / "line").read_text()
+        assert process.stdout.readline() == "two\n"
+        process.terminate()
+        assert is_whole or log == "ring:4k"
+        assert bool(process.stderr.read()) != is_whole
+
+
+def test_memory_without_a_cgroup_includes_the_children(masters, shell, tmp_path):
+    (tmp_path / "big.py").write_text(
+        "import time; data = b'x' * (32 << 20); print('full', flush=True); time.sleep(1000)"
+    )
+    command = f"{sys.executable} {tmp_path}/big.py; true"
+    master = masters.start(f"kill-domain = shim\n{daemons(f'name=web,cmd={command}')}")
+    master.wait_output("full")
+    assert json.loads(shell.pipe("status", "--json").stdout)["daemons"][0]["memory"] > 32 << 20
+
+
 def test_events_prints_daemon_events(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     with lowsuper.connect() as client:
