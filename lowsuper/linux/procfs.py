@@ -33,6 +33,7 @@ MAX_CMDLINE = 4096
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_CLOEXEC
 _GONE = (ENOENT, ESRCH)
+_PF_FORKNOEXEC = 0x0000_0040
 _PF_KTHREAD = 0x0020_0000
 # _IOR(0xb7, 6 and 7, int) from linux/nsfs.h on most architectures; others return ENOTTY.
 _NS_GET_PID_FROM_PIDNS = 0x8004_B706
@@ -209,6 +210,14 @@ def monotonic_start_time(start_ticks: int) -> Ns:
 
 
 # Ancestry, cgroups and PID namespaces.
+
+
+def has_executed(pid: int) -> bool:
+    """Return whether a process has called execve(2) since it was forked; False if it is gone."""
+    try:
+        return not proc.stat(pid).flags & _PF_FORKNOEXEC
+    except OSError:
+        return False
 
 
 def parent_of(pid: int) -> int:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
+    from lowsuper.core.events import Exited
     from lowsuper.core.saved_state import SavedInit
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -62,6 +63,7 @@ class MasterContext(ProcessRuntime):
     exit_source: ExitStatusSource | None = None  # for processes that are not children
 
     on_main_pid: MainPidHandler  # set by `master.daemons`
+    follow_copy: Callable[[str, Exited], bool]  # likewise; see `Successors.follow_copy`
 
     dropped = False  # whether the master has switched to its user: see `master.privileges`
 

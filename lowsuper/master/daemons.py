@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import (
         DaemonAction,
+        Exited,
         PidfileLocked,
         PidfileWriteFailed,
         ProcessFound,
@@ -73,6 +74,7 @@ class DaemonRunner:
         )
         self._directory.before_move = self._hold_directories
         context.on_main_pid = self._on_main_pid
+        context.follow_copy = self._follow_copy
         self.preparer = StartPreparer(context)
         self.signaller = RunSignaller(context, self.table)
         self.starter = DaemonStarter(
@@ -90,6 +92,11 @@ class DaemonRunner:
 
     def _on_main_pid(self, name: str, pidfd: int, process: ProcessInfo) -> None:
         self.get_smart().successors.on_main_pid(name, pidfd, process)
+
+    def _follow_copy(self, name: str, event: Exited) -> bool:
+        is_orderly = event.status == 0 and event.has_processes
+        is_up = is_orderly and isinstance(self._context.supervisor.states.get(name), Up)
+        return is_up and self.get_smart().successors.follow_copy(name, event.run)
 
     def _on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
         if can_name_successor(spec):

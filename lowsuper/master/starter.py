@@ -52,6 +52,8 @@ class _EventPoster:
         self._context, self._table = context, table
 
     def __call__(self, event: DaemonEvent) -> None:
+        if isinstance(event, Exited) and self._context.follow_copy(self.run.name, event):
+            return
         is_exit = isinstance(event, (Exited, KillDomainEmpty))
         if is_exit:
             self._context.logs.flush_relays(self.run.name)

@@ -9,21 +9,24 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
 from lowsuper.core.report.log_events import DaemonReaped
-from lowsuper.linux import proc
+from lowsuper.core.spec.command import static_argv
+from lowsuper.linux import proc, procfs
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.pidfile.domain import CommandKillDomain
 from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
+from lowsuper.pidfile.verify import runs_command
 from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.base.units import RunId
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedSuccessor
     from lowsuper.core.spec.identity import ProcessInfo
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     from lowsuper.process.command_run import CommandRun
 
 REPORTED = "reported with MAINPID="
+COPIED = "the daemon has executed its command again"
+STARTUP_TIME = SECOND  # a copy that is started earlier is taken for a worker
 MAX_PROCESS_NAME = 15  # see proc_pid_comm(5)
 
 
@@ -49,6 +54,8 @@ class Successors:
 
         def post(event: DaemonEvent) -> None:
             name, is_exit = daemon_run.name, isinstance(event, Exited | KillDomainEmpty)
+            if isinstance(event, Exited) and context.follow_copy(name, event):
+                return
             if is_exit and spec.pidfile is None:
                 context.logs.flush_relays(name)
             context.post_daemon(name, event)
@@ -87,14 +94,42 @@ class Successors:
             return None
         return self._wrap(spec, daemon_run)
 
-    def on_main_pid(self, name: str, pidfd: int, process: ProcessInfo) -> None:
+    def on_main_pid(
+        self, name: str, pidfd: int, process: ProcessInfo, reason: str = REPORTED
+    ) -> None:
         """Make one of a daemon's own processes its main process. The caller closes `pidfd`."""
         spec = self._context.supervisor.specs.get(name)
         daemon_run = None if spec is None else self._find_run(spec)
         if daemon_run is not None:
             daemon_run.report_start()
-            found = self._smart.accept_reported(daemon_run, (os.dup(pidfd), process), REPORTED)
+            found = self._smart.accept_reported(daemon_run, (os.dup(pidfd), process), reason)
             self._context.post_daemon(name, found)
+
+    def follow_copy(self, name: str, run: RunId) -> bool:
+        """Replace a main process that has exited with 0 by a copy that it started, if any.
+
+        This serves daemons that do not name their successor. Returns whether there is such a copy.
+        """
+        supervisor, daemon_run = self._context.supervisor, self._table.current.get(name)
+        spec, state = supervisor.specs[name], supervisor.states[name]
+        if daemon_run is None or not isinstance(state, Up) or state.run != run:
+            return False
+        writes_pidfile = spec.pidfile is not None and not spec.daemonize
+        if writes_pidfile or spec.kind == ONESHOT or spec.tty or spec.image:
+            return False
+        with suppress(OSError):
+            argv = static_argv(spec.command)
+            copy = _find_copy(daemon_run.members(), argv, state.since + STARTUP_TIME)
+            opened = None if copy is None else procfs.open_process(copy.id.pid)
+            if copy is None or opened is None:
+                return False
+            try:
+                if is_same := opened[1].id == copy.id:
+                    self.on_main_pid(name, *opened, COPIED)
+                return is_same
+            finally:
+                os.close(opened[0])
+        return False
 
     def on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
         """Count a running `reload_command` as part of its daemon, since it may start a successor.
@@ -141,6 +176,23 @@ class Successors:
             self._context.children[daemon_run.pid] = daemon_run.on_main_exit
         if launch is None and self._context.monitor is not None:
             self._context.monitor.track_run(spec, run, daemon_run, adopted=False)
+
+
+def _find_copy(members: list[int], argv: tuple[str, ...], earliest: Ns) -> ProcessInfo | None:
+    """Return the only orphan that has executed `argv`, provided that it started after `earliest`.
+
+    A forked worker has the same command line, but has executed nothing.
+    """
+    pids, copies = frozenset(members), []
+    for pid in pids:
+        is_candidate = procfs.has_executed(pid) and procfs.parent_of(pid) not in pids
+        if is_candidate and (opened := procfs.open_process(pid)):
+            os.close(opened[0])
+            if runs_command(opened[1], argv):
+                copies.append(opened[1])
+    if len(copies) != 1 or procfs.monotonic_start_time(copies[0].id.start) < earliest:
+        return None
+    return copies[0]
 
 
 def _read_names(pids: Iterable[int]) -> set[str]:

@@ -171,6 +171,21 @@ def runs_program(process: ProcessInfo, program: ExpectedProgram) -> bool:
     return not _find_mismatch(process, program)
 
 
+def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
+    """Return whether a process has a command line, or the title of that program's master.
+
+    An interpreter may precede `argv`. An empty word stands for one that the shell expands.
+    """
+    if not (argv and process.argv):
+        return False
+    name, words = argv[0].rpartition("/")[2], process.argv[-len(argv) :]
+    if process.argv[0].startswith(f"{name}: master"):
+        return True
+    if len(words) < len(argv) or words[0].rpartition("/")[2] != name:
+        return False
+    return all(wanted in ("", word) for wanted, word in zip(argv[1:], words[1:], strict=True))
+
+
 def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
     """Return whether a process is the shell that uWSGI starts for `smart-attach-daemon2`.
 

@@ -238,11 +238,9 @@ def _on_not_running(
     spec: DaemonSpec, state: CheckingPidfile, event: ProcessNotFound, now: Ns
 ) -> Result:
     """Start the daemon, unless processes from an earlier start still exist."""
-    if event.has_processes and event.main_exited:
-        # The leftover processes will never write a pidfile, and may hold the daemon's port.
-        problem = PidfileProblem(spec.name, f"{event.detail}; stopping leftover processes first")
-        stopping, actions = stop_remaining(spec, ended_run(state, RESTART, now))
-        return stopping, (Log(problem), *actions, *report_failed_start(spec, state.first_attempt))
+    # A crash leaves the pidfile behind. If the file was removed, a successor may yet write it.
+    if event.has_processes and event.main_exited and (spec.daemonize or event.should_log):
+        return _stop_leftovers(spec, state, event.detail, now)
     if event.has_processes:
         deadline = _next_check(spec, now, now + spec.freq)
         waiting = AwaitingPidfile(
@@ -253,6 +251,7 @@ def _on_not_running(
             state.spawns,
             0,
             first_attempt=state.first_attempt,
+            main_lost=event.main_exited,
             exited=True,
             status=event.launcher_status,
             logged=True,
@@ -265,6 +264,15 @@ def _on_not_running(
     starting = Starting(state.run, now, state.spawns + 1, state.first_attempt, state.restart_times)
     new_state, actions = enter_starting(spec, starting)
     return new_state, (*log, *actions)
+
+
+def _stop_leftovers(
+    spec: DaemonSpec, state: CheckingPidfile | AwaitingPidfile, detail: str, now: Ns
+) -> Result:
+    """Stop processes that will never write a pidfile and may hold the daemon's port; then start."""
+    problem = PidfileProblem(spec.name, f"{detail}; stopping leftover processes first")
+    stopping, actions = stop_remaining(spec, ended_run(state, RESTART, now))
+    return stopping, (Log(problem), *actions, *report_failed_start(spec, state.first_attempt))
 
 
 def _on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
@@ -402,7 +410,7 @@ def _on_valid_pidfile(
         up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
         up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
         return up, (CancelTimer(), *actions)
-    if state.main_lost:
+    if state.main_lost and state.pid:
         up = Up(
             state.run,
             min(event.started_at, now),
@@ -430,6 +438,8 @@ def _on_invalid_pidfile(
     spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
 ) -> Result:
     """Keep waiting, or fail the run, after a pidfile check found no valid process."""
+    if state.main_lost and not state.pid:
+        return _await_unseen_successor(spec, state, now, lookup_ok=lookup_ok)
     has_failed = state.main_lost and bool(state.status) and lookup_ok
     owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
     if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
@@ -450,6 +460,23 @@ def _on_invalid_pidfile(
     log = () if state.logged else (Log(log_event),)
     waiting = state.replace(logged=True, deadline=deadline)
     return waiting, (SetTimer(state.run, deadline), *log)
+
+
+def _await_unseen_successor(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
+    """Wait for the successor of a main process that exited before the daemon could be adopted.
+
+    That exit does not count for the restart policy.
+    """
+    if state.empty:
+        return start_afresh(spec, state, now, first_attempt=state.first_attempt)
+    if not state.expired:
+        return state, ()
+    if lookup_ok:
+        return _stop_leftovers(spec, state, state.detail, now)
+    deadline = now + spec.freq
+    return state.replace(deadline=deadline, expired=False), (SetTimer(state.run, deadline),)
 
 
 def _still_starting(

@@ -47,8 +47,8 @@ def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemon
                 postponed.update(needed)
             elif name in state.reload.repeated and not starts_with_master(each):
                 survivors.add(name)  # the job itself may be requesting the reloads
-        elif _awaits_one_time_signal(each, current):
-            # Adoption assumes that it has reported. Exit hooks may stop it, however.
+        elif _is_unfit_for_adoption(each, current):
+            # Exit hooks may stop it, however.
             survivors.update(() if is_changed(name) or state.reload.old_exit_hooks else (name,))
     postponed = {
         name
@@ -77,12 +77,17 @@ def is_unready(daemon: State) -> bool:
     return isinstance(daemon, Up) and not daemon.ready
 
 
-def _awaits_one_time_signal(spec: DaemonSpec, daemon: State | None) -> bool:
-    """Return whether a smart daemon that a reload would only re-adopt has yet to report ready."""
+def _is_unfit_for_adoption(spec: DaemonSpec, daemon: State | None) -> bool:
+    """Return whether a reload would misjudge a smart daemon by adopting it again.
+
+    Adoption assumes that the daemon has reported ready, and takes a successor for a leftover.
+    """
     if spec.pidfile is None or spec.legion is not None or not spec.survives:
         return False
     if daemon is None or (spec.notify_pid and isinstance(daemon, Up)):
         return False
+    if isinstance(daemon, AwaitingPidfile) and daemon.main_lost:
+        return True
     return spec.ready is not None and spec.ready.kind in ONE_TIME_READINESS and is_unready(daemon)
 
 

@@ -137,6 +137,79 @@ def test_predecessor_may_exit_before_the_pidfile_is_written(masters, domain_type
     stop(masters, master, pid)
 
 
+@pytest.mark.parametrize("is_new_master", [False, True])
+def test_successor_is_awaited_across_a_reload_or_a_change_of_master(masters, is_new_master):
+    os.mkfifo(masters.directory / "gate")
+    successor = "read line <gate; echo $$ >pid; exec sleep 600"
+    (masters.directory / "first").write_text(
+        'trap "sh next & exit" USR2; echo $$ >pid; while :; do sleep 0.05; done'
+    )
+    (masters.directory / "next").write_text(successor)
+    text = f"{begin_section(masters, 'cgroup')}\ncommand = sh first\npidfile = pid\nfreq = 10m\n"
+    master, first = begin(masters, text)
+    send(first, signal.SIGUSR2)
+    master.wait_event("WaitingForPidfile")
+    if is_new_master:
+        assert master.stop() == 0
+        (masters.directory / "pid").unlink()
+        master = masters.begin(text)
+        master.wait_event("WaitingForPidfile")
+    else:
+        master.signal(signal.SIGHUP)
+        master.wait_event("ReloadCompleted")
+    with open(masters.directory / "gate", "r+b", buffering=0) as gate:
+        gate.write(b"\n")
+        master.wait_event("DaemonAdopted" if is_new_master else "MainPidChanged")
+    stop(masters, master, int((masters.directory / "pid").read_text()))
+
+
+UPGRADES = """
+import os, signal, sys, time
+from pathlib import Path
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+Path(f"up.{os.getpid()}").touch()
+signal.sigwait({signal.SIGUSR2})
+time.sleep(1.1)  # an earlier copy counts as a worker
+if not (child := os.fork()):
+    if sys.argv[1] == "copy":
+        os.execv(sys.executable, sys.orig_argv)
+    if sys.argv[1] == "helper":
+        os.execv(sys.executable, [*sys.orig_argv, "other"])
+    Path(f"up.{os.getpid()}").touch()
+    time.sleep(600)
+while not os.path.exists(f"up.{child}"):
+    time.sleep(0.01)
+"""
+
+
+def begin_upgrade(masters, domain_type, kind, keys=""):
+    (masters.directory / "upgrades.py").write_text(UPGRADES)
+    command = f"command = {sys.executable} -I -S upgrades.py {kind}"
+    text = f"{begin_section(masters, domain_type)}\n{command}\nrestart = on-failure\n{keys}\n"
+    master, pid = begin(masters, text)
+    wait_until((masters.directory / f"up.{pid}").exists)
+    send(pid, signal.SIGUSR2)
+    return master
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+@pytest.mark.parametrize("keys", ["", "pidfile = pid\ndaemonize = true"], ids=["plain", "smart"])
+def test_copy_that_is_not_named_is_followed(masters, domain_type, keys):
+    master = begin_upgrade(masters, domain_type, "copy", keys)
+    send(master.wait_moved("d"), signal.SIGUSR2)
+    pid = master.wait_moved("d")
+    ask(masters, "reexec")
+    expect_main(masters, pid)
+    stop(masters, master, pid)
+
+
+@pytest.mark.parametrize("kind", ["worker", "helper"])
+def test_other_leftovers_are_not_taken_for_a_copy(masters, kind):
+    master = begin_upgrade(masters, "shim", kind, "pidfile = pid\ndaemonize = true")
+    master.wait_event("DaemonDied")
+    assert master.stop() == 0
+
+
 def test_leftovers_that_are_not_named_are_killed(masters):
     keys = "reload_command = sleep 600 & echo $! >left", "freq = 100ms"
     master = masters.begin(configure(masters, "shim", "pidfile", *keys))

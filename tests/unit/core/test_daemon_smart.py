@@ -583,6 +583,18 @@ def test_leftovers_of_an_exited_daemon_are_stopped_before_the_start():
     assert only(play.done, Spawn) == Spawn(RUN + 1)
 
 
+def test_leftovers_without_a_pidfile_are_stopped_once_no_successor_has_appeared():
+    play = Play()(Start())(
+        ProcessNotFound(RUN, FINDING, has_processes=True, should_log=False, main_exited=True)
+    )
+    assert not play.count(SendSignal)
+    play.now = play.state.deadline
+    play(TimerExpired(RUN)).absent(left=True)
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
+    play(KillDomainEmpty(RUN))
+    assert isinstance(play.state, CheckingPidfile)
+
+
 def test_daemonized_daemon_has_no_successor():
     """Its remaining processes are stopped immediately, regardless of its exit status."""
     play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)
