@@ -465,6 +465,7 @@ class ConfigReloaded(Record):
     successions: Successions = ()  # see `core.reload.succession`
     changed: tuple[str, ...] = ()  # daemons that need a new run to use the new configuration
     added: tuple[str, ...] = ()  # those among them that are new
+    former_dependencies: tuple[tuple[str, str], ...] = ()  # as in ConfigApplied
 
 
 class ConfigApplied(Record):
@@ -479,6 +480,7 @@ class ConfigApplied(Record):
     dropped_requirements: tuple[tuple[str, str], ...] = ()  # (changed daemon, what it required)
     replacements: Successions = ()  # see `core.reload.succession.find_replacements`
     returning: tuple[str, ...] = ()  # added daemons whose process from before is unchanged
+    former_dependencies: tuple[tuple[str, str], ...] = ()  # see `changes.find_former_dependencies`
 
 
 class ConfigRestored(Record):

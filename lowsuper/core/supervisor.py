@@ -245,6 +245,13 @@ class Supervisor:
             if name in self.table.specs and name not in pinned and self.table.refresh(name):
                 self._followups.append((name, HealthConfigChanged()))
 
+    def _awaits_lookup(self, name: str) -> bool:
+        """Return whether a smart daemon's specification is needed to find and stop its process."""
+        order = self.master.order
+        is_due = name in order.outdated or name in order.stopping
+        is_down = is_due and type(self.states.get(name)) is machine.Down
+        return is_down and self.specs[name].pidfile is not None
+
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
         spec, before = table.specs[name], table.states[name]
@@ -378,9 +385,9 @@ class Supervisor:
         now, pinned = self._effects.now(), self.master.deployment.pinned
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
-            self._refresh(self.table.configured)
+            self._refresh(n for n in self.table.configured if not self._awaits_lookup(n))
         elif pinned is not self.master.deployment.pinned:
-            self._refresh(pinned)
+            self._refresh(n for n in pinned if not self._awaits_lookup(n))
         for action in actions:
             try:
                 self._perform_master(action)
@@ -409,7 +416,9 @@ class Supervisor:
         effects = self._effects
         match action:
             case Dispatch(name=name, event=event):
-                if isinstance(event, Start | StopIfRunning):
+                if isinstance(event, Start) or (
+                    isinstance(event, StopIfRunning) and not self._awaits_lookup(name)
+                ):
                     self._move(name)
                 if name in self.table.specs:
                     self._followups.append((name, self._adapt_stop(name, event)))
@@ -527,6 +536,8 @@ class Supervisor:
         yield
         successions = succession.find_successions(self.table.specs, spec)
         replacements = succession.find_replacements(self.table.specs, spec) if diff.removed else ()
+        active = (x for x in self.specs.values() if not master.is_inactive(self.states[x.name]))
+        former = changes.find_former_dependencies(active, spec)
         yield
         yield from self._effects.activate_config(spec, diff)
         self._previous = self.spec
@@ -542,8 +553,9 @@ class Supervisor:
             diff.dropped_requirements,
             replacements,
             diff.returning,
+            former,
         )
-        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted), diff.added)
+        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted), diff.added, former)
         self._followups.append((None, loaded if incremental else reloaded))
 
     def _restore(self) -> Iterator[None]:

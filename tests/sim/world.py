@@ -199,7 +199,7 @@ class SimulatedMaster:
         """Simulate a control request for the named daemons."""
         self.log(f"{verb} {' '.join(names)}")
         self._request_all()
-        if verb in ("stop", "restart", "try-restart"):
+        if verb in ("stop", "restart", "try-restart", "rolling-restart"):
             self.ended |= dict.fromkeys(self.with_dependents(names), self.time)
         self.ask(ControlCommand(verb, names))
 

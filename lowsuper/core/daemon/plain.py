@@ -66,6 +66,7 @@ from lowsuper.core.events import (
     SpawnFailed,
     Start,
     Stop,
+    StopIfRunning,
     Terminate,
     TimerExpired,
 )
@@ -127,6 +128,8 @@ def step(
 def _step_down(spec: DaemonSpec, state: Down, event: DaemonEvent, now: Ns) -> Result:
     if isinstance(event, Start):
         return start_afresh(spec, state, now, first_attempt=True)
+    if isinstance(event, StopIfRunning):  # only the daemon's next run is going to have a pidfile
+        return enter_down(spec, state.run)
     return state, ()
 
 

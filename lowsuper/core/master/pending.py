@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.daemon import Down
 from lowsuper.core.master.conditions import is_inactive, is_serving
-from lowsuper.core.master.states import BOOTING, RELOADING
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.states import BOOTING, DROP_PRIVILEGES, RELOADING, START
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -12,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Literal
 
-    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.master.states import Daemons, MasterState, Names
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     StopStage = Literal["", "queued", "stopping"]
@@ -93,6 +95,23 @@ def find_waiting(spec: MasterSpec, state: MasterState) -> frozenset[str]:
     if state.phase not in (BOOTING, RELOADING):
         return waiting
     return waiting.union(each.name for each in select_autostart(state, spec.daemons))
+
+
+def find_unsupervised(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> Names:
+    """Return the smart daemons among `names` that may be running and have yet to be adopted.
+
+    A reload or an earlier master has left them, and their start waits for a hook or a dependency.
+    """
+    is_before_start = START in state.tasks and DROP_PRIVILEGES not in state.tasks
+    candidates = names if is_before_start else state.order.waiting.intersection(names)
+    return tuple(
+        each.name
+        for each in select_enabled(state, index_of(spec).select(candidates))
+        if each.pidfile is not None and each.legion is None and each.survives
+        if type(daemons.get(each.name)) is Down and each.name not in state.order.stopping
+    )
 
 
 def find_serving_old_instances(state: MasterState, daemons: Daemons) -> dict[str, str]:

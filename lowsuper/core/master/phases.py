@@ -297,7 +297,10 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
             continue
         if task == DRAIN and not reconfigure.is_drained(state, daemons):
             break
-        if task == START and any(is_going_down(daemons.get(n)) for n in state.reload.survivors):
+        if task == START and (
+            state.order.stopping
+            or any(is_going_down(daemons.get(n)) for n in state.reload.survivors)
+        ):
             break  # stopped while the hooks were running
         if task == STARTED and (
             state.pending_starts > len(state.order.background) or state.order.restarting
@@ -493,6 +496,10 @@ def _on_config_loaded(
     state = disabled.keep_stopped(spec, state.with_reload(loading=False))
     if state.phase in (STOPPING, ENDED):
         return state, ()
+    state = state.with_order(
+        former_dependencies=frozenset(event.former_dependencies),
+        outdated=state.order.outdated.intersection(index_of(spec).by_name),
+    )
     if isinstance(event, ConfigReloaded):
         state, actions = reconfigure.reload_all(spec, state, event, daemons, now)
     else:
@@ -554,7 +561,7 @@ def _shut_down(
         )
     if state.phase == STOPPING:
         # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
-        stop = (Broadcast(Stop()),) if index_of(spec).has_order else ()
+        stop = (Broadcast(Stop()),) if index_of(spec).has_order or state.order.stop_queue else ()
         state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
         return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
     surviving = sum(
@@ -566,7 +573,7 @@ def _shut_down(
     )
     smart = min(state.active_count - already_down, surviving)
     log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
-    if index_of(spec).has_order:
+    if index_of(spec).has_order or state.order.former_dependencies:
         state, stop_actions = stop_order.stop(spec, state, tuple(daemons), STOP, daemons)
     else:
         stop_actions = (Broadcast(Stop()),)

@@ -100,6 +100,7 @@ def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
         affected = (*event.added, *event.removed, *event.changed, *event.updated_in_place)
         state = legion.forget_reconfigured(spec, state, affected)
     state, event = rollout_plan.plan(spec, state, event, daemons)
+    state = start_order.replace_unsupervised(spec, state, event.changed, daemons)
     removed = {*event.removed, *overlap.find_old_instances(state, _find_ownerless(spec, state))}
     state, stops = stop_order.stop(spec, state, removed, STOP, daemons)
     state, updates = _update(spec, state, (*event.added, *event.changed), daemons)
@@ -290,8 +291,11 @@ def reload_all(
     state, renames = overlap.rename_old_instances(state, overlapping, daemons)
     state = _begin_reload(spec, state, overlapping, daemons, now)
     stopped = tuple(name for name in daemons if name not in overlapping and name not in kept)
+    is_ordered = index.has_order or bool(
+        state.order.former_dependencies and not (overlapping or forced)
+    )
     actions: Actions
-    if index.has_order and not forced:
+    if is_ordered and not forced:
         state = start_order.drop_waiting(state, state.order.waiting)
         state, actions = stop_order.stop(spec, state, stopped, RELOAD, daemons)
     else:
@@ -301,6 +305,7 @@ def reload_all(
                 background=order.background,
                 restart_waiting=order.restart_waiting,
                 successions=order.successions,
+                outdated=order.outdated,
             )
         )
         # Reload follows Kill so that the killed daemons are started again.
@@ -311,7 +316,7 @@ def reload_all(
     if hooks:
         return state.replace(tasks=(DRAIN, *hooks, COMMIT, START)), actions
     state = forget_removed_stops(spec, rollout.release_all(state))
-    if index.has_order:
+    if is_ordered:
         return state.replace(tasks=(DRAIN, START)), actions
     state, starts = _start_independently(spec, state, overlapping, daemons)
     return state, (*actions, *starts)

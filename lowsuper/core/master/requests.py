@@ -74,6 +74,7 @@ def handle_command(
         case "rolling-restart":
             return rollout.request(spec, _allow(spec, state, names), names), ()
         case "restart" | "try-restart":
+            state = start_order.replace_unsupervised(spec, state, names, daemons)
             if command == "try-restart":
                 idle = {n for n in names if is_stopped(state, n, daemons)}
                 idle.difference_update(find_serving_old_instances(state, daemons))
@@ -186,6 +187,7 @@ def _start_due(
 
 
 def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
+    state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
     stopped = frozenset(state.manually_stopped)
     newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
     state, logs = rollout.on_stop(spec, state, names)
@@ -207,7 +209,7 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
     state, actions = stop_order.stop_with_dependents(spec, state, others, TERMINATE, daemons)
     state, aborts = stop_order.stop(spec, state, aborted, TERMINATE, daemons)
     state, more = start_order.start_waiting(spec, state, daemons)
-    return state, (*logs, *resets, *actions, *aborts, *more)
+    return state, (*logs, *lookups, *resets, *actions, *aborts, *more)
 
 
 def _restart(
@@ -249,7 +251,8 @@ def _restart_active(
     affected = names.union(dependencies.with_dependents(spec, state, needed, daemons))
     to_stop = {name for name in affected - order.restarting if not is_stopped(state, name, daemons)}
     concerned = (index.cohort_of.get(name) for name in (*to_stop, *others, *order.waiting))
-    if any(cohort is not None and cohort.nodes for cohort in concerned):
+    is_ordered = any(cohort is not None and cohort.nodes for cohort in concerned)
+    if is_ordered or stop_order.must_wait(spec, state, *(to_stop - order.stop_queue)):
         return stop_order.stop_and_start(spec, state, to_stop, reason, daemons)
     # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
     # no reload is replacing, therefore complete their stop and are then started again.

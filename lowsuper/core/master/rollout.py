@@ -338,6 +338,9 @@ def _replace(
     advanced = Rollout(queue, (*rollout.updated, name))
     rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
     state = trials.begin(state.with_deployment(rollouts=rollouts), (name,))
+    state = start_order.replace_unsupervised(
+        spec, state, {name} - state.deployment.adjusted, daemons
+    )
     actions: Actions = ()
     if name in state.deployment.adjusted and isinstance(current := daemons.get(name), Up):
         state, actions = trials.check_in_place(state, name, current)

@@ -8,7 +8,14 @@ is examined only for the cohorts that depend on it, so the total work is linear.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Finished
-from lowsuper.core.events import DependenciesReady, Dispatch, Log, ResetFailures, Start
+from lowsuper.core.events import (
+    DependenciesReady,
+    Dispatch,
+    Log,
+    ResetFailures,
+    Start,
+    StopIfRunning,
+)
 from lowsuper.core.master.conditions import awaits_dependencies
 from lowsuper.core.master.dependencies import (
     Availability,
@@ -17,7 +24,7 @@ from lowsuper.core.master.dependencies import (
     select_unhindered,
 )
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_successors
+from lowsuper.core.master.pending import find_successors, find_unsupervised
 from lowsuper.core.report.log_events import DependencyUnavailable
 
 TYPE_CHECKING = False
@@ -37,8 +44,8 @@ def start(state: MasterState, daemons: Sequence[DaemonSpec], *, is_counted: bool
     Args:
         is_counted: `pending_starts` already includes these daemons.
     """
-    successors = find_successors(state)
-    queued = {x.name for x in daemons if x.requires or x.wants or x.after or x.name in successors}
+    deferred = find_successors(state) | state.order.outdated
+    queued = {x.name for x in daemons if x.requires or x.wants or x.after or x.name in deferred}
     immediate = [each.name for each in daemons if each.name not in queued]
     state = state.replace(
         active_count=state.active_count + len(immediate),
@@ -79,16 +86,33 @@ def start_waiting(
     if not (eligible or nodes.newly_blocked):
         return state, actions
     blocked = (order.blocked | nodes.newly_blocked).difference(eligible)
+    outdated = order.outdated.intersection(eligible)  # queued again once they are down
+    pending = state.pending_starts + len(order.blocked) - len(blocked) - len(outdated)
     state = state.replace(
         active_count=state.active_count + len(eligible),
-        pending_starts=max(0, state.pending_starts + len(order.blocked) - len(blocked)),
+        pending_starts=max(0, pending),
         order=order.replace(
             waiting=order.waiting.difference(eligible),
-            starting=order.starting.union(eligible),
+            starting=order.starting.union(name for name in eligible if name not in outdated),
             blocked=blocked,
         ),
     )
-    return state, (*actions, *(Dispatch(name, Start()) for name in eligible))
+    if outdated:
+        state = state.with_order(
+            outdated=order.outdated - outdated,
+            stopping=order.stopping | outdated,
+            restarting=order.restarting | outdated,
+        )
+    events = (Dispatch(n, StopIfRunning("restart") if n in outdated else Start()) for n in eligible)
+    return state, (*actions, *events)
+
+
+def replace_unsupervised(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> MasterState:
+    """Let the pending start of smart daemons replace a running process instead of adopting it."""
+    outdated = find_unsupervised(spec, state, names, daemons)
+    return state.with_order(outdated=state.order.outdated.union(outdated)) if outdated else state
 
 
 def _group(

@@ -60,6 +60,8 @@ class Ordering(Record):
     stopping: NameSet = NONE  # sent a stop event, and not down yet
     restarting: NameSet = NONE  # to be started again as soon as they are down
     successions: Successions = ()  # see `core.reload.succession`
+    former_dependencies: frozenset[tuple[str, str]] = frozenset()  # of processes; not configured
+    outdated: NameSet = NONE  # smart daemons whose next start must not adopt a running process
 
 
 class Reloading(Record):

@@ -1,16 +1,17 @@
 """The order of stops: a daemon stops after its dependents.
 
 A daemon that is stopped along with a required dependency starts again when that dependency does.
+Dependents include old instances, and processes whose dependency the configuration no longer has.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.events import Dispatch, Reload, Stop, Terminate
+from lowsuper.core.events import Dispatch, Reload, Stop, StopIfRunning, Terminate
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import is_stopped, select_enabled
+from lowsuper.core.master.pending import find_unsupervised, is_stopped, select_enabled
 from lowsuper.core.master.start_order import drop_waiting
-from lowsuper.core.master.states import START
+from lowsuper.core.master.states import RELOAD, START, STOP
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,10 +35,44 @@ def stop(
     state = drop_waiting(state, names)
     order = state.order
     active = frozenset(name for name in names if not is_stopped(state, name, daemons))
-    others = order.stop_queue.difference(names)
+    requested = _find_requested_stops(spec, state, mode) & active
+    others = order.stop_queue.difference(names) | requested
     modes = ((each, rest) for each, group in order.stop_modes if (rest := group & others))
-    state = state.with_order(stop_queue=others | active, stop_modes=(*modes, (mode, active)))
+    state = state.with_order(
+        stop_queue=others | active, stop_modes=(*modes, (mode, active - requested))
+    )
     return _advance(spec, state, state.order.stop_queue)
+
+
+def _find_requested_stops(spec: MasterSpec, state: MasterState, mode: str) -> set[str]:
+    """Return the smart daemons with a queued stop, which a stop in `mode` would leave running.
+
+    A shutdown cancels a queued restart, since nothing would start the daemon again.
+    """
+    if mode not in (STOP, RELOAD):
+        return set()
+    order = state.order
+    names = {n for each, group in order.stop_modes if each not in (STOP, RELOAD) for n in group}
+    names &= order.stop_queue if mode == RELOAD else order.stop_queue & {*state.manually_stopped}
+    return {each.name for each in index_of(spec).select(names) if each.pidfile is not None}
+
+
+def stop_unsupervised(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> Result:
+    """Stop the smart daemons that have yet to be adopted, among these and their dependents."""
+    if not (state.order.waiting or START in state.tasks):
+        return state, ()
+    lost = with_dependents(spec, state, {*names} - index_of(spec).oneshots, daemons)
+    found = find_unsupervised(spec, state, (*names, *lost), daemons)
+    dependents = state.order.waiting.intersection(found).difference(names)
+    state = drop_waiting(state, found).replace(active_count=state.active_count + len(found))
+    state = state.with_order(
+        stopping=state.order.stopping.union(found),
+        restarting=state.order.restarting | dependents,
+        outdated=state.order.outdated.difference(found),
+    )
+    return state, tuple(Dispatch(name, StopIfRunning("stop")) for name in reversed(found))
 
 
 def stop_with_dependents(
@@ -78,12 +113,17 @@ def mark_down(spec: MasterSpec, state: MasterState, name: str) -> Result:
     """Record that a daemon is down, and stop the daemons that were waiting for it."""
     state = _remove_predecessors(state, {name})
     order = state.order
+    if former := order.former_dependencies:
+        remaining = frozenset(pair for pair in former if pair[0] != name)
+        state = state.with_order(former_dependencies=remaining)
     if not (name in order.stop_queue or name in order.stopping or name in order.starting):
         return state, ()
     queue = order.stop_queue - {name} if name in order.stop_queue else order.stop_queue
     state = state.with_order(
         stop_queue=queue, stopping=order.stopping - {name}, starting=order.starting - {name}
     )
+    if former or state.deployment.old_instances:
+        return _advance(spec, state, queue)
     index = index_of(spec)
     cohort = index.cohort_of.get(name)
     if cohort is None or not (
@@ -93,10 +133,34 @@ def mark_down(spec: MasterSpec, state: MasterState, name: str) -> Result:
     return _advance(spec, state, {n for node in cohort.nodes for n in index.members(node) & queue})
 
 
-def must_wait(spec: MasterSpec, state: MasterState, name: str) -> bool:
+def must_wait(spec: MasterSpec, state: MasterState, *names: str) -> bool:
     """Return whether the stop of a daemon would have to wait for those of its dependents."""
     index = index_of(spec)
-    return any(_has_stopping_dependent(index, state.order, node) for node in index.nodes_of(name))
+    nodes = {node for name in names for node in index.nodes_of(name)}
+    is_needed = any(_has_stopping_dependent(index, state.order, node) for node in nodes)
+    return is_needed or bool(_select_formerly_needed(index, state, names))
+
+
+def _select_formerly_needed(
+    index: DaemonIndex, state: MasterState, names: Collection[str]
+) -> set[str]:
+    """Return the daemons with a stopping dependent that the configuration does not show."""
+    order, old_instances = state.order, state.deployment.old_instances
+    if not (names and (order.former_dependencies or old_instances)):
+        return set()
+    leaving = order.stop_queue | order.stopping
+    owners = {name for name, alias in old_instances if alias in leaving}
+    nodes = {node for name, node in order.former_dependencies if name in leaving or name in owners}
+    nodes.update(
+        node for name in owners & index.cohort_of.keys() for node in index.cohort_of[name].nodes
+    )
+    return {name for name in names if name in nodes or _strip_number(name) in nodes}
+
+
+def _strip_number(name: str) -> str:
+    """Return the replica set to which a daemon, possibly a removed one, may belong."""
+    stem, _, number = name.rpartition("-")
+    return stem if number.isdecimal() else name
 
 
 def _has_stopping_dependent(index: DaemonIndex, order: Ordering, node: str) -> bool:
@@ -112,6 +176,9 @@ def _advance(spec: MasterSpec, state: MasterState, candidates: Collection[str]) 
     nodes = {node for name in candidates for node in index.nodes_of(name)}
     needed = {node for node in nodes if _has_stopping_dependent(index, order, node)}
     eligible = {name for name in candidates if needed.isdisjoint(index.nodes_of(name))}
+    held = _select_formerly_needed(index, state, eligible)
+    if order.stopping or eligible != held:  # otherwise old and new dependencies form a cycle
+        eligible -= held
     queue = order.stop_queue - eligible if eligible else order.stop_queue
     if not eligible and (queue or not order.stop_modes):
         return state, ()

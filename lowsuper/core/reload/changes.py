@@ -9,7 +9,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -196,6 +196,19 @@ def _find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[Dae
             original = each.original.replace(generation=each.original.generation or each.generation)
             found.setdefault(original.name, []).append(original)
     return found
+
+
+def find_former_dependencies(
+    started: Iterable[DaemonSpec], after: MasterSpec
+) -> tuple[tuple[str, str], ...]:
+    """Return each daemon with each dependency that it was started with and no longer has."""
+    configured = {each.name: (*each.requires, *each.wants, *each.after) for each in after.daemons}
+    return tuple(
+        (each.name, node)
+        for each in started
+        for node in (*each.requires, *each.wants, *each.after)
+        if node not in configured.get(each.name, ()) and node not in each.devices
+    )
 
 
 def changes_legions(before: MasterSpec, after: MasterSpec) -> bool:
