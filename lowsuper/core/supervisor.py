@@ -291,7 +291,7 @@ class Supervisor:
     ) -> None:
         """Keep track of the configuration that a daemon runs with after a transition."""
         if type(state) is machine.Down:
-            if type(event) is Reload and type(before) is machine.Up:
+            if type(event) is Reload and type(before) in (machine.Up, machine.AwaitingPidfile):
                 self.table.keep_launch(spec.name)  # a smart daemon was left running
             self._refresh((spec.name,))
         elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):

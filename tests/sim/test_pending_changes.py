@@ -152,3 +152,16 @@ def test_queued_stop_of_a_smart_daemon_meets_a_reload_or_shutdown(verb, command,
     world.run(60 * SECOND)
     after = pids(world)
     assert outcome == ("gone" if not after else "old" if after == before else "new")
+
+
+def test_reload_before_the_pidfile_appears_does_not_hide_a_change():
+    before = daemon("s", pidfile="/s.pid", freq=4 * SECOND)
+    after = config(before.replace(env=("A=1",)))
+    world = boot(before, s=[Program(writes_after=20 * SECOND)])
+    first = pids(world)
+    world.reload(after)
+    world.run(20 * SECOND)
+    assert pids(world) == first
+    world.apply(after)
+    world.run(40 * SECOND)
+    assert pids(world) == [world.state("s").pid] != first
