@@ -74,7 +74,7 @@ class Log:
         self.label = name
         self.lines: list[Line] = []  # not printed yet
         self.stamp = ""  # the latest one; it also applies to the following lines that have none
-        self.has_responded = False
+        self.has_responded = self.has_failed = False
 
 
 class LogPrinter:
@@ -194,6 +194,7 @@ def _follow_many(
 ) -> None:
     """Print output until the master exits. Each daemon uses a separate connection."""
     logs, deadline = list(map(Log, names)), call.deadline
+    requested = tuple(logs)
     streams: dict[int, tuple[Client, Log]] = {}
     poller = poll()
     with ExitStack() as stack:
@@ -219,6 +220,8 @@ def _follow_many(
             )
             if not is_gathering:
                 printer.print_merged(logs)
+    if requested and all(log.has_failed for log in requested):
+        printer.status = 1
 
 
 def _poll_timeout(deadline: float | None) -> float | None:
@@ -241,4 +244,5 @@ def _receive(printer: LogPrinter, stream: Client, log: Log) -> bool:
         return received is not None and all(printer.add(log, stream.parse(x)) for x in received)
     except ClientError as error:
         print_error(str(error))  # keep following the other daemons
+        log.has_failed = True
         return False

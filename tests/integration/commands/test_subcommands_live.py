@@ -467,3 +467,8 @@ def test_failed_start_prints_one_json_object(masters, shell, words):
     result = json.loads(done.stdout)
     assert (done.returncode, result["ok"], result["error"]) == (1, False, "failed")
     assert result["exit"]["code"] == 1
+
+
+def test_following_fails_if_no_selected_log_is_available(masters, shell):
+    masters.start(daemons("name=web,cmd=sleep 1000,log=null"))
+    assert shell.pipe("logs", "-f", "w*").returncode == 1
