@@ -35,7 +35,7 @@ class Reload(Record):
     A smart daemon is left running instead, and adopted under the new configuration.
     """
 
-    pidfile_changed: bool = False  # the new configuration has a different pidfile, or none
+    pidfile_changed: bool = False  # the new configuration cannot adopt the running process
 
 
 class Kill(Record):

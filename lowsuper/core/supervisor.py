@@ -486,7 +486,8 @@ class Supervisor:
             return event
         inherited = master_of(self.table.specs[name], self.spec)
         moved = inherited.chdir != self.spec.chdir and not (pidfile or "/").startswith("/")
-        return Reload(pidfile_changed=moved or configured.pidfile != pidfile)
+        joins = configured.legion is not None  # only the lord would look for the process again
+        return Reload(pidfile_changed=moved or joins or configured.pidfile != pidfile)
 
     def _perform_process(
         self,

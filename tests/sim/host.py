@@ -508,9 +508,11 @@ class SimulatedSmartManager:
         """Signal the main process or, if it has exited, the remaining processes."""
         state = self.world.state(daemon_run.name)
         told = isinstance(state, Down) and daemon_run.spec.notify_pid
+        configured = self.world.supervisor.table.configured.get(daemon_run.name, daemon_run.spec)
         ends = isinstance(state, Stopping) and (
             state.then in (RESTART, CRASHED, UNREADY)
             or daemon_run.spec.legion is not None  # it may move to another node
+            or configured.legion is not None  # only the lord may keep it, under the lease
             or daemon_run.name
             in self.world.supervisor.master.manually_stopped  # an ordered stop may be delayed
             or self.is_changed(daemon_run.name, daemon_run.path)

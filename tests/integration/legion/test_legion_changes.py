@@ -90,6 +90,21 @@ def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, optio
             control.await_up(response, time.monotonic() + 10)
 
 
+@pytest.mark.parametrize("valor", [0, 10])
+def test_reload_stops_a_smart_daemon_that_joins_a_legion(masters, options, valor):
+    smart = f"{JOB}pidfile = {masters.directory}/job.pid\ndaemonize = true\n"
+    options = options.replace(" 10 ", f" {valor} ")
+    master = masters.start(options + smart.replace("legion = l\n", ""))
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        masters.write(options + smart)
+        control.request("reload")
+        wait_gone(pid)
+        if valor:
+            wait_until(lambda: wait_job(control) != pid, "the lord has not started the daemon")
+    assert master.stop() == 0
+
+
 @pytest.mark.parametrize(("old", "new"), [("/bin/", "/missing/"), ("127.0.0.1", "192.0.2.1")])
 def test_missing_program_or_legion_address_is_refused(masters, options, old, new):
     masters.start(options + JOB)
