@@ -224,6 +224,8 @@ class AgentProcess:
             data = self._channel.recv(messages.MESSAGE_MAX)
         except BlockingIOError:
             return False
+        except ConnectionResetError:
+            return True  # the agent left a message unread; its own messages are still queued
         except OSError as error:
             self._context.log_line(f"{NAME}: cannot receive message: {error.strerror}")
             data = b""
