@@ -309,6 +309,7 @@ def test_smart_daemon_that_was_started_by_hand_is_replaced(legion, tmp_path):
     begin(legion, job(f"pidfile = {path}\ndaemonize = true"))
     ask(legion, 1, "wait", "job", **{"for": "ready"})
     ask(legion, 1, "stop", "job")
+    ask(legion, 1, "wait", "job", **{"for": "stopped"})  # the stop removes the pidfile
     with subprocess.Popen(["sleep", "600"]) as stranger:
         try:
             path.write_text(f"{stranger.pid}\n")
