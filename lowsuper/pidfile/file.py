@@ -136,6 +136,8 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 return PidfileContents(reason=str(refused), owner=status.st_uid)
             # A log that was renamed to the pidfile counts as a file of its daemon's user.
             writers = safepath.list_log_writers(fd) - {os.geteuid()}
+            if writers and not safepath.is_owned(fd, status):
+                writers.add(status.st_uid)  # a user who can write the file can also forge a mark
             if len(writers) > 1 or safepath.ANY_USER in writers:
                 return PidfileContents(reason="is a log of several users", owner=status.st_uid)
             return PidfileContents(

@@ -85,6 +85,17 @@ def test_log_as_a_pidfile_belongs_to_its_writer(home):
     assert not read_pidfile(str(home / "pid")).pid
 
 
+@pytest.mark.parametrize(("owner", "mode"), [(USER, 0o644), (0, 0o664)])
+def test_writer_of_a_pidfile_cannot_pose_as_another_user(home, owner, mode):
+    path = home / "pid"
+    path.write_text("1234\n")
+    os.chown(path, owner, GROUP)
+    path.chmod(mode)
+    assert read_pidfile(str(path)).pid
+    os.setxattr(path, f"user.lowsuper.writer.{USER + 1}", b"")
+    assert not read_pidfile(str(path)).pid
+
+
 @pytest.mark.parametrize("place", ["logto", "rotated logto", "log"])
 def test_rotation_keeps_the_owner_mode_and_acl(masters, place):
     log = masters.directory / "log"
