@@ -218,7 +218,7 @@ class _Resolver:
         for each in spec.daemons:
             daemon = self._apply(each, settings)
             user, group = _choose_user(root, daemon, spec, settings)
-            if spec.user is None and spec.group is None and (settings.user or spec.caps is None):
+            if spec.user is None and (settings.user or (spec.group is None and spec.caps is None)):
                 daemon = daemon.replace(user=user, group=group)
             with suppress(SpawnPlanError):  # a hook or a mount may provide the user
                 identity = _look_up(root, user, group, daemon)

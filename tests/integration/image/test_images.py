@@ -393,3 +393,10 @@ def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
 @pytest.mark.parametrize("word", ["plain-1.0", "", "it's", "$HOME", "a b", "é", "~", "a\n", "#"])
 def test_image_command_is_quoted_like_shlex(word):
     assert _join(["run", word]) == shlex.join(["run", word])
+
+
+@pytest.mark.parametrize("option", ["", "master-as-root = true"])
+def test_gid_option_keeps_the_user_of_a_jails_image(host, option):
+    host.build(User="4321")
+    command = "command = sh -c 'echo $(id -u) $(id -g) >/out/result'"
+    assert host.run_once(f"gid = 77\n{option}\n{LAYOUTS['jail']}{command}") == "4321 77"
