@@ -38,6 +38,9 @@ class UnprovenStarts:
         runs = {name: run for name, run in runs.items() if name not in stopped}
         self._old_runs = earlier | runs
         self._started &= earlier.keys() - runs.keys()
+        states = self._supervisor.states
+        for name in runs.keys() & states.keys():
+            self.on_state_change(name, states[name])  # a fast start may be over already
         return {*earlier}, runs
 
     def on_state_change(self, name: str, state: State) -> None:

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Down, Finished, Up
+from lowsuper.core.daemon import FAILED, Down, Finished, Up
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import RUNNING
 from lowsuper.core.report.log_events import ApplyStarted, DaemonFailed
@@ -172,3 +173,12 @@ def test_second_stop_leaves_an_ordered_smart_daemon_running():
     world.run(SECOND)
     assert world.code == 0
     assert world.host.living("/db.pid")
+
+
+def test_start_that_is_over_before_apply_responds_is_not_awaited_again():
+    world = SimulatedMaster(config(daemon("web", restart="never"))).boot().run(SECOND)
+    unproven = UnprovenStarts(world.supervisor)
+    unproven.add({"web": 0})
+    world.supervisor.states["web"] = failed = Finished(world.state("web").run, FAILED, 9)
+    unproven.on_state_change("web", failed)
+    assert unproven.add({}) == (set(), {})
