@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.events import Event
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,
@@ -141,10 +142,15 @@ def test_partial_line_does_not_block_prefixed_output(masters, tmp_path):
     """A partial line delays neither the other stream nor the rest of a very long line."""
     out, err = tmp_path / "out", tmp_path / "err"
     command = "printf half; head -c 300000 /dev/zero | tr '\\\\0' x >&2; echo . >&2; echo done"
-    text = f'log-prefix\nattach-daemon2 = name=web,cmd=sh -c "{command}; exec sleep 1000"\n'
+    command = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done; {command}; exec sleep 1000"
+    text = f'log-prefix\nattach-daemon2 = name=web,cmd=sh -c "{command}"\n'
     with out.open("wb") as first, err.open("wb") as second:
         masters.begin(text, wrap_output=False, stdout=first, stderr=second)
+    # A message of the master would end the partial line.
+    wait_until(lambda: Event("StartupCompleted").search(err.read_text()))
+    (tmp_path / "go").touch()
     wait_until(lambda: out.read_bytes() == b"web | halfdone\n", "it does not go on")
+    wait_until(lambda: err.read_bytes().endswith(b".\n"))
     text = b"".join(line.removeprefix(b"web | ") for line in lines_of(err))
     assert text == b"x" * 300_000 + b"."
 
