@@ -11,9 +11,15 @@ from collections import Counter
 import pytest
 from hypothesis import HealthCheck, settings
 
-# The duration of an example is meaningless on a busy host.
+from tests.support.effort import times
+
 settings.register_profile(
-    "lowsuper", settings.default, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "lowsuper",
+    settings.default,
+    deadline=None,  # the duration of an example is meaningless on a busy host
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=os.environ.get("SEED") != "random",
+    max_examples=times(settings.default.max_examples),
 )
 settings.load_profile("lowsuper")
 

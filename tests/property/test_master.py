@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from typing import get_args
 
 from hypothesis import given, settings
@@ -535,7 +534,7 @@ class MasterMachine(RuleBasedStateMachine):
 
 
 @given(SPECS, st.lists(SPECS, min_size=1, max_size=3), st.booleans(), st.randoms())
-@settings(max_examples=times(100), deadline=None, derandomize=os.environ.get("SEED") != "random")
+@settings(max_examples=times(100), deadline=None)
 def test_successor_starts_after_its_predecessor_exits(spec, others, lord, source):
     """`take_place` holds the assertion; daemons stop and start in any order after a change."""
     machine = MasterMachine()
@@ -573,7 +572,6 @@ TestMasterMachine = MasterMachine.TestCase
 TestMasterMachine.settings = settings(
     max_examples=times(150),
     stateful_step_count=60,
-    derandomize=os.environ.get("SEED") != "random",
     database=None,
     deadline=None,
 )

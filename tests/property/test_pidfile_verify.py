@@ -125,13 +125,16 @@ def test_more_evidence_never_reduces_trust(process, claim, more):
 
 
 @given(CLAIMS, PROCESSES, PROCESSES)
-def test_live_recorded_process_excludes_processes_outside_its_kill_domain(claim, named, recorded):
+def test_only_a_successor_replaces_a_live_recorded_process(claim, named, recorded):
     decision = decide("/x.pid", claim, named, recorded)
     assert decision.which in ("named", "recorded")
     if decision.which == "named":
-        assert claim.in_domain
         assert verify_process(named, claim).trusted
         assert not is_same_process(named.id, recorded.id)
+    if decision.which == "named" and not claim.in_domain:
+        assert named.uid == recorded.uid
+        assert named.id.start >= recorded.id.start
+        assert "" != named.exe == recorded.exe or runs_program(named, claim.program)
 
 
 @given(CLAIMS, st.none() | PROCESSES, st.none() | PROCESSES)
