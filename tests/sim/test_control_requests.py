@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import FAILED, Down, Finished, Up
+from lowsuper.core.daemon import Down, Finished, Up
+from lowsuper.core.daemon.states import FAILED
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import RUNNING
 from lowsuper.core.report.log_events import ApplyStarted, DaemonFailed
