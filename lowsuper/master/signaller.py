@@ -60,8 +60,8 @@ class RunSignaller:
 
         def list_members() -> list[int]:
             members, main = daemon_run.members(), daemon_run.known_pid
-            # An adopted daemon may have no kill domain.
-            return [main, *(members or list_descendants(main))] if main else members
+            # An adopted daemon may have no kill domain, or only a process group.
+            return [main, *members, *list_descendants(main)] if main else members
 
         if self._context.monitor is not None:
             self._context.monitor.set_suspended(name, is_suspended=True)

@@ -32,6 +32,7 @@ from lowsuper.pidfile.domain import (
 )
 from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
 from lowsuper.pidfile.launcher import LauncherTracker
+from lowsuper.pidfile.process_group import GroupKillDomain
 from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
 from lowsuper.pidfile.smart_run import SmartDaemonRun
 from lowsuper.pidfile.verify import (
@@ -581,6 +582,8 @@ class SmartDaemonManager:
             )
             keeper, leaves = self._open_keeper(entry, leaves)
             self._start_adopted_run(entry, leaves, keeper)
+            if not leaves and keeper < 0:
+                self._track_groups(entry)
         assert entry.daemon_run is not None
         if entry.spec.daemonize:
             entry.written_pid = process.id.pid
@@ -590,6 +593,16 @@ class SmartDaemonManager:
         if decision.finding and decision.finding not in reason:
             reason = f"{reason}, though {decision.finding}"
         return self._accept(entry, entry.daemon_run, opened, reason)
+
+    def _track_groups(self, entry: SmartDaemonEntry) -> None:
+        """Give a daemon that was started outside lowsuper a kill domain of process groups."""
+        daemon_run, record = entry.daemon_run, entry.record
+        assert daemon_run is not None
+        groups = GroupKillDomain(self._loop, daemon_run.on_domain)
+        daemon_run.adopt(groups)
+        if record is not None and record.main is not None and record.boot_id == records.boot_id():
+            with suppress(OSError):  # as in `_accept`
+                groups.add(record.main, record.group)
 
     def _rewrite(self, entry: SmartDaemonEntry) -> None:
         """Rewrite the missing or incorrect pidfile of a running daemon."""
@@ -608,6 +621,11 @@ class SmartDaemonManager:
     ) -> ProcessFound:
         """Watch the process and record it."""
         found, process = self._watch(daemon_run, opened, reason), opened[1]
+        group = 0
+        if daemon_run.groups is not None:
+            with suppress(OSError):  # the main process is still supervised
+                daemon_run.groups.add(process.id)
+            group = daemon_run.groups.own_group(process.id.pid)
         before = entry.record or DaemonRecord(entry.path, "")
         record = before.replace(
             boot_id=records.boot_id(),
@@ -617,6 +635,7 @@ class SmartDaemonManager:
             launcher=None,
             launcher_status=None,
             commands=_identify_commands(daemon_run),
+            group=group,
         )
         self._launchers.forget(entry.path)
         if record != entry.record or not (entry.is_saved and entry.survives):

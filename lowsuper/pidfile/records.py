@@ -41,6 +41,7 @@ KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
 # Optional lines, in this order.
 READY_FILE, STALE_PID, LAUNCHER, STATUS = "ready_file", "stale_pid", "launcher", "launcher_status"
 COMMAND = "command"  # can be repeated
+GROUP = "group"
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
@@ -107,6 +108,8 @@ def render(recorded: DaemonRecord) -> str:
     if recorded.launcher_status is not None:
         lines.append(f"{STATUS} {recorded.launcher_status}")
     lines += (f"{COMMAND} {_format_process(shim)}" for shim in recorded.commands)
+    if recorded.group:
+        lines.append(f"{GROUP} {recorded.group}")
     return "\n".join((*lines, END, ""))
 
 
@@ -127,6 +130,7 @@ def parse(text: str) -> DaemonRecord:
     commands = [
         _parse_process(value or "") for value in iter(lambda: _pop_value(lines, COMMAND), None)
     ]
+    group = _pop_numbers(lines, GROUP)
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
     values = []
@@ -151,6 +155,7 @@ def parse(text: str) -> DaemonRecord:
         launcher=_parse_process(launcher or ""),
         launcher_status=status[0] if status else None,
         commands=tuple(filter(None, commands)),
+        group=group[0] if group else 0,
     )
 
 

@@ -21,6 +21,7 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, has_exited, may_report_status, signal_non_child
 from lowsuper.pidfile.domain import CgroupKillDomain, CommandKillDomain, KeeperKillDomain
+from lowsuper.pidfile.process_group import GroupKillDomain
 from lowsuper.process import spawn
 from lowsuper.process.daemon_run import discard_event
 from lowsuper.process.signals import (
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
             """Discard any status stored for an earlier process with this pid."""
 
     class AdoptedKillDomain(Protocol):
-        """A kill domain that was created by an earlier master."""
+        """A kill domain that this master did not create."""
 
         domain_type: str
 
@@ -88,12 +89,12 @@ KEEPER_TIMEOUT: Ns = SECOND // 10  # for a keeper to exit once its domain is emp
 def reap_timeout(spec: DaemonSpec) -> Ns:
     """Return how long a daemon's exit event may wait for its parent to reap it.
 
-    The wait is long if the status determines the master's exit code. Otherwise it is short: some
-    programs (celery, PostgreSQL) refuse to start while their pidfile refers to a zombie, and init
-    normally reaps promptly. No wait is needed if lowsuper writes the pidfile, since the daemon does
-    not read it.
+    The wait is long if the status determines the master's exit code or whether the daemon restarts.
+    Otherwise it is short: some programs (celery, PostgreSQL) refuse to start while their pidfile
+    refers to a zombie, and init normally reaps promptly. No wait is needed if lowsuper writes the
+    pidfile, since the daemon does not read it.
     """
-    if spec.control:
+    if spec.control or spec.restart != "always" or spec.no_restart_codes:
         return REAP_TIMEOUT
     return 0 if spec.daemonize else SHORT_REAP_TIMEOUT
 
@@ -327,11 +328,16 @@ class SmartDaemonRun:
         return self._domain.leaf if isinstance(self._domain, CgroupKillDomain) else None
 
     @property
+    def groups(self) -> GroupKillDomain | None:
+        """The kill domain of a daemon that was started outside lowsuper."""
+        return self._domain if isinstance(self._domain, GroupKillDomain) else None
+
+    @property
     def domain_type(self) -> str:
-        """The kill domain type, or "process" if there is no domain."""
+        """The kill domain type, or "process" if there is no cgroup or keeper."""
         if self._launch is not None:
             return self._launch.domain_type
-        if self._domain is not None:
+        if self._domain is not None and self.groups is None:
             return self._domain.domain_type
         return "shim" if self.commands else "process"
 
@@ -512,7 +518,7 @@ class SmartDaemonRun:
     def wake(self) -> None:
         """Send SIGCONT to the main process and its process group."""
         if self._pidfd >= 0 and not self._exited:
-            signal_non_child(self._pidfd, SIGCONT)
+            signal_non_child(self._pidfd, SIGCONT, group=self._owns_group())
         elif self._launch is not None:
             self._launch.wake()
 
@@ -522,13 +528,17 @@ class SmartDaemonRun:
         domains = (launch, self._domain, *self.commands)
         return list({pid for domain in domains if domain is not None for pid in domain.members()})
 
+    def _owns_group(self) -> bool:
+        """Return False if other programs may be in the main process's group."""
+        return self.groups is None or bool(self.groups.own_group(self.pid))
+
     def _signal_group(self, signal: int) -> None:
         """Signal the main process and the other members of its process group.
 
-        If it does not lead the group, the signal goes only to the daemon's own processes, and not
-        to its ancestors: a wrapper script must be able to wait for it.
+        If it does not lead the group or shares it, the signal goes only to the daemon's own
+        processes, and not to its ancestors: a wrapper script must be able to wait for it.
         """
-        if leads_group(self._pidfd):
+        if leads_group(self._pidfd) and self._owns_group():
             try:
                 pids = self.members()
                 self._recipients = record_recipients(signal, self.pid, pids) if pids else None
@@ -555,7 +565,7 @@ class SmartDaemonRun:
         for command in self.commands:
             command.kill()
         if self._pidfd >= 0 and not self._exited:
-            signal_non_child(self._pidfd, SIGKILL)
+            signal_non_child(self._pidfd, SIGKILL, group=self._owns_group())
 
     def fence(self, until: Ns) -> bool:
         """Schedule SIGKILL for the whole kill domain; see `DaemonRun.fence`.
@@ -571,7 +581,7 @@ class SmartDaemonRun:
             return False
         if main_pid and any(each.contains(main_pid) for each in kept):
             main_pid = 0
-        if self._launch is None and self._domain is None and kept:
+        if self._launch is None and (self._domain is None or self.groups is not None) and kept:
             is_enforced = not main_pid
         elif self._launch is not None:
             is_enforced = self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))

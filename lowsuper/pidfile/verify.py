@@ -34,6 +34,7 @@ class DaemonRecord(Record):
     launcher: ProcessId | None = None
     launcher_status: int | None = None
     commands: tuple[ProcessId, ...] = ()  # the shims of reload commands that started a successor
+    group: int = 0  # the process group of `main`, if it serves as the kill domain
 
 
 class PidfileContents(Record):

@@ -111,6 +111,7 @@ def test_record_has_every_field():
         "launcher": RUNNING.main,
         "launcher_status": 0,
         "commands": (RUNNING.main, RUNNING.main),
+        "group": 4321,
     }
     assert DaemonRecord.__match_args__ == (*records.KEYS, *optional)
     record = RUNNING.replace(**optional)

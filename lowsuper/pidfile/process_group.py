@@ -1,0 +1,162 @@
+"""Track a daemon that lowsuper did not start, and that therefore has no cgroup or keeper.
+
+Its process group contains its workers and, after an in-place upgrade, its predecessor. The group
+can also contain a shell, the rest of a pipeline or other programs of the script that started it.
+It is therefore used only if all its members descend from the daemon. Otherwise, only the processes
+that were verified as the main process and their descendants count as the daemon's.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.linux import procfs
+from lowsuper.linux.loop import READ
+from lowsuper.linux.pidfd import has_exited, is_running
+from lowsuper.pidfile.domain import open_exact_process
+from lowsuper.process.signals import find_group_peers, list_descendants, signal_members
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.spec.identity import ProcessId
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.signals import SignalRecipients
+
+    Group = tuple[int, int]  # process group ID and session ID
+
+NO_GROUP = (0, 0)
+
+
+def _group_of(pid: int) -> Group:
+    try:
+        return os.getpgid(pid), os.getsid(pid)
+    except (ProcessLookupError, PermissionError):
+        return NO_GROUP
+
+
+def _list_group(group: Group) -> list[int]:
+    """Return the members of a process group, including zombies."""
+    pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
+    return [pid for pid in pids if _group_of(pid) == group]
+
+
+def _is_exclusive(group: Group, main: int) -> bool:
+    """Return whether all members of a process group descend from its member `main`."""
+    if group[0] <= 1 or group[0] == os.getpgrp():
+        return False
+    if group[1] == main:  # a session can only be entered by inheritance
+        return True
+    others = (pid for pid in _list_group(group) if pid != main)
+    return all(procfs.is_descendant(pid, main) or not is_running(pid) for pid in others)
+
+
+def _may_signal(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+class GroupKillDomain:
+    """The processes of a daemon that was started outside lowsuper.
+
+    The kernel does not report an empty group, so one member is watched at a time. The ID of a group
+    can be reused once it is empty, and is never looked up again.
+    """
+
+    __slots__ = ("_is_killed", "_loop", "_on_change", "_watched", "domain_type")
+
+    def __init__(self, loop: EventLoop, on_change: Callable[[], None]) -> None:
+        """Create an empty domain. `on_change` is called when it may have become empty again."""
+        self._loop, self._on_change, self.domain_type = loop, on_change, "process"
+        self._watched: dict[int, tuple[ProcessId, Group]] = {}  # by pidfd; NO_GROUP: it is shared
+        self._is_killed = False
+
+    def add(self, main: ProcessId, own_group: int = 0) -> None:
+        """Add a main process. `own_group` was found to be the daemon's while that was in it."""
+        if self.own_group(main.pid) or any(main == each for each, _ in self._watched.values()):
+            return
+        group = _group_of(main.pid)
+        is_own = 0 < own_group == group[0] or _is_exclusive(group, main.pid)
+        pidfd = open_exact_process(main)  # also proves that the pid has not been reused
+        if pidfd >= 0:
+            self._watch(pidfd, main, group if is_own else NO_GROUP)
+
+    def own_group(self, pid: int) -> int:
+        """Return the ID of a process's group if it is the daemon's alone, otherwise 0."""
+        group = _group_of(pid)
+        return group[0] if any(group == each for _, each in self._watched.values()) else 0
+
+    def _watch(self, pidfd: int, process: ProcessId, group: Group) -> None:
+        self._watched[pidfd] = process, group
+        self._loop.watch(pidfd, READ, self._on_member_exit)
+
+    def _unwatch(self, pidfd: int) -> None:
+        del self._watched[pidfd]
+        self._loop.unwatch(pidfd)
+        os.close(pidfd)
+
+    def _watch_another(self, previous: ProcessId, group: Group) -> None:
+        """Watch a live member of a group, if there is one, after the exit of `previous`."""
+        for pid in sorted(_list_group(group), key=lambda pid: pid != group[0]):
+            opened = procfs.open_process(pid)
+            if opened is None:
+                continue
+            pidfd, process = opened
+            is_reused = pid == group[0] and process.id.start > previous.start
+            if not is_reused and _group_of(pid) == group and _may_signal(pid):
+                self._watch(pidfd, process.id, group)
+                return
+            os.close(pidfd)
+            if is_reused:  # a leader is older than the other members
+                return
+
+    def _update(self) -> None:
+        for pidfd, (process, group) in tuple(self._watched.items()):
+            if has_exited(pidfd):
+                if group != NO_GROUP:
+                    self._watch_another(process, group)
+                self._unwatch(pidfd)
+
+    def _on_member_exit(self) -> None:
+        self._update()
+        if self._is_killed:
+            with suppress(OSError):
+                self.kill()  # a process may have forked before it was killed
+        self._on_change()
+
+    def is_empty(self) -> bool:
+        """Return whether no process of the daemon is known to be running."""
+        self._update()
+        return not self._watched
+
+    def members(self) -> list[int]:
+        """Return the pids of the daemon's processes, except those that may not be signalled."""
+        self._update()
+        pids: set[int] = set()
+        for process, group in self._watched.values():
+            if group != NO_GROUP and _group_of(process.pid) == group:
+                pids.update(_list_group(group))
+            else:
+                pids.add(process.pid)
+                pids.update(find_group_peers(process.pid, list_descendants(process.pid)))
+        return list(filter(_may_signal, pids))
+
+    def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
+        """Signal every process in the domain, except the earlier `recipients`."""
+        signal_members(self.members, signal, recipients)
+
+    def kill(self) -> None:
+        """Send SIGKILL to every process in the domain."""
+        self._is_killed = True
+        self.signal(SIGKILL, None)
+
+    def release(self) -> None:
+        """Stop watching the processes and leave them running."""
+        for pidfd in tuple(self._watched):
+            self._unwatch(pidfd)

@@ -1,0 +1,142 @@
+"""Smart daemons that lowsuper did not start, and that therefore have no cgroup or keeper."""
+
+import os
+import signal
+import subprocess
+from contextlib import suppress
+
+import pytest
+
+from tests.integration.sdnotify.test_notify import LINUX
+from tests.support.control import Client, socket_of
+from tests.support.masters import is_alive, need, send, wait_gone, wait_text
+from tests.support.polling import wait_until
+from tests.support.smart_daemons import PYTHON
+
+# On SIGUSR2, the server starts a successor and keeps running, as nginx does.
+SERVER = """
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1, signal.SIGUSR2})
+while True:
+    if not (worker := os.fork()):
+        time.sleep(1000)
+    open("worker", "w").write(f"{worker}\\n")
+    open("pid", "w").write(f"{os.getpid()}\\n")
+    if signal.sigwait({signal.SIGUSR1, signal.SIGUSR2}) == signal.SIGUSR1:
+        os._exit(0)
+    while os.fork():
+        signal.sigwait({signal.SIGUSR2})
+"""
+
+
+class Scene:
+    """A server that was started by hand, in a new session, and the master that adopts it."""
+
+    def __init__(self, masters):
+        masters.allow_survivors()
+        self.masters, self.process = masters, None
+        (masters.directory / "server.py").write_text(SERVER)
+        self.command = f"{PYTHON} {masters.directory}/server.py"
+
+    def start(self, script="exec {}", keys="restart = never"):
+        directory = self.masters.directory
+        self.process = subprocess.Popen(
+            ["sh", "-c", script.format(self.command)], cwd=directory, start_new_session=True
+        )
+        self.pid, self.worker = self.read("pid"), self.read("worker")
+        if script.endswith("&"):  # a shell that is still running would share the group
+            wait_gone(self.process.pid)
+        section = f"command = {self.command}\npidfile = pid\nfreq = 0.2\nstop_timeout = 10m"
+        text = f"[uwsgi]\nchdir = {directory}\n[daemon:d]\n{section}\n{keys}\n"
+        master = self.masters.start(text)
+        assert master.pid_of("d") == self.pid
+        return master
+
+    def read(self, name):
+        return int(wait_text(self.masters.directory / name, r"(\d+)\n")[1])
+
+    def ask(self, verb, *names):
+        with Client(socket_of(self.masters)) as client:
+            client.done(verb, *names)
+
+    def wait_state(self, state):
+        with Client(socket_of(self.masters)) as client:
+            wait_until(lambda: client.daemon("d")["state"] == state, f"d is {state}")
+
+
+@pytest.fixture
+def scene(masters):
+    found = Scene(masters)
+    yield found
+    if found.process is not None:
+        # The session's ID cannot be reused, because its leader has not been reaped.
+        for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+            with suppress(ProcessLookupError):
+                if os.getsid(pid) == found.process.pid:
+                    send(pid, signal.SIGKILL)
+        found.process.wait()
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+def test_stop_after_an_upgrade_also_stops_the_predecessor(scene, reloads):
+    master = scene.start(keys="")
+    send(scene.pid, signal.SIGUSR2)
+    successor = master.wait_moved("d")
+    if reloads:
+        scene.ask("reload")
+        master.wait_event("DaemonAdopted", name="d", pid=successor)
+    scene.ask("stop", "d")
+    for pid in (successor, scene.pid, scene.worker):
+        wait_gone(pid)
+
+
+@pytest.mark.parametrize("script", ["exec {}", "{} &"], ids=["leader", "double fork"])
+def test_workers_are_stopped_after_a_crash(scene, script):
+    scene.start(script)
+    send(scene.pid, signal.SIGKILL)
+    wait_gone(scene.worker)
+
+
+SHARED = {
+    "script": "sleep 1000 & echo $! >other; {} &",
+    "shell": "echo $$ >other; {} & exec sleep 1000",
+    # With job control, the server leads the group of its pipeline.
+    "pipeline": "exec bash -c 'set -m; {} | sleep 1000 & echo $! >other'",
+}
+
+
+@pytest.mark.parametrize("script", SHARED.values(), ids=SHARED)
+@pytest.mark.parametrize("crashes", [False, True])
+def test_other_programs_in_the_group_are_left_alone(scene, script, crashes):
+    scene.start(script)
+    if crashes:
+        send(scene.pid, signal.SIGKILL)
+        scene.wait_state("failed")
+    else:
+        scene.ask("stop", "d")
+        scene.wait_state("stopped")
+        wait_gone(scene.worker)
+    assert is_alive(scene.read("other"))
+
+
+def test_predecessor_in_a_shared_group_is_stopped(scene):
+    master = scene.start(SHARED["script"])
+    send(scene.pid, signal.SIGUSR2)
+    successor = master.wait_moved("d")
+    scene.ask("stop", "d")
+    for pid in (successor, scene.pid, scene.worker):
+        wait_gone(pid)
+    assert is_alive(scene.read("other"))
+
+
+def test_restart_policy_waits_for_the_exit_status(scene):
+    need(LINUX >= (6, 15), "Linux 6.15")
+    master = scene.start(keys="restart = on-failure")
+    send(scene.worker, signal.SIGKILL)
+    wait_gone(scene.worker)
+    send(scene.pid, signal.SIGUSR1)
+    wait_gone(scene.pid)
+    master.wait_idle(0.3)  # longer than the wait of a daemon that always restarts
+    process, scene.process = scene.process, None
+    process.wait()
+    scene.wait_state("stopped")
