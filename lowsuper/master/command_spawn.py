@@ -22,6 +22,7 @@ from lowsuper.process.namespaces import (
     DAEMON_ONLY_VARIABLES,
     NamespaceView,
     has_own_root,
+    host_path,
     is_contained,
 )
 from lowsuper.process.plan import FdSource
@@ -149,6 +150,17 @@ def uses_pid_namespace(spec: DaemonSpec) -> bool:
     return spec.ns_pid and is_contained(spec)
 
 
+def _find_host_directory(spec: DaemonSpec) -> str | None:
+    """Return a daemon's `chdir` if it names the same directory outside the daemon's mounts."""
+    if spec.chdir is None or not has_own_root(spec):
+        return spec.chdir
+    with suppress(OSError):  # the command may have to create the source of a mount
+        path = os.path.abspath(spec.chdir)
+        if spec.root is None and os.path.samefile(host_path(spec, path), path):
+            return spec.chdir
+    return None
+
+
 def _select_settings(
     batch: CommandBatch, master: MasterSpec, preparer: StartPreparer, *, privileged: bool
 ) -> DaemonSpec:
@@ -171,7 +183,7 @@ def _select_settings(
     if batch.is_global:
         return bare
     return bare.replace(
-        chdir=None if has_own_root(spec) else spec.chdir,
+        chdir=_find_host_directory(spec),
         # The daemon's user must not control the environment of a privileged command.
         env=(*bare.env, *preparer.find_env_changes(spec, os.geteuid())),
         clean_env=spec.clean_env,

@@ -172,6 +172,24 @@ def test_only_a_prefixed_command_is_privileged(masters):
 
 
 @needs_root
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [("work", "work", "work"), ("other", "work", "."), ("new", "new", ".")],
+)
+def test_privileged_command_uses_chdir_if_the_mounts_keep_it(masters, source, target, expected):
+    base = masters.directory
+    for name in ("work", "other"):
+        (base / name).mkdir()
+    master = masters.begin(
+        f"[uwsgi]\nchdir = {base}\n[daemon:d]\ncommand = sleep 600\nchdir = {base / target}\n"
+        f"mounts = {base / source}:{base / target}\n"
+        f"pre_start = +mkdir {base}/new && echo directory=`pwd -P`\n"
+    )
+    assert master.wait_output("directory=(/.*)$")[1] == str((base / expected).resolve())
+    master.stop()
+
+
+@needs_root
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_alert_receives_no_output_of_another_user(open_masters, is_shared):
     master = open_masters.begin(
