@@ -73,6 +73,7 @@ _DEPENDENCY_REASONS = {  # by condition, and whether the other service has a rea
     ("service_healthy", False): "the service has no health check here; set its ready key",
 }
 _INSTRUCTION = re.compile(r"^[ \t]*(FROM|USER)[ \t]+(\S.*)", re.IGNORECASE | re.MULTILINE)
+_VOLUME_DEFAULTS = {"driver": "local", "external": "false"}
 _DOCKER_BACKOFF = "100ms..1m"
 _ROOT = ("0", "root")
 
@@ -144,7 +145,10 @@ class _Project:
         for key, value in document.items():
             if value and key not in ("services", "version", "name") and not key.startswith("x-"):
                 locate(config, key)
-                config.comment_on(key, format_value(value), _REASONS.get(key, NO_EQUIVALENT))
+                if key == "volumes" and self.uses_images:
+                    self._report_volume_options(value)
+                else:
+                    config.comment_on(key, format_value(value), _REASONS.get(key, NO_EQUIVALENT))
         services = {
             key: as_mapping(each) for key, each in as_mapping(document.get("services")).items()
         }
@@ -163,6 +167,14 @@ class _Project:
         order.add_indirect(config)
         _report_port_conflicts({service.name: service for service in converters})
         return config
+
+    def _report_volume_options(self, volumes: Value) -> None:
+        """Report the volumes that are more than a directory which belongs to the project."""
+        for name, value in as_mapping(volumes).items():
+            options = as_mapping(value)
+            if any(item not in (None, _VOLUME_DEFAULTS.get(key)) for key, item in options.items()):
+                locate(self.config, name)
+                self.config.comment_on("volumes", name, "the options of the volume are ignored")
 
     def _collect_names(self, services: dict[str, Mapping]) -> None:
         self.service_names.update(services)
@@ -451,7 +463,8 @@ class _Service:
     def _convert_deploy(self, deploy: Value) -> None:
         values = self._values
         for key, value in values.items(deploy):
-            if key not in ("replicas", "restart_policy", "resources"):
+            is_default = (key, value) == ("mode", "replicated")
+            if key not in ("replicas", "restart_policy", "resources") and not is_default:
                 values.report(f"deploy.{key}", value)
         for kind, resources in values.items(as_mapping(deploy).get("resources")):
             for name, value in values.items(resources):

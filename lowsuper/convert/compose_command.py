@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 
+from lowsuper.config.daemon.keys import NAMES
 from lowsuper.convert.compose_project import as_list, as_mapping
 from lowsuper.convert.compose_values import as_text, find_variables, locate
 from lowsuper.convert.quoting import join, quote
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.template import expand, split_compose
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.convert.compose_project import Mapping
     from lowsuper.convert.compose_values import ServiceValues
     from lowsuper.convert.yaml_loader import Value
 
@@ -22,10 +25,8 @@ _HEALTH_KEYS = {
     "start_period": "health_grace",
 }
 _DEFAULT_HEALTH_INTERVAL = "30s"
-_HEALTH_REASONS = {
-    "timeout": "a health check times out after health_every or 10 s, whichever is shorter",
-    "start_interval": "readiness is checked at increasing intervals",
-}
+_HEALTH_REASONS = {"start_interval": "readiness is checked at increasing intervals"}
+_PROBE_TIMEOUT = 10 * SECOND
 _TYPED_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "timestamp"))
 _REWRITTEN = re.compile(r"-?0[\dxb]|\+|.*_|.*\.(\d*0)?$|-?\.|.*\d[eE]|\d{4}-")
 """Matches the unquoted numbers and dates that Compose does not pass on as written."""
@@ -144,6 +145,26 @@ def _probe_argument(values: ServiceValues, variable: str, word: str) -> str:
     return f'"${variable}"'
 
 
+def _read_health_time(value: Value) -> int:
+    """Return an interval or timeout in nanoseconds, or 0 if it is not a constant time."""
+    text = _DEFAULT_HEALTH_INTERVAL if value in (None, "0", "0s") else as_text(value)
+    try:
+        time = NAMES["health_every"].parse(text)
+    except ValueError:
+        return 0
+    return time if isinstance(time, int) else 0
+
+
+def _report_timeout(values: ServiceValues, options: Mapping, *, is_restarted: bool) -> None:
+    """Report a timeout that differs from that of lowsuper's probes."""
+    limit, reason = _PROBE_TIMEOUT, "a check times out after 10 s"
+    if is_restarted:
+        limit = min(limit, _read_health_time(options.get("interval")))
+        reason = "a health check times out after health_every or 10 s, whichever is shorter"
+    if not limit or limit != _read_health_time(options.get("timeout")):
+        values.report("healthcheck: timeout", options.get("timeout", "30s"), reason)
+
+
 def convert_healthcheck(
     values: ServiceValues, value: Value, *, is_restarted: bool, has_image: bool
 ) -> None:
@@ -165,9 +186,7 @@ def convert_healthcheck(
     probe = _format_probe(values, words[1:])
     ready = _avoid_temporary_server(words[1:]) if has_image else words[1:]
     daemon.set("ready", probe if ready == words[1:] else _format_probe(values, ready, "READY"))
-    if "timeout" not in options or not is_restarted:  # otherwise reported below
-        reason = _HEALTH_REASONS["timeout"] if is_restarted else "a check times out after 10 s"
-        values.report("healthcheck: timeout", options.get("timeout", "30s"), reason)
+    _report_timeout(values, options, is_restarted=is_restarted)
     if not is_restarted:
         reason = "used for readiness only, because a failed check would stop the daemon permanently"
         values.report("healthcheck", value, reason)
@@ -185,5 +204,5 @@ def convert_healthcheck(
     for key, item in values.items(options):
         if key in _HEALTH_KEYS:
             daemon.set(_HEALTH_KEYS[key], values.resolve(key, item))
-        elif key not in ("test", "disable"):
+        elif key not in ("test", "disable", "timeout"):
             values.report(f"healthcheck: {key}", item, _HEALTH_REASONS.get(key, "unknown key"))

@@ -32,6 +32,7 @@ LIMIT_KEYS = {
 }
 _CPU_PERIOD = 100_000  # microseconds
 _SIZE = re.compile(r"(\d+\.?\d*) ?([kmgt]?)i?b?", re.IGNORECASE)
+_NETWORK_CAPS = {"net_admin", "net_raw"}
 _HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", ""}
 
 
@@ -105,9 +106,12 @@ def convert_capabilities(values: ServiceValues, service: Mapping, *, is_root: bo
     if unknown := (added | dropped) - {"all", *CAPABILITIES}:
         raise ValueError(f"unknown capability {min(unknown)}")
     base = set() if "all" in dropped else {CAPABILITIES[number] for number in CONTAINER_CAPS}
-    names = ",".join(
-        sorted(set(CAPABILITIES) - dropped if "all" in added else base - dropped | added)
-    )
+    caps = set(CAPABILITIES) - dropped if "all" in added else base - dropped | added
+    if caps & _NETWORK_CAPS and service.get("network_mode") not in ("host", "none"):
+        reason = "not granted, because the service would control the host's network, not its own"
+        values.report("cap_add", ",".join(sorted(caps & _NETWORK_CAPS)), reason)
+        caps -= _NETWORK_CAPS
+    names = ",".join(sorted(caps))
     if names and not is_root:
         reason = f"no capabilities are granted; if the service runs as root, set caps = {names}"
         values.report("cap_add" if added else "cap_drop", None, reason)

@@ -24,6 +24,7 @@ from lowsuper.convert.model import (
     user_name,
     variable_marker,
 )
+from lowsuper.convert.programs import list_sources
 from lowsuper.convert.quoting import join_templates, keep_or_join, split, template
 from lowsuper.convert.supervisord_file import BOOLEANS, Parser, parse_environment, resolve
 
@@ -46,7 +47,19 @@ _DEFAULT_PRIORITY = 999
 _UNLIMITED_LOG_SIZE = "1000000G"
 _USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """lowsuper changes these variables along with the user, whereas supervisord does not."""
-_INIT_SCRIPT = re.compile(r"([\w/]*/)?((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?) +(re)?start")
+_MAX_STOP_WAIT = 60
+"""A longer `stopwaitsecs` is reported, because it can also delay a restart."""
+_SERVER_START = r"((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?|postfix) +(re)?start"
+_INIT_SCRIPT = re.compile(rf"([\w/]*/)?{_SERVER_START}")
+_LEAVES_SERVER = re.compile(rf"((?<![&\\])&|\b{_SERVER_START})[\s;]*(exit( 0)?\s*)?\Z")
+"""Matches a script whose last command starts a process in the background."""
+_TRUNCATION = re.compile(r"((?<!>)>|\btee )[ \t]*(/dev/std(out|err)|/(dev|proc/self)/fd/[12])\b")
+_SUPERVISOR_USES = {
+    r"\bsupervisorctl\b": "supervisorctl cannot control lowsuper; use lowsuper or after",
+    r"\bkill\b.{0,80}(\$\{?PPID\b|supervisord?\.pid)": (
+        "the signal may not reach the master; use control = true to stop lowsuper"
+    ),
+}
 _DETACH_OPTIONS = frozenset(("--detach", "--daemonize", "--background", "--fork"))
 
 _CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
@@ -338,7 +351,7 @@ class _SupervisordConverter:
         section.target = daemon = self._config.add_daemon(name, len(section.names))
         if daemon.name != name:
             daemon.comment_on("process_name", name, f"renamed to {daemon.name}")
-        _convert_command(daemon, section)
+        sources = _convert_command(daemon, section)
         section.raw("environment")
         if not any(each.startswith("eventlistener:") for each in self._parser.sections()):
             for stream in ("stdout", "stderr"):
@@ -363,6 +376,7 @@ class _SupervisordConverter:
         _convert_stop(daemon, section)
         _convert_restart(daemon, section)
         _convert_logs(daemon, section, can_inherit=not self._has_log)
+        _report_truncation(daemon, section, sources)
         if self._nofile_limit:
             daemon.set("rlimit_nofile", str(self._nofile_limit))
         return daemon
@@ -419,9 +433,12 @@ def _report_unread(section: Section) -> None:
             section.report(key, _REASONS[key])
 
 
-def _convert_command(daemon: DaemonSection, section: Section) -> None:
-    """Convert `command`; a FastCGI program receives its socket as standard input."""
-    text = section.text("command")
+def _convert_command(daemon: DaemonSection, section: Section) -> list[str]:
+    """Convert `command`; return its text and that of the scripts that it runs.
+
+    A FastCGI program receives its socket as standard input.
+    """
+    directory, text = section.text("directory", "."), section.text("command")
     daemon.config.count_size(len(text))
     try:
         words = _split(text)
@@ -429,10 +446,10 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
     if not words:
         raise ConvertError("missing command")
-    if re.search(r"\bsupervisorctl\b", text):
-        section.report("command", "supervisorctl cannot control lowsuper; use lowsuper or after")
-    if _DETACH_OPTIONS.intersection(words[-1:]):
-        section.report("command", "a server in the background is stopped; run it in the foreground")
+    sources = list_sources(words, directory)
+    for pattern, reason in _SUPERVISOR_USES.items():
+        if any(re.search(pattern, each) for each in sources):
+            section.report("command", reason)
     if _INIT_SCRIPT.fullmatch(text):
         reason = (
             "sleep keeps the server from being stopped; run it in the foreground to supervise it"
@@ -440,6 +457,8 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         section.report("command", reason)
         text = f"""/bin/sh -c '"$@" && exec /bin/sleep infinity' sh {text}"""
         words = split(text)
+    elif words[-1] in _DETACH_OPTIONS or any(map(_LEAVES_SERVER.search, sources)):
+        section.report("command", "a server in the background is stopped; run it in the foreground")
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
     if REFERENCE.search(text):
@@ -452,11 +471,25 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
     else:
         daemon.set("command", wrapper + join_templates(words))
         daemon.set("expand_command", "words")
+    return sources
+
+
+def _report_truncation(daemon: DaemonSection, section: Section, sources: list[str]) -> None:
+    """Report a program that reopens the master's output, which only a `uid` turns into a pipe."""
+    is_direct = {daemon.get("log") or "stdout", daemon.get("log_stderr")} & {"stdout", "stderr"}
+    if is_direct and daemon.get("uid") in ("", "root") and any(map(_TRUNCATION.search, sources)):
+        reason = ">/dev/stdout or >/dev/stderr erases lowsuper's output if that is a file; use >>"
+        section.report("command", reason)
 
 
 def _convert_stop(daemon: DaemonSection, section: Section) -> None:
     if "stopwaitsecs" in section.entries:
-        daemon.set("stop_timeout", f"{max(0, section.number('stopwaitsecs', 10))}s")
+        seconds = max(0, section.number("stopwaitsecs", 10))
+        daemon.set("stop_timeout", f"{seconds}s")
+        if seconds > _MAX_STOP_WAIT and BOOLEANS.get(section.raw("autorestart").lower()) != "false":
+            section.report(
+                "stopwaitsecs", "a restart waits up to this long for remaining processes"
+            )
     if not section.flag("stopasgroup"):
         daemon.set("stop_group", "false")
     if not section.flag("killasgroup", "true"):

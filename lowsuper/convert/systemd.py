@@ -11,9 +11,10 @@ from lowsuper.convert.model import (
     ConvertError,
     DaemonSection,
     Setting,
+    display_text,
     variable_marker,
 )
-from lowsuper.convert.programs import read_script
+from lowsuper.convert.programs import list_sources, read_script
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd_restart import ANY_CODE, read_statuses, read_timeout
 from lowsuper.convert.systemd_syntax import split_words, unquote
@@ -29,7 +30,10 @@ if TYPE_CHECKING:
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")
 _RESULT_VARIABLE = re.compile(r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID)\b")
-_BACKGROUND = re.compile(r"(?<![&>|])&(?![&>])|--(daemon|detach|fork|background)|-agent\b| start\b")
+_OTHER_VARIABLE = re.compile(r"\$\{?(?!MAINPID\b)[A-Za-z_]")
+_BACKGROUND = re.compile(
+    r"(?<![&>|])&(?![&>])|--(daemon|detach|fork|background)|-agent\b| (re)?start\b|\bsetsid\b"
+)
 _MAIN_PID = variable_marker("~", "MAINPID")
 _TYPES = ("simple", "exec", "idle", "forking", "oneshot", "dbus", "notify", "notify-reload")
 _HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esac; exit $s'
@@ -121,8 +125,10 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
     triggers.apply()
-    systemd_restart.apply(unit, kind, success)
+    stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
+    systemd_restart.apply(unit, kind, success, stop_steps)
     _report_failure_handling(unit)
+    _report_command_context(unit, commands)
     if earlier := [each for each in commands["pre_start"] if each.key == "ExecStart"]:
         _report_earlier_commands(unit, earlier)
 
@@ -136,12 +142,28 @@ def _report_failure_handling(unit: Unit) -> None:
         unit.report("Type", "an exit with status 0 before READY=1 causes no restart")
     if all(map(daemon.get, ("stop_command", "ready", "start_timeout"))):
         unit.report("ExecStop", "also runs after a start timeout")
+    if daemon.get("pidfile") and unit.raw("Restart") == "always":
+        reason = "if the server exits with 0 and leaves a process, the restart is 10 s late (freq)"
+        unit.report("Restart", reason)
+
+
+def _report_command_context(unit: Unit, commands: dict[str, list[_Command]]) -> None:
+    """Report the settings that apply differently to the lifecycle commands."""
+    later = [*commands["reload_command"], *commands["stop_command"], *commands["post_stop"]]
+    if unit.raw("Nice") and any("+" in each.prefixes for each in (*commands["pre_start"], *later)):
+        unit.report("Nice", "not applied to the commands with the prefix +")
+    for each in later if unit.daemon.get("envfile") else ():
+        if _OTHER_VARIABLE.search(display_text(" ".join(each.words))):
+            unit.report(each.key, "EnvironmentFile is not read again for this command")
+
+
+def _may_leave_processes(commands: list[_Command]) -> bool:
+    return any(_BACKGROUND.search(text) for each in commands for text in list_sources(each.words))
 
 
 def _report_earlier_commands(unit: Unit, commands: list[_Command]) -> None:
     """Report the settings that do not apply to ExecStart commands that became `pre_start`."""
-    scripts = (f"{' '.join(each.words)}\n{read_script(each.words[0])}" for each in commands)
-    if not unit.flag("RemainAfterExit") and any(map(_BACKGROUND.search, scripts)):
+    if not unit.flag("RemainAfterExit") and _may_leave_processes(commands):
         unit.report("ExecStart", "processes that one command leaves behind end before the next")
     if unit.raw("SuccessExitStatus"):
         unit.report("SuccessExitStatus", "applies only to the last command")
@@ -159,9 +181,7 @@ def _convert_post_start(unit: Unit) -> None:
         unit.report("ExecStartPost", "not run; lowsuper has no command for after a start")
         return
     job = daemon.config.add_daemon(f"{daemon.name}-post")
-    unit.report("ExecStartPost", f"runs once, as the daemon {job.name}, and not after a restart")
-    if daemon.get("pidfile"):
-        unit.report("ExecStartPost", "runs once the pidfile exists, even if ExecStart still runs")
+    _report_post_start(unit, job.name, commands)
     unit.daemon, options = job, list(daemon.config.master)
     systemd_exec.apply(
         unit, _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
@@ -176,6 +196,23 @@ def _convert_post_start(unit: Unit) -> None:
     job.set("requires", daemon.name)
     if "-" in commands[-1].prefixes:
         job.set("success_codes", ANY_CODE)
+
+
+def _report_post_start(unit: Unit, name: str, commands: list[_Command]) -> None:
+    """Report how the daemon `name` differs from the ExecStartPost commands."""
+    daemon, reason = unit.daemon, f"runs once, as the daemon {name}, and not after a restart"
+    if any("-" not in each.prefixes for each in commands):
+        reason += "; its failure does not stop the service"
+    unit.report("ExecStartPost", reason)
+    if daemon.get("pidfile"):
+        unit.report("ExecStartPost", "runs once the pidfile exists, even if ExecStart still runs")
+    if any("MAINPID" in text for each in commands for text in list_sources(each.words)):
+        unit.report("ExecStartPost", "MAINPID is not set")
+    if any("+" not in each.prefixes for each in commands):
+        if daemon.get("private_tmp"):
+            unit.report("ExecStartPost", "does not share the service's private /tmp")
+        if any(line.value in ("net", "ipc") for line in daemon.find("namespaces")):
+            unit.report("ExecStartPost", "does not share the service's network or IPC namespace")
 
 
 # Commands.
@@ -297,6 +334,8 @@ def _hold(
         if any("MAINPID" in word for each in commands[key] for word in each.words):
             unit.report(name, "ignored because the main process is unknown")
             commands[key] = []
+    if _may_leave_processes(commands["reload_command"]):
+        unit.report("ExecReload", "a server that this command starts is killed; use a restart")
 
 
 def _needs_template(command: _Command) -> bool:

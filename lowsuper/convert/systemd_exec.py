@@ -52,6 +52,8 @@ def apply(unit: Unit, bypass: str) -> None:
     """Convert the execution settings; `bypass` is a `+` or `!` prefix that all commands have."""
     daemon = unit.daemon
     user = _convert_user(unit, is_bypassed=bool(bypass))
+    if bypass == "!" and user not in ("", "root", "0", UNDETERMINED_USER):
+        unit.report("User", "with the prefix !, the command does not get this user's groups")
     daemon.set("umask", unit.raw("UMask") or "022")
     if unit.choice("IgnoreSIGPIPE", "true", ("true", "false")) == "true":
         daemon.set("ignore_sigpipe", "true")

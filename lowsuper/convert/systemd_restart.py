@@ -26,8 +26,11 @@ ANY_CODE = "0-255"
 """The success codes of a command with the `-` prefix."""
 
 
-def apply(unit: Unit, kind: str, success: list[str]) -> None:
-    """Convert the settings, which depend on the daemon's commands, sockets and schedule."""
+def apply(unit: Unit, kind: str, success: list[str], stop_steps: int) -> None:
+    """Convert the settings, which depend on the daemon's commands, sockets and schedule.
+
+    `stop_steps` is the number of commands that share `stop_timeout`; systemd limits each of them.
+    """
     daemon = unit.daemon
     if kind not in ("oneshot", "forking") or daemon.get("pidfile"):
         success = [*success, *_CLEAN_SIGNALS]
@@ -43,7 +46,7 @@ def apply(unit: Unit, kind: str, success: list[str]) -> None:
     if unit.choice("SendSIGKILL", "true", ("true", "false")) == "false":
         stop = ""
         unit.report("SendSIGKILL", "a stop waits until all processes have exited")
-    daemon.set("stop_timeout", stop or _NO_TIMEOUT)
+    daemon.set("stop_timeout", convert_time(stop, stop_steps) if stop else _NO_TIMEOUT)
 
 
 def read_statuses(unit: Unit, key: str) -> list[str]:
