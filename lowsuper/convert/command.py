@@ -136,9 +136,7 @@ def convert_with_losses(
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
-    if kind != "uwsgi":  # its settings are copied, not interpreted
-        refusals.report(config)
-    return write(config, absolute_path, kind)
+    return write(config, absolute_path, kind, refusals.find)
 
 
 def detect_format(path: str, text: str) -> str:

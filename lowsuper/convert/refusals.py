@@ -1,83 +1,93 @@
-"""Reports the converted settings that lowsuper would refuse on this host."""
+"""Finds the lines of a generated configuration that lowsuper would refuse on this host.
+
+The rules are those of `lowsuper check` and of the master. A program, user or file that is not
+installed is no loss, because the source program cannot start without it either.
+"""
 
 from __future__ import annotations
 
 import os
-from errno import EACCES
-from pathlib import Path
+import re
 
-from lowsuper.convert.model import LIFECYCLE_KEYS, REFERENCE, Setting, find_user, setting_comment
-from lowsuper.core.base.errors import KernelError
-from lowsuper.process import envfile
+from lowsuper.check.command import read_and_check
+from lowsuper.check.facts import read_privileges
+from lowsuper.check.privileges import privilege_warnings
+from lowsuper.config.read.files import load_config
+from lowsuper.control.path_refusals import find_refused_paths, find_unusable_files
+from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
+from lowsuper.core.base.errors import ConfigError, suppress
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.convert.model import ConvertedConfig, DaemonSection
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
 
-_PRIVATE_TMP = ("/tmp/", "/var/tmp/")  # noqa: S108  # nothing is created there
-
-
-def report(config: ConvertedConfig) -> None:
-    """Add a loss for each setting that would prevent a daemon from starting."""
-    for daemon in config.daemons:
-        for line, reason in [*_check_files(daemon), *_check_conflicts(daemon)]:
-            text = f"the daemon cannot start: {reason}"
-            daemon.lines.append(setting_comment(line.key, line.value, text, line.location))
+_NAME_KEYS = ("command", "image", "gid", "add-gid", *LIFECYCLE_KEYS)
+_LOG_KEYS = ("log", "log_stderr", "logto", "logto2")
+_PATH_KEYS = ("chdir", "root", "netns", "mounts", "envfile", "expand_file", "credential")
+_UNDECIDED = re.compile(rf"[$@]\(|{UNDETERMINED_USER}")
+"""Matches a line whose value is known only at startup, or after manual editing."""
 
 
-def _check_conflicts(daemon: DaemonSection) -> Iterator[tuple[Setting, str]]:
-    for line in daemon.find("uid"):
-        if line.value.isdecimal() and not find_user(line.value) and not daemon.find("gid", "image"):
-            yield line, "this ID has no passwd entry; set gid"
-    for line in daemon.find("pidfile"):
-        if daemon.get("private_tmp") and line.value.startswith(_PRIVATE_TMP):
-            yield line, "private_tmp hides this file; move it to /run"
-    for line in daemon.find("credential"):
-        if daemon.get("root"):
-            yield line, "credential conflicts with root"
+def find(text: str) -> dict[int, ConfigProblem]:
+    """Return the first reason for refusing each line of a configuration, by line index."""
+    lines = text.split("\n")
+    problems: dict[int, ConfigProblem] = {}
+    with open(os.memfd_create("converted"), "wb") as file:
+        file.write(text.encode("utf-8", "surrogateescape"))
+        file.flush()
+        path = f"/proc/self/fd/{file.fileno()}"
+        for problem in _check(["--ini", path]):
+            index = problem.origin.line - 1
+            if problem.origin.file == path and index >= 0 and not _UNDECIDED.search(lines[index]):
+                problems.setdefault(index, problem)
+    return problems
 
 
-def _check_files(daemon: DaemonSection) -> Iterator[tuple[Setting, str]]:
-    options = (each for each in daemon.config.master if isinstance(each, Setting))
-    master = _find_uid(next((each.value for each in options if each.key == "uid"), ""))
-    uid = _find_uid(daemon.get("uid"))
-    is_privileged = any(each.value.startswith(("+", "-+")) for each in daemon.find(*LIFECYCLE_KEYS))
-    for line in daemon.find("envfile", "expand_file", "credential", "log", "log_stderr"):
-        is_credential = line.key == "credential"
-        path = line.value.partition(":")[2] if is_credential else line.value.removeprefix("-")
-        if REFERENCE.search(path) or "/" not in path or not os.path.isfile(path):
-            continue
-        owner = os.stat(path).st_uid
-        if line.key.startswith("log"):
-            if owner not in (0, os.geteuid(), master, uid) and _is_replaceable(path):
-                yield line, "the file must belong to root or to the daemon's user"
-        elif is_privileged and not is_credential and owner not in (0, os.geteuid()):
-            yield line, "the file must belong to root, because a command runs as root"
-        elif daemon.get("image") and owner not in (0, uid):
-            yield line, "the file must belong to root, because an image requires a root master"
-        elif reason := _try_reading(path, uid, is_privileged=is_privileged and not is_credential):
-            yield line, reason
-
-
-def _find_uid(user: str) -> int:
-    entry = find_user(user)
-    return entry.pw_uid if entry else int(user) if user.isdecimal() else 0
-
-
-def _is_replaceable(path: str) -> bool:
-    """Return whether a user other than root can modify a directory in the path."""
-    parents = (each.stat() for each in Path(path).resolve().parents)
-    return any(status.st_uid or status.st_mode & 0o022 for status in parents)
-
-
-def _try_reading(path: str, uid: int, *, is_privileged: bool) -> str:
-    """Return why the master would reject an environment file or credential, or ""."""
+def _check(args: list[str]) -> Iterator[ConfigProblem]:
     try:
-        envfile.read_bytes(path, uid)
-        if is_privileged and uid:
-            envfile.require_protected(path)
-    except KernelError as error:
-        return "" if error.errno == EACCES else str(error)  # the master may have more privileges
-    return ""
+        load_config(args, os.environ, runs_commands=False)
+    except ConfigError as error:
+        yield from (each for each in error.problems if each.is_error)
+    spec, problems = read_and_check(args, runs_commands=False)
+    yield from (each for each in problems if each.is_error and _is_installed(each.origin))
+    if spec is None:
+        return
+    # `check` only warns about the rest, since a hook or another user may make a difference.
+    for daemon in spec.daemons:
+        yield from _check_files(spec, daemon)
+    if not os.geteuid():
+        yield from privilege_warnings(spec, read_privileges(), lambda _: "")
+
+
+def _check_files(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    user = daemon.user or spec.user or "0"
+    entry = find_user(user)
+    uid = entry.pw_uid if entry else int(user) if user.isdecimal() else 0
+    directory = os.path.abspath(spec.chdir or ".")
+    yield from find_refused_paths(daemon, uid, directory)
+    yield from (x for x in find_unusable_files(daemon, uid, directory) if _is_installed(x.origin))
+    # The rules above trust the current user, but an image needs a master that runs as root.
+    for key in ("envfile", "expand_file") if daemon.image else ():
+        for path in getattr(daemon, key):
+            with suppress(OSError):
+                if os.stat(path.removeprefix("-")).st_uid not in (0, uid):
+                    reason = "the file must belong to root, because an image requires a root master"
+                    yield ConfigProblem(daemon.origin.of_key(key, path), reason, daemon.name)
+
+
+def _is_installed(origin: ConfigOrigin) -> bool:
+    """Return whether a problem of a setting has another cause than something that is missing."""
+    key, value = origin.key, origin.value
+    if key == "uid":
+        return value.isdecimal() and not find_user(value)
+    if key in _LOG_KEYS:
+        return os.path.isdir(os.path.dirname(value) or ".")
+    if key in _PATH_KEYS:
+        path = value.partition(":")[2] if key == "credential" else value.removeprefix("-")
+        return os.access(path, os.R_OK)  # the master may have more privileges
+    runs_program = key.startswith("exec-") or value.startswith("exec:")
+    return key not in _NAME_KEYS and not runs_program

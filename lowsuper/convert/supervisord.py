@@ -582,6 +582,7 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
         errors, error_rotation = output, rotation
     if can_inherit and (output, errors) == ("stdout", "stderr"):
         return
+    section.raw("stdout_logfile")  # selects the location
     daemon.set("log", output)
     if rotation and is_new_log(output):
         section.report("stdout_logfile", NEW_LOG_REASON)
@@ -589,6 +590,7 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
         section.report("stderr_logfile", NEW_LOG_REASON)
     if errors != output:
         # Only `log` can be a ring buffer, so the master's output replaces the temporary file.
+        section.raw("stderr_logfile")
         daemon.set("log_stderr", "stderr" if errors == "ring" else errors)
     if rotation and error_rotation and rotation != error_rotation:
         section.report("stderr_logfile", "rotated with the settings of stdout_logfile")

@@ -154,7 +154,8 @@ def _report_command_context(unit: Unit, commands: dict[str, list[_Command]]) -> 
         unit.report("Nice", "not applied to the commands with the prefix +")
     for each in later if unit.daemon.get("envfile") else ():
         if _OTHER_VARIABLE.search(display_text(" ".join(each.words))):
-            unit.report(each.key, "EnvironmentFile is not read again for this command")
+            unit.daemon.config.location = each.location
+            unit.daemon.comment_on(each.key, None, "EnvironmentFile is not read again")
 
 
 def _may_leave_processes(commands: list[_Command]) -> bool:
