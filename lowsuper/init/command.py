@@ -220,7 +220,10 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     boot.run_steps(plan_machine(machine, system))
     if not system.progress.is_complete:
         write_progress(OVER)
-    install(machine.links)
+    try:
+        install(machine.links)
+    except OSError as error:  # the daemons that need no lease can still run
+        boot.report_failure(f"dhcp: {error}")
 
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import os
 import sys
+from errno import ENODEV
 
 from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.devices import INTERFACES
 from lowsuper.linux.netlink import NetlinkClient
 from lowsuper.network.netlink import (
@@ -51,7 +54,7 @@ def install(interfaces: Sequence[HostInterface]) -> None:
     """Write the udhcpc event script if it is needed, using this interpreter and module path.
 
     Raises:
-        KernelError: The script cannot be written.
+        KernelError: The script cannot be written or made executable.
     """
     order = [each.link.name for each in interfaces if each.dhcp]
     if not order:
@@ -74,6 +77,9 @@ def _write_script(path: str, text: str) -> None:
             file.write(text)
     except OSError as error:
         raise KernelError("write", error.errno or 0, path) from None
+    if os.statvfs(path).f_flag & os.ST_NOEXEC:  # as initramfs-tools mounts /run
+        perform_action(Mount("", path, path, MS_BIND))
+        perform_action(Mount("", "", path, MS_BIND | MS_REMOUNT))  # clears the flags of this mount
 
 
 def main(
@@ -101,7 +107,13 @@ def main(
         finally:
             interface.close()
     except OSError as error:
-        errors.append(str(error))
+        if event != "deconfig" or error.errno != ENODEV:  # the address went with the interface
+            errors.append(str(error))
+    if event == "deconfig":
+        try:
+            update_name_servers(name, (), order=order)
+        except OSError as error:
+            errors.append(f"DNS: {error}")
     sys.stderr.writelines(f"lowsuper: dhcp: {event}: {error}\n" for error in errors)
     return REJECTED if errors else 0
 
@@ -140,15 +152,10 @@ class LeasedInterface:
         self._netlink.close()
 
     def release(self) -> None:
-        """Remove the address, routes and name servers, leaving the interface up.
+        """Remove the leased address and routes. Other addresses are static or belong to daemons.
 
         The MTU stays until the next lease, because many drivers reset the link to change it.
         """
-        self._remove_lease()
-        update_name_servers(self._name, (), order=self._order)
-
-    def _remove_lease(self) -> None:
-        """Remove the leased address and routes. Other addresses are static or belong to daemons."""
         if not (address := _read(self._address_file)):
             return
         for destination in _read(self._routes_file).split():
@@ -171,7 +178,7 @@ class LeasedInterface:
         address = f"{lease['ip']}/{lease.get('mask', '24')}"
         is_new = _read(self._address_file) != address
         if is_new:
-            self._remove_lease()
+            self.release()
         add_address(self._netlink, self._index, address)
         if len(self._order) > 1:
             self._enable("ignore_routes_with_linkdown")  # the next interface takes over

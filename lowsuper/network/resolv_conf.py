@@ -58,12 +58,13 @@ def update_name_servers(
 
 def _rank(source: str, order: Sequence[str]) -> int:
     """Return a source's sort key: the configuration, then `order`, then the others by index."""
-    if source in (preferred := (CONFIGURED, *order)):
-        return preferred.index(source)
+    if source == CONFIGURED:
+        return -1
     try:
-        return len(preferred) + _socket.if_nametoindex(source)
+        index = _socket.if_nametoindex(source)
     except OSError:
-        return 1 << 31  # the interface no longer exists
+        return 1 << 31  # the interface is gone, and its client did not withdraw the servers
+    return order.index(source) if source in order else len(order) + index
 
 
 def _read(source: str) -> tuple[list[str], list[str]]:

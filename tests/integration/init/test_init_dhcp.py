@@ -161,3 +161,25 @@ def test_static_settings_of_a_late_link_return_after_it_was_down(start):
     machine.run("sh", "-c", "ip link set eth0 down; ip link set eth0 up")
     wait_until(machine, "ip route | grep -q default")
     assert "10.1.0.9/24" in machine.run("ip", "address")
+
+
+@pytest.mark.parametrize(
+    ("event", "number", "servers"),
+    [("deconfig", 0, ["10.1.0.1"]), ("renew", 1, ["10.1.0.1", "10.0.0.1"])],
+)
+def test_name_servers_of_a_removed_link_give_way(start, event, number, servers):
+    clients = IDLE_CLIENT + IDLE_CLIENT.replace("eth0", "eth1")
+    machine = start(f"[machine]\nlink = eth0,dhcp\nlink = eth1,dhcp\n{clients}", "eth0 eth1")
+    for each in (0, 1):
+        send_event(machine, "bound", f"eth{each}", f"10.{each}.0")
+    machine.run("ip", "link", "delete", "eth0")
+    send_event(machine, event, f"eth{number}", f"10.{number}.0")
+    assert machine.run("cat", "/etc/resolv.conf").split()[1::2] == servers
+
+
+def test_lease_is_applied_although_run_is_mounted_noexec(start):
+    mount = "mount = run:/run:tmpfs:nodev,noexec,nosuid"
+    machine = start(f"[machine]\n{mount}\nlink = eth0,dhcp\n{IDLE_CLIENT}")
+    send_event(machine, "bound")
+    assert "10.0.0.5/24" in machine.run("ip", "address")
+    machine.run("sh", "-c", "cp /bin/true /run/lowsuper/other && ! /run/lowsuper/other")
