@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
+from lowsuper.core.master.states import ENDED, STOPPING
 from lowsuper.core.reexec import watchdog_risk
 from lowsuper.core.spec.machine import HALT, LEASE_SCRIPT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
 from lowsuper.init import recovery
@@ -287,7 +288,8 @@ class InitChannel:
         """Record the state of a daemon for the next master."""
         master, daemon = self._master, self._supervisor.specs.get(name)
         if master is not None and daemon is not None and not master.context.dropped:
-            master.context.attempt(lambda: recovery.record_state(daemon, state))
+            exiting = self._supervisor.master.phase in (STOPPING, ENDED)
+            master.context.attempt(lambda: recovery.record_state(daemon, state, is_exiting=exiting))
 
     def _on_mounts(self, changed: dict[str, DeviceStatus]) -> None:
         if (master := self._master) is not None and self._log_settings:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import suppress
-from lowsuper.core.daemon.states import DONE, Finished, Starting
+from lowsuper.core.daemon.states import DONE, Down, Finished, Starting
+from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.core.spec.model import is_scheduled
 from lowsuper.linux import proc
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
 
 # No instance can have these names.
@@ -45,8 +46,11 @@ def record_exit(*, was_up: bool) -> None:
         os.unlink(RUNNING)
 
 
-def record_state(daemon: DaemonSpec, state: State) -> None:
-    """Record that a oneshot has completed, or that it is running again."""
+def record_state(daemon: DaemonSpec, state: State, *, is_exiting: bool) -> None:
+    """Record that a oneshot has completed, or that it was stopped or is running again.
+
+    The stops of an exiting master are left to `record_exit`.
+    """
     if not _runs_once(daemon):
         return
     path = f"{COMPLETED}/{daemon.name}"
@@ -54,7 +58,7 @@ def record_state(daemon: DaemonSpec, state: State) -> None:
         os.makedirs(COMPLETED, 0o700, exist_ok=True)  # missing after an upgrade
         with open(path, "wb") as file:
             file.write(os.fsencode(daemon.command.text))
-    elif isinstance(state, Starting):
+    elif isinstance(state, Starting) or (isinstance(state, Down) and not is_exiting):
         with suppress(FileNotFoundError):
             os.unlink(path)
 
@@ -65,14 +69,36 @@ def read_completed() -> dict[str, str]:
 
 
 def resume_completed(supervisor: Supervisor, commands: Mapping[str, str]) -> list[str]:
-    """Mark the unchanged oneshots as done before the master boots, and return their names."""
-    daemons = [
+    """Mark the oneshots that need no rerun as done before the master boots; return their names."""
+    unchanged = [
         each
         for each in supervisor.spec.daemons
         if _runs_once(each) and commands.get(each.name) == each.command.text
     ]
+    outdated = _find_outdated(supervisor.spec, {each.name for each in unchanged})
+    for name in outdated:  # this master may also crash before they start
+        with suppress(OSError):
+            os.unlink(f"{COMPLETED}/{name}")
+    daemons = [each for each in unchanged if each.name not in outdated]
     supervisor.resume(supervisor.master, [(each, Finished(0, DONE, 0)) for each in daemons])
     return [each.name for each in daemons]
+
+
+def _find_outdated(spec: MasterSpec, completed: set[str]) -> set[str]:
+    """Return the completed oneshots that depend, also indirectly, on a daemon that starts again.
+
+    Their work may have been lost with that daemon, and their dependents must wait for it. Smart
+    daemons survive a crash of the master.
+    """
+    index, outdated = index_of(spec), set[str]()
+    starting = [x.name for x in spec.daemons if x.pidfile is None and x.name not in completed]
+    while starting:
+        for node in index.nodes_of(starting.pop()):
+            for cohort in index.dependents(node):
+                added = (cohort.names & completed) - outdated
+                outdated |= added
+                starting.extend(added)
+    return outdated
 
 
 def _runs_once(daemon: DaemonSpec) -> bool:

@@ -32,9 +32,9 @@ class TwiceBootedMachine(Machine):
 
 
 @pytest.fixture
-def machine(tmp_path):
+def machine(tmp_path, request):
     (tmp_path / "etc/lowsuper").mkdir(parents=True)
-    (tmp_path / "etc/lowsuper/init.ini").write_text(CONFIG)
+    (tmp_path / "etc/lowsuper/init.ini").write_text(CONFIG + getattr(request, "param", ""))
     machine = TwiceBootedMachine(tmp_path, env={RUNTIME: "/run/test"})
     try:
         machine.wait_output("^begun$")
@@ -73,3 +73,28 @@ def test_master_that_follows_a_normal_exit_runs_everything(machine):
     machine.wait_event("StartupCompleted", count=3, failed=0)
     assert machine.run("cat", "/run/runs").split() == ["format", "slow"] * 2
     assert "notices" not in describe(machine)
+
+
+def oneshot(name, dependency):
+    command = f"command = sh -c 'echo {name} >>/run/more'"
+    return f"[daemon:{name}]\n{command}\ntype = oneshot\n{dependency}\n"
+
+
+DEPENDENTS = (
+    "[daemon:smart]\ncommand = sleep 1000\npidfile = /run/smart.pid\ndaemonize = true\n"
+    + oneshot("seed", "requires = app")
+    + oneshot("index", "after = seed")
+    + oneshot("migrate", "requires = smart format")
+    + oneshot("stopped", "")
+)
+
+
+@pytest.mark.parametrize("machine", [DEPENDENTS], ids=["dependents"], indirect=True)
+def test_oneshot_runs_again_if_it_was_stopped_or_its_dependency_starts_again(machine):
+    ctl(machine, "wait", "index", "migrate", "stopped")
+    ctl(machine, "stop", "stopped")
+    machine.run("sh", "-c", f"rm /run/more; kill -KILL {describe(machine)['pid']}")
+    machine.wait_event("StartupCompleted", count=8, failed=0)
+    runs = machine.run("cat", "/run/more").split()
+    assert sorted(runs) == ["index", "seed", "stopped"]
+    assert runs.index("seed") < runs.index("index")
