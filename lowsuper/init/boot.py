@@ -174,6 +174,8 @@ class BootRunner:
                 key = f"{action.wire_name} {path}"
                 jobs.start(key, lambda: JobState(DONE, _execute_lazy(action)))
                 return _result_of(self._wait(key, self._machine.disk_timeout))
+            case ConfigureInterface(link=link):
+                return _result_of(configure_link(link, self._machine, waits=True))
             case _:
                 return _execute_lazy(action)
 
@@ -243,7 +245,7 @@ def _load_modules(names: tuple[str, ...]) -> JobState:
 
 
 def _execute_lazy(  # noqa: RET503  # ends in assert_never
-    action: LoadSeed | SetClock | ConfigureInterface | ConfigureDns,
+    action: LoadSeed | SetClock | ConfigureDns,
 ) -> str:
     """Execute a boot action whose implementation is imported on demand."""
     match action:
@@ -251,8 +253,6 @@ def _execute_lazy(  # noqa: RET503  # ends in assert_never
             return set_clock(reads_rtc, timestamp_file) or "unchanged"
         case LoadSeed(path=path):
             return load_seed(path)
-        case ConfigureInterface(link=link):
-            return _result_of(configure_link(link, waits=True))
         case ConfigureDns(servers=servers):
             return f"wrote {update_name_servers(CONFIGURED, servers)}"
         case _:

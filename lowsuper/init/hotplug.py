@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 TIMER, RETRY_TIMER = "hotplug", "hotplug retry"
 
 
-def configure_link(link: NetworkLink, *, waits: bool) -> JobState:
+def configure_link(link: NetworkLink, machine: MachineSpec, *, waits: bool) -> JobState:
     """Configure an interface, and record its index so that a replacement can be recognized."""
     index, job = 0, JobState(DONE, ", ".join((*link.addresses, *link.gateways)) or "up")
     try:
         index = find_index(link.name, TIMEOUT if waits else 0)
-        configure(link, 0)
+        configure(link, [each.link for each in machine.links])
     except OSError as error:
         job = JobState(FAILED, str(error))
     jobs.write(LINK + link.name, job.replace(media=str(index)))
@@ -112,7 +112,7 @@ class HotplugManager:
                 os.unlink(lease)  # the address was lost with the old interface
             if index:
                 for each in self._list_settings(link.name):
-                    configure_link(each, waits=False)
+                    configure_link(each, self._machine, waits=False)
             else:
                 jobs.write(key, JobState(DEFERRED, media=str(index)))
             job = jobs.read(key)
@@ -131,9 +131,9 @@ class HotplugManager:
         previous, self._carriers[link.name] = self._carriers.get(link.name, current), current
         if state != "up" or current == previous:
             return
-        for each in reversed(self._list_settings(link.name)) if self._may_set_up else ():
+        for each in self._list_settings(link.name) if self._may_set_up else ():
             try:
-                restore(each)
+                restore(each, [entry.link for entry in self._machine.links])
             except OSError as error:
                 self._master.log_line(f"{LINK}{link.name}: cannot restore the routes: {error}")
         name, supervisor = dhcp_daemon_name(link), self._master.supervisor

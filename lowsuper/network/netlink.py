@@ -17,6 +17,8 @@ from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from lowsuper.core.spec.values import NetworkLink
 
 _LINK = Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change
@@ -34,6 +36,7 @@ SCOPE_GLOBAL, SCOPE_LINK, SCOPE_ANY = 0, 253, 255  # RT_SCOPE_*
 DEFAULT = "0.0.0.0/0"  # also stands for the IPv6 default route
 ON_LINK = 4  # RTNH_F_ONLINK
 MAIN, BOOT, UNICAST, UP, NODAD = 254, 3, 1, 1, 2
+IPV6_METRIC = 1024  # the kernel's default; that of IPv4 is 0
 TIMEOUT = 5.0
 """Seconds to wait for an interface to appear while its driver probes the hardware."""
 
@@ -67,13 +70,23 @@ def find_index(name: str, timeout: float = TIMEOUT) -> int:
         monitor.close()
 
 
-def configure(link: NetworkLink, timeout: float = TIMEOUT) -> None:
+def _gateway_metric(name: str, gateway: str, links: Sequence[NetworkLink]) -> int:
+    """Return a separate metric for each static gateway. The last of a family gets the default."""
+    is_ipv6 = ":" in gateway
+    gateways = [(x.name, text) for x in links for text in x.gateways if (":" in text) == is_ipv6]
+    return gateways[::-1].index((name, gateway)) + IPV6_METRIC * is_ipv6
+
+
+def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     """Bring up an interface and add its addresses and default routes, keeping existing addresses.
+
+    Args:
+        links: All link keys, including this one.
 
     Raises:
         KernelError: The interface does not exist or the kernel rejected a change.
     """
-    index = find_index(link.name, timeout)
+    index = find_index(link.name, 0)
     netlink = NetlinkClient()
     step = f"bring up {link.name}"
     try:
@@ -86,14 +99,14 @@ def configure(link: NetworkLink, timeout: float = TIMEOUT) -> None:
             add_address(netlink, index, text)
         for text in link.gateways:
             step = f"add the gateway {text}"
-            add_route(netlink, index, DEFAULT, text)
+            add_route(netlink, index, DEFAULT, text, _gateway_metric(link.name, text, links))
     except OSError as error:
         raise KernelError(step, error.errno or 0) from None
     finally:
         netlink.close()
 
 
-def restore(link: NetworkLink) -> None:
+def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     """Add the IPv6 addresses and default routes that the kernel drops when an interface goes down.
 
     Another default route stays. So does an interface whose IPv4 address an operator has removed.
@@ -107,9 +120,10 @@ def restore(link: NetworkLink) -> None:
         if {each for each in link.addresses if ":" not in each} <= _list_addresses(netlink, index):
             for text in link.addresses:
                 add_address(netlink, index, text)
-            for text in reversed(link.gateways):
+            for text in link.gateways:
+                metric = _gateway_metric(link.name, text, links)
                 with suppress(FileExistsError):
-                    add_route(netlink, index, DEFAULT, text, mode=EXCLUSIVE)
+                    add_route(netlink, index, DEFAULT, text, metric, mode=EXCLUSIVE)
     finally:
         netlink.close()
 

@@ -183,3 +183,24 @@ def test_lease_is_applied_although_run_is_mounted_noexec(start):
     send_event(machine, "bound")
     assert "10.0.0.5/24" in machine.run("ip", "address")
     machine.run("sh", "-c", "cp /bin/true /run/lowsuper/other && ! /run/lowsuper/other")
+
+
+def test_every_static_gateway_has_a_route_and_the_last_takes_priority(start):
+    keys = "".join(
+        f"link = eth{n},address=10.{n}.0.9/24,gateway=10.{n}.0.1\n"
+        f"link = eth{n},address=fd0{n}::9/64,gateway=fd0{n}::1\n"
+        for n in (0, 1)
+    )
+    machine = start(f"[machine]\n{keys}[daemon:a]\ncommand = sleep 999\n", "eth0 eth1")
+
+    def list_gateways():
+        routes = (machine.run("ip", family, "route", "show", "default") for family in ("-4", "-6"))
+        return [line.split()[2] for line in "".join(routes).splitlines()]
+
+    everything = ["10.1.0.1", "10.0.0.1", "fd01::1", "fd00::1"]
+    assert list_gateways() == everything
+    machine.run("ip", "link", "set", "eth1", "down")
+    assert list_gateways() == ["10.0.0.1", "fd00::1"]
+    machine.run("sh", "-c", "ip link set far-eth1 up; ip link set eth1 up")
+    wait_until(machine, "ip -6 route show default | grep -q eth1")
+    assert list_gateways() == everything
