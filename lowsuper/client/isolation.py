@@ -31,13 +31,16 @@ class Baseline:
         self._master, self._monitor = master, monitor
         self.states: dict[str, str] = {}
         """The state of each daemon that is meant to be running, other than jobs."""
+        self._jobs: set[str] = set()  # those whose schedule is active
         self.stopped: set[str] = set()
         """The daemons to stop again if the test starts them."""
         self._pauses = list(master.pauses)
         self._suspended = set(monitor.suspended)
         with suppress(ClientError, OSError), master.open_another() as connection:
             for name, each in connection.status().items():
-                if each.state in EXPECTED_STATES and each.type != "oneshot":
+                if each.next_run is not None:
+                    self._jobs.add(name)
+                elif each.state in EXPECTED_STATES and each.type != "oneshot":
                     self.states[name] = each.state
                 elif each.state == "stopped" or (each.state == "failed" and each.type != "oneshot"):
                     self.stopped.add(name)
@@ -63,6 +66,8 @@ class Baseline:
             daemons = self._select(connection)
             if unready := [d.name for d in daemons if not d.ready and d.state != "listening"]:
                 connection.wait(unready, timeout=timeout)
+            jobs = [each for name, each in connection.status().items() if name in self._jobs]
+            _arm(connection, [each.name for each in jobs if each.next_run is None])
 
     def restart_exited(self, timeout: float) -> dict[str, str]:
         """Start the daemons that have exited since `restore`, as after a slow reaction to a signal.
@@ -81,7 +86,8 @@ class Baseline:
 
     def _stop_started(self, connection: Client, timeout: float) -> None:
         """Stop what the test has started, since a failing daemon would fail all later tests."""
-        active = {name for name, d in connection.status().items() if d.state in EXPECTED_STATES}
+        daemons = connection.status().values()
+        active = {d.name for d in daemons if d.state in EXPECTED_STATES or d.next_run is not None}
         if names := sorted(active & self.stopped - self.states.keys()):
             connection.stop(names, timeout=timeout)
 
@@ -105,12 +111,17 @@ class Baseline:
     def _start(self, connection: Client, daemons: list[Daemon], timeout: float) -> None:
         on_demand = [each.name for each in daemons if self.states[each.name] == "listening"]
         if on_demand:
-            # Unlike a name, a pattern makes a daemon wait for its trigger again.
-            connection.start([f"[{name[0]}]{name[1:]}" for name in on_demand], wait=False)
+            _arm(connection, on_demand)
             after = connection.status(on_demand).values()
             on_demand = [each.name for each in after if each.state == "listening"]
         if names := [each.name for each in daemons if each.name not in on_demand]:
             connection.start(names, timeout=timeout)
+
+
+def _arm(master: Client, names: list[str]) -> None:
+    """Make daemons wait for their trigger again. Unlike a pattern, a name would start them now."""
+    if names:
+        master.start([f"[{name[0]}]{name[1:]}" for name in names], wait=False)
 
 
 def _find_stopped(master: Client) -> set[int]:

@@ -92,8 +92,8 @@ class Launched(Client):
     def _send(
         self, do: str, fields: Fields, timeout: float | None, *, is_last: bool = False
     ) -> None:
-        """Reconnect after an interrupted request, since many tests may share this client."""
-        if self._connection.is_pending and self.fileno() >= 0:
+        """Reconnect after an interrupted request or `close`, since many tests share this client."""
+        if self._connection.is_pending or self.fileno() < 0:
             with self.open_another() as other:
                 self._connection, other._connection = other._connection, self._connection
         super()._send(do, fields, timeout, is_last=is_last)

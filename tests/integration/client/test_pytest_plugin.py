@@ -398,6 +398,9 @@ start = manual
 command = sleep 1000
 listen = %(run-address):7000
 start = on-demand
+[daemon:job]
+command = true
+at = 0 0 29 2 *
 """,
 }
 AFTERMATH_HEADER = """
@@ -500,6 +503,23 @@ def test_dynamic(services, request): request.getfixturevalue("starter")
 def test_kept(services):
     assert services.status()["unready"].pid
     Path(services.directory, "never").touch()
+""",
+    "job": """
+def test_stop(services): services.stop("*")
+def test_next(services):
+    job = services.status()["job"]
+    assert (job.state, job.run) == ("scheduled", 0)
+
+@pytest.fixture(scope="session")
+def suspended(services): services.stop("job")
+
+def test_start(services, suspended): services.start("job")
+def test_last(services): assert services.status()["job"].state == "stopped"
+""",
+    "closed client": """
+def test_close(services):
+    with services: pass
+def test_next(services): assert services.status()["app"].ready
 """,
     "on demand": """
 def test_stop(services): services.stop("lazy")
