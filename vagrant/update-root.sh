@@ -97,13 +97,16 @@ parse_install() {
 lock() {
   work=/run/update-root.$$
   trap 'rm -rf "$work"' EXIT
-  trap 'exit 1' HUP INT TERM
+  trap 'exit 1' HUP INT PIPE TERM
   rm -rf "$work"
   mkdir -m 700 "$work"
   for path in /run/update-root.*; do
-    if [ "$path" != "$work" ] && grep -qs install "/proc/${path##*.}/cmdline"; then
-      die "another installation is running (pid ${path##*.})"
+    pid=${path#/run/update-root.}
+    case $pid in "$$" | '' | *[!0-9]*) continue ;; esac
+    if grep -qs install "/proc/$pid/cmdline"; then
+      die "another installation is running (pid $pid)"
     fi
+    rm -rf "$path" # left by an installation that was killed
   done
 }
 

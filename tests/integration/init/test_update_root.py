@@ -221,3 +221,15 @@ def test_script_and_master_report_a_failed_root(monkeypatch, state, failures, ha
     assert ("root b " in run_script(SCRIPT, "status")) == has_failed
     assert ("root b " in roots.describe_failed_root()) == has_failed
     assert roots.is_trial_boot() == is_trial
+
+
+def test_interrupted_installation_leaves_no_directory():
+    """The connection is lost: the input is truncated, and the error cannot be written."""
+    before = "mkdir /run/update-root.9999; touch /run/update-root.img\nbusybox sh"
+    script = ENTER.replace("busybox sh", before).rstrip() + " || echo /run/update-root.*"
+    command = ("unshare", "-mpf", "sh", "-ec", script, "sh", SCRIPT, "install", "--sha256", DIGEST)
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as lost:
+        left = subprocess.check_output((*command, "-"), input=IMAGE[:9], stderr=lost, timeout=120)
+    assert left.split() == [b"/run/update-root.img"]
