@@ -37,6 +37,19 @@ def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
     if not may_name_device(names):
         return master.request("status", names=names or None)
     response = master.request("status")
+    patterns = _select_daemon_names(response, names)
+    return master.request("status", names=patterns) if patterns else {**response, "daemons": []}
+
+
+def split_names(master: Client, names: Sequence[str]) -> tuple[Sequence[str], list[str]]:
+    """Return the arguments that name daemons and those that name devices. See `request_status`."""
+    if not may_name_device(names):
+        return names, []
+    patterns = _select_daemon_names(master.request("status"), names)
+    return patterns, [name for name in names if name not in patterns]
+
+
+def _select_daemon_names(response: dict[str, Any], names: Sequence[str]) -> list[str]:
     patterns = []
     for name in names:
         is_daemon = any(_matches(each["name"], name) for each in response["daemons"])
@@ -46,7 +59,13 @@ def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
             known = ", ".join(each["name"] for each in response.get("devices", ())) or "no devices"
             message = f"unknown device {name}; the active configuration uses {known}"
             raise ClientError("unknown-name", message)
-    return master.request("status", names=patterns) if patterns else {**response, "daemons": []}
+    return patterns
+
+
+def find_unavailable(master: Client, names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the named devices that do not satisfy `requires`."""
+    devices = select_devices(request_status(master, names), names) if names else []
+    return [each for each in devices if not each["available"]]
 
 
 def select_devices(response: dict[str, Any], names: Sequence[str]) -> list[dict[str, Any]]:

@@ -9,8 +9,10 @@ from lowsuper.commands import screen
 from lowsuper.commands.devices import (
     format_devices,
     is_faulty,
+    may_name_device,
     request_status,
     select_devices,
+    split_names,
 )
 from lowsuper.commands.output import (
     format_notices,
@@ -18,7 +20,7 @@ from lowsuper.commands.output import (
     print_json,
 )
 from lowsuper.commands.progress import ProgressLine
-from lowsuper.commands.stable import wait_stable
+from lowsuper.commands.stable import time_left, wait_available, wait_stable
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
     COLORS,
@@ -209,7 +211,7 @@ def events(call: Invocation) -> int:
 
 
 def wait(call: Invocation) -> int:
-    """Wait until the daemons reach the requested state."""
+    """Wait until the daemons reach the requested state, and the devices are available."""
     target_states: tuple[TargetState, ...] = ("running", "ready", "stopped", "exited")
     states = [each for each in target_states if call.has(each)]
     if len(states) > 1:
@@ -220,14 +222,19 @@ def wait(call: Invocation) -> int:
     target_state = states[0] if states else "ready"
     if call.has("stable") and target_state != "ready":
         raise UsageError(f"--stable and --{target_state} are mutually exclusive")
-    with ProgressLine(call) as progress, call.connect(timeout=timeout) as master:
+    selectors = [name for name in call.names if not may_name_device([name])]
+    with ProgressLine(call) as progress, call.connect(selectors, timeout=timeout) as master:
+        names, devices = split_names(master, call.names)
+        if devices and target_state in ("stopped", "exited"):
+            raise UsageError(f"--{target_state} does not apply to the device {devices[0]}")
+        deadline, tell = call.deadline, progress.show_daemons
         if call.has("stable"):
             period = float(call.options["stable"])
-            daemons = wait_stable(master, call.names, period, call.deadline, progress.show_daemons)
+            daemons = wait_stable(master, names, devices, period, deadline, on_progress=tell)
         else:
-            daemons = master.wait(
-                call.names, target_state, timeout=call.timeout, tell=progress.show_daemons
-            )
+            wait_available(master, devices, deadline)
+            left = time_left(deadline) if devices else call.timeout
+            daemons = master.wait(names, target_state, timeout=left, tell=tell) if names else {}
     print_daemons(call, daemons.values())
     return 0
 

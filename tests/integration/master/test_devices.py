@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -138,3 +139,18 @@ def test_status_and_why_accept_device_names(masters):
     assert "mount:/: mounted" in host.ctl("why", "mount:/")
     assert disk in host.ctl("status", "link:other", status=4)
     assert disk in host.ctl("why", "mount:/other", status=5)
+
+
+def test_wait_accepts_device_names(masters):
+    host = Host(masters, daemon("app", "wants = mount:/ mount:{T}/disk"))
+    disk = f"mount:{host.disk}"
+    host.ctl("wait", "mount:/")
+    host.ctl("wait", "--stable=0.1", "app", "mount:/")
+    for options in ((), ("--stable=0.1",)):
+        assert disk in host.ctl("wait", "--timeout=0.5", *options, "app", disk, status=124)
+    host.ctl("wait", "mount:/other", status=5)
+    host.ctl("wait", "--stopped", disk, status=2)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(host.ctl, "wait", "--stable=0.1", disk)
+        host.shell(f"mount -t tmpfs none {host.disk}")
+        waiting.result()
