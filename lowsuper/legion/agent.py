@@ -134,7 +134,6 @@ class Agent:
     def __init__(self, channel: MasterChannel, drivers: dict[str, ElectionDriver]) -> None:
         """Create the epoll and timer descriptors; `drivers` is keyed by legion name."""
         self._channel, self._drivers = channel, drivers
-        self._awaits_join = False
         self._epoll = select.epoll()
         self._timer = native.timerfd_create(CLOCK_BOOTTIME)
         self._epoll.register(self._timer, select.EPOLLIN)
@@ -149,9 +148,8 @@ class Agent:
         Raises:
             MasterGoneError: The master closed the socket.
         """
-        self._awaits_join = awaits_join
-        while self._awaits_join:
-            self._wait()
+        for driver in self._drivers.values():
+            driver.awaits_join = awaits_join
         while self._drivers:
             self._run_once()
         self._channel.send(messages.AgentExiting())
@@ -160,13 +158,15 @@ class Agent:
 
     def _run_once(self) -> None:
         drivers = [*self._drivers.items()]
-        ready = self._wait(min(driver.next_wake() for _, driver in drivers))
+        wake_times = (driver.next_wake() for _, driver in drivers if not driver.is_dormant)
+        ready = self._wait(min(wake_times, default=None))
         for _, driver in drivers:
             if driver.fileno() in ready:
                 driver.on_readable()
         now = now_boot()
         for name, driver in drivers:
-            driver.on_timer(now)
+            if not driver.is_dormant:
+                driver.on_timer(now)
             if driver.is_finished:
                 self._epoll.unregister(driver.fileno())
                 del self._drivers[name]
@@ -189,10 +189,6 @@ class Agent:
         return set(ready)
 
     def _dispatch(self, message: Record) -> None:
-        if isinstance(message, messages.Join | messages.Quit):
-            self._awaits_join = False
-        if isinstance(message, messages.Join):
-            return
         legion = getattr(message, "legion", None)
         for name, driver in self._drivers.items():
             if legion in (None, name):

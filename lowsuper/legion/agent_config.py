@@ -33,7 +33,7 @@ class AgentConfig(Record):
     pid: int  # master's pid, announced to other nodes
     uid: int  # user to switch to if started as root
     gid: int
-    awaits_join: bool = False  # stay out of the legions until the master sends `Join`
+    awaits_join: bool = False  # do not stand for election until the master sends `Join`
 
 
 def encode_config(

@@ -62,6 +62,7 @@ class ElectionDriver(ABC):
         """
         self.name = name
         self.is_finished = False  # this node has left the legion permanently
+        self.awaits_join = False  # this node must not be elected until the master sends `Join`
         self._send_to_master = send
         self._no_lord_warning = no_lord_warning
         self._status_interval = status_interval
@@ -82,6 +83,11 @@ class ElectionDriver(ABC):
     def on_timer(self, now: Ns) -> None:
         """Start the election if necessary, and handle expired timers."""
 
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the election must not start yet, so `on_timer` must not be called."""
+        return self.awaits_join
+
     def next_wake(self) -> Ns:
         """Return the CLOCK_BOOTTIME time at which the next timer expires."""
         return min(self._wake_at, self._status_due)
@@ -95,6 +101,9 @@ class ElectionDriver(ABC):
             case messages.Rejoin(valor=valor, why=reason):
                 self._next_valor = valor
                 self._leave(reason)
+            case messages.Join():
+                self.awaits_join = False
+                self._on_join()
             case messages.StopTimeout(timeout=timeout):
                 self._set_stop_timeout(timeout)
                 self._wake_at = Ns(0)  # the time to resign has moved
@@ -127,6 +136,10 @@ class ElectionDriver(ABC):
     @abstractmethod
     def _reset(self, valor: int) -> None:
         """Discard the election state, and take a new UUID and the given valor."""
+
+    @abstractmethod
+    def _on_join(self) -> None:
+        """Let this node stand for election."""
 
     @abstractmethod
     def _set_stop_timeout(self, timeout: Ns) -> None:

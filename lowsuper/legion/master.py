@@ -112,7 +112,7 @@ class LegionManager:
         self._deadlines: dict[str, Ns] = {}
         self._resigned: frozenset[str] = frozenset()  # legions in which this node only votes
         self._can_rejoin = True  # false for the agent of an earlier release
-        self._awaits_join = False  # the agent has not been allowed to join the legions yet
+        self._awaits_join = False  # the agent may vote, but not stand for election yet
         self._received_expiry: dict[
             str, Ns
         ] = {}  # expiry of the last lease received, even if unused
@@ -257,7 +257,7 @@ class LegionManager:
             self._owner.stop_listening(name)  # inherited sockets are listening again
 
     def on_master_phase(self, phase: str) -> None:
-        """Let the agent join once daemons can start, and stop it in a shutdown.
+        """Let this node stand for election once daemons can start; stop the agent in a shutdown.
 
         A lord keeps its lease until its daemons have stopped.
         """

@@ -143,7 +143,7 @@ class Rejoin(Record):
 
 
 class Join(Record):
-    """Message: an agent that was started with `AgentConfig.awaits_join` may join its legions."""
+    """Message: an agent that was started with `AgentConfig.awaits_join` may be elected."""
 
     wire_name = "Join"
 

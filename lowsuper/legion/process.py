@@ -67,7 +67,7 @@ class AgentProcess:
         on_message: Callable[[Record], None],
         on_exit: Callable[[int], None],
     ) -> None:
-        """Start the agent, which then waits for `messages.Join`.
+        """Start the agent, which at most votes until it receives `messages.Join`.
 
         Args:
             spec: Master configuration.

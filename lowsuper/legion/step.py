@@ -1,8 +1,8 @@
 """Resignation and suspension logic shared by the UDP and etcd elections.
 
 A resigning lord keeps its role until the master reports that the daemons have exited, or until the
-lease expires. If it resigned because a lord hook failed or the master did not respond, it then
-leaves the legion temporarily.
+lease expires. If it resigned because a lord hook failed or the master did not respond, it is then
+suspended: it cannot be elected for a time.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class ElectionStep:
         self.actions += actions
 
     def leave(self) -> None:
-        """Notify the other nodes that this node is leaving temporarily."""
+        """Ensure that the other nodes do not wait for this node during its suspension."""
         raise NotImplementedError
 
     def is_master_overdue(self) -> bool:

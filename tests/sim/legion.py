@@ -33,6 +33,7 @@ from lowsuper.legion.udp.states import (
     ElectionConfig,
     ElectionStarted,
     ExtendLease,
+    MasterPrepared,
     NodeState,
     PacketReceived,
     RejoinGroup,
@@ -363,6 +364,7 @@ class LowsuperNode(SimulatedNode):
         self.spawn_delay = 20 * MS
         self.lag = min(SECOND, world.plan.tolerance * SECOND // 10) // 2  # maximum kill latency
         self.hook_fails = world.plan.hook_fails
+        self.preparation = 0  # how long the master's startup hooks take
         self._timer_id = 0
 
     def _rules(self) -> ElectionConfig:
@@ -410,9 +412,15 @@ class LowsuperNode(SimulatedNode):
         self._timer_id += 1
         self.read = 0
         self.deaf = False
-        self._feed(ElectionStarted(self.memory))
+        self._feed(ElectionStarted(self.memory, is_preparing=self.preparation > 0))
+        if self.preparation:
+            self.later(self.preparation, self._finish_preparing, self.agent_life)
         if self.daemon is not None:
             self._report_busy()
+
+    def _finish_preparing(self, generation: int) -> None:
+        if generation == self.agent_life:
+            self._send_to_agent(MasterPrepared())
 
     def quit(self) -> None:
         """Stop the master gracefully."""

@@ -175,6 +175,15 @@ class Chaos:
                 self.world.at(self.source.randrange(SECOND), node.receive, packet)
 
 
+class SlowStarts(Chaos):
+    """Random fault injection among masters with slow startup hooks."""
+
+    def __init__(self, world, source):
+        super().__init__(world, source)
+        for node in world.nodes:
+            node.preparation = source.choice([0, SECOND, self.tolerance // 2])
+
+
 class Operator(Chaos):
     """Random fault injection during a rolling configuration change."""
 
@@ -820,3 +829,54 @@ def test_node_whose_voters_promise_too_little_lets_another_lead():
         node.start()
     world.run(120 * SECOND)
     assert [number for _, number in world.starts] == [1]
+
+
+# A node that cannot be the lord still votes.
+
+
+@pytest.mark.parametrize("seed", range(BATCH))
+def test_no_two_daemons_run_with_slow_startup_hooks(seed):
+    play(seed, SlowStarts)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_node_votes_during_its_startup_hooks_and_is_elected_after_them(seed):
+    world = LegionSimulation(Plan(), seed)
+    world.nodes[0].preparation = 60 * SECOND
+    world.nodes[0].start()
+    world.nodes[1].start()
+    world.run(59 * SECOND)
+    assert list(world.running) == [1]
+    world.run(10 * SECOND)
+    assert [number for _, number in world.starts] == [1, 0]
+    check_safety(world)
+
+
+@pytest.mark.parametrize("fault", ["hook", "master"])
+def test_suspended_node_keeps_the_quorum(fault):
+    world = LegionSimulation(Plan(suspension=300 * SECOND), 0)
+    first = world.nodes[0]
+    first.hook_fails = 1 if fault == "hook" else 0
+    first.start()
+    world.nodes[1].start()
+    if fault == "master":
+        assert world.run(60 * SECOND, lambda: world.running)
+        first.stop_master()
+    world.run(60 * SECOND)
+    assert list(world.running) == [1]
+    first.hook_fails = 0
+    first.continue_master()
+    world.run(300 * SECOND)
+    assert list(world.running) == [0]
+    check_safety(world)
+
+
+@pytest.mark.parametrize("plan", [Plan(kinds="lul"), Plan(kinds="llu"), Plan(quorums=(2, 1, 1))])
+def test_preparing_node_does_not_block_an_election_by_valor(plan):
+    world = LegionSimulation(plan, 0)
+    world.nodes[0].preparation = 120 * SECOND
+    world.start_all(SECOND).run(110 * SECOND)
+    assert list(world.running) == [1]
+    if not plan.quorums:  # a node cannot reach its quorum with the votes of nodes that have none
+        world.run(90 * SECOND)
+        assert list(world.running) == [0]

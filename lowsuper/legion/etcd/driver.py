@@ -190,6 +190,9 @@ class EtcdDriver(ElectionDriver):
 
     # The election.
 
+    def _on_join(self) -> None:
+        pass  # the next `on_timer` call starts the election
+
     def _set_stop_timeout(self, timeout: Ns) -> None:
         self._config = self._config.replace(stop_timeout=timeout)
 

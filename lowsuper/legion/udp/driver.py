@@ -114,6 +114,11 @@ class UdpDriver(ElectionDriver):
         """Close the sockets. The agent does not call this; they close when it exits."""
         self._socket.close()
 
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the election must not start yet. With a quorum, the others need this vote."""
+        return self.awaits_join and self._config.quorum <= 1
+
     def next_wake(self) -> Ns:
         """Return the CLOCK_BOOTTIME time at which the next timer expires."""
         wake_at = super().next_wake()
@@ -128,7 +133,7 @@ class UdpDriver(ElectionDriver):
                 self._open(now)
             if self._is_open:
                 self._is_started = True
-                self._step(election_states.ElectionStarted(self._promises))
+                self._step(election_states.ElectionStarted(self._promises, self.awaits_join))
             return
         if now >= self._wake_at:
             self._step(states.TimerExpired())
@@ -168,6 +173,12 @@ class UdpDriver(ElectionDriver):
         self._is_open = True
         self._log_line(f"listening on {text}")
         self._promises = self._store.load(self.name)
+
+    def _on_join(self) -> None:
+        if self._is_started:
+            self._step(election_states.MasterPrepared())
+        else:
+            self._wake_at = Ns(0)  # a startup hook may have added the address
 
     def _set_stop_timeout(self, timeout: Ns) -> None:
         self._config = self._config.replace(stop_timeout=timeout)

@@ -21,6 +21,8 @@ In both modes:
   member claims that role.
 - A newly started node may have forgotten earlier promises. For `tolerance` it votes only for an
   existing lord, unless enough nodes agree to rule out an unknown one.
+- A suspended node cannot be the lord: its master is not ready or not responding, or a lord hook has
+  failed. It still votes, so that the others keep their quorum, unless they would elect it by valor.
 
 Timeouts use CLOCK_BOOTTIME. Only uWSGI's packet age check compares the clocks of two nodes.
 """
@@ -48,6 +50,7 @@ from lowsuper.legion.udp.receive import WARNING_INTERVAL, format_count
 from lowsuper.legion.udp.states import (
     ElectionStarted,
     ExtendLease,
+    MasterPrepared,
     Member,
     NodeState,
     PacketReceived,
@@ -84,7 +87,9 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns, wall: i
     transition.check_lease("too few nodes are reachable")
     match event:
         case ElectionStarted():
-            transition.start(event.promises)
+            transition.start(event.promises, is_preparing=event.is_preparing)
+        case MasterPrepared():
+            transition.on_prepared()
         case PacketReceived():
             transition.on_packet(event.packet)
         case BusyReported() | HookFailed() | QuitRequested():
@@ -165,10 +170,12 @@ def _checksum(config: ElectionConfig, node: NodeState) -> int:
 class _UdpElectionStep(AnnounceStep):
     """Computes the new state and the actions for one event of the UDP election."""
 
-    def start(self, promises: SavedPromises | None) -> None:
+    def start(self, promises: SavedPromises | None, *, is_preparing: bool) -> None:
         """Start the election, restoring any vote that is still binding after an agent restart."""
         now = self.now
         self.node = self.node.replace(since=now, due=now, last_received=now, rejoined=now)
+        if is_preparing:
+            self.node = self.node.replace(state=SUSPENDED, is_preparing=True)
         self.emit(TriggerHooks("setup"))
         if promises is None or promises.at > now:
             return
@@ -182,9 +189,20 @@ class _UdpElectionStep(AnnounceStep):
             vote = chosen.valor, chosen.uuid
             self.node = self.node.replace(members=(chosen,), vote=vote, is_vote_binding=True)
 
+    def on_prepared(self) -> None:
+        """Become a candidate, and trigger the hooks that had to wait for the master's own."""
+        if not self.node.is_preparing:
+            return
+        self._end_suspension()
+        self.node = self.node.replace(is_preparing=False, joined=False)
+        self.emit(TriggerHooks("setup"))
+        self.emit(*(TriggerHooks("node-joined", m) for m in self.node.members if m.is_confirmed))
+
     def finish(self) -> Result:
         """Return the new state and the accumulated actions."""
         actions = tuple(self.actions)
+        if self.node.is_preparing:
+            actions = tuple(action for action in actions if not isinstance(action, TriggerHooks))
         if any(isinstance(action, SendPacket | ExtendLease) for action in actions):
             actions = (SavePromises(self._promises_to_save()), *actions)
         if self.node.state == ENDED:
@@ -194,7 +212,7 @@ class _UdpElectionStep(AnnounceStep):
     def _promises_to_save(self) -> SavedPromises | None:
         """Return the promises to save, or None if a restarted agent must wait them out."""
         node, config = self.node, self.config
-        if node.state in (LORD, RESIGNING, SUSPENDED) or is_waiting(config, node, self.now):
+        if node.state in (LORD, RESIGNING) or node.is_absent or is_waiting(config, node, self.now):
             return None
         if not node.is_vote_binding or config.quorum <= 1:
             return None
@@ -216,15 +234,21 @@ class _UdpElectionStep(AnnounceStep):
             self._shut_down()
             return
         if self.node.state == SUSPENDED:
-            if self.now < self.node.suspended or self.node.suspended == 0:
-                return
-            # Promises made before the suspension may still be valid, as after a restart.
-            self.node = self.node.replace(
-                state=FOLLOWER, since=self.now, settled=False, due=self.now
-            )
-            self.emit(LogLine("this node rejoined the legion"), ReportStatus())
-        self._elect()
-        self.announce()
+            if 0 < self.node.suspended <= self.now and not self.node.is_preparing:
+                self.emit(LogLine("this node rejoined the legion"))
+                self._end_suspension()
+            else:
+                self.leave()
+        if not self.node.is_absent:
+            self._elect()
+            self.announce()
+
+    def _end_suspension(self) -> None:
+        if self.node.is_absent:
+            # Promises made before the departure may still be valid, as after a restart.
+            self.node = self.node.replace(is_absent=False, since=self.now, settled=False)
+        self.node = self.node.replace(state=FOLLOWER, due=self.now)
+        self.emit(ReportStatus())
 
     def _expire(self) -> None:
         """Remove expired members, tombstones and records of sent packets."""
@@ -260,11 +284,21 @@ class _UdpElectionStep(AnnounceStep):
         self.suspend_if_needed()
 
     def leave(self) -> None:
-        """Notify the other nodes that this node is leaving temporarily."""
-        self.send(dead=True)
+        """Leave for the rest of a suspension if this node's valor would block the election.
+
+        Without binding votes, the other nodes choose the highest valor, even if it is no candidate.
+        """
+        config = self.config
+        members = [m for m in self.node.members if m.is_confirmed]
+        is_binding = uses_binding_votes(config, members) and all(m.quorum > 1 for m in members)
+        if self.node.is_absent or is_binding or not config.valor:
+            return
+        if all(_rank((m.valor, m.uuid)) < _rank((config.valor, config.uuid)) for m in members):
+            self.send(dead=True)
+            self.node = self.node.replace(is_absent=True)
 
     def _shut_down(self) -> None:
-        if self.node.state == FOLLOWER:
+        if not self.node.is_absent:
             self.send(dead=True)
         self.emit(TriggerHooks("death"))
         self.node = self.node.replace(state=ENDED)
@@ -306,9 +340,9 @@ class _UdpElectionStep(AnnounceStep):
     def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
         """Return the valor and UUID of the highest-ranking candidate."""
         config, node = self.config, self.node
-        # A node is not a candidate if it lacks a quorum, recently lost an election, or has
-        # `nopreempt` set while another node is lord.
-        is_candidate = (
+        # A node is not a candidate if it is suspended, lacks a quorum, recently lost an election,
+        # or has `nopreempt` set while another node is lord.
+        is_candidate = node.state != SUSPENDED and (
             not binding
             or node.state == LORD
             or (
@@ -536,8 +570,9 @@ class _UdpElectionStep(AnnounceStep):
         times = [_member_expiry(config, m) + 1 for m in node.members]
         times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
         if node.state == SUSPENDED:
-            times.append(node.suspended or self.now + config.tolerance)
-        else:
+            is_timed = node.suspended > self.now
+            times.append(node.suspended if is_timed else self.now + config.tolerance)
+        if not node.is_absent:
             times.append(self.next_send(node))
         if node.state == LORD:
             times.append(node.until - config.stop_timeout)

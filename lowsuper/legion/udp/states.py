@@ -25,7 +25,7 @@ class ElectionConfig(Record):
     tolerance: Ns
     skew: int  # tolerated clock difference in seconds
     stop_timeout: Ns  # longest stop timeout of the legion's daemons
-    suspension: Ns = 0  # time to leave the legion after a lord hook fails; 0 ignores failures
+    suspension: Ns = 0  # duration of the suspension after a lord hook fails; 0 means none
     scroll: str = ""
     modern: bool = False  # packets are authenticated, so no node runs uWSGI
     nopreempt: bool = False  # do not challenge an existing lord
@@ -91,6 +91,8 @@ class NodeState(Record):
     best: tuple[int, str] = (0, NULL_UUID)  # highest-ranking candidate
     due: Ns = 0  # when the next packet is to be sent
     suspended: Ns = 0  # end of the suspension; 0 means until the master responds
+    is_preparing: bool = False  # suspended until the master can start daemons
+    is_absent: bool = False  # has announced its departure for the rest of the suspension
     quits: bool = False
     reason: str = ""  # reason for resigning
     takeover_at: Ns = 0  # a former uWSGI lord's daemons may be running until this time
@@ -121,6 +123,11 @@ class ElectionStarted(Record):
     """Event: the socket is open and the election starts."""
 
     promises: SavedPromises | None = None  # saved by the previous agent; None if unknown
+    is_preparing: bool = False  # only vote until `MasterPrepared`
+
+
+class MasterPrepared(Record):
+    """Event: the master can now start daemons, so this node may become the lord."""
 
 
 class PacketReceived(Record):
@@ -129,7 +136,7 @@ class PacketReceived(Record):
     packet: Packet
 
 
-Event = ElectionStarted | PacketReceived | CommonEvent
+Event = ElectionStarted | MasterPrepared | PacketReceived | CommonEvent
 
 # Actions.
 

@@ -48,7 +48,7 @@ def build_status(config: ElectionConfig, node: NodeState, now: Ns) -> messages.L
         if m.is_confirmed
     )
     state = node.state
-    if state == FOLLOWER and is_waiting(config, node, now):
+    if node.is_preparing or (state == FOLLOWER and is_waiting(config, node, now)):
         state = "waiting"
     return messages.LegionStatus(
         config.legion,
@@ -69,9 +69,7 @@ def _format_uuid(uuid: str) -> str:
 def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     """Return the reason why the legion has no lord."""
     if node.state == SUSPENDED:
-        if node.suspended == 0:
-            return "the master is not responding"
-        return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
+        return _explain_suspension(node, now)
     if is_waiting(config, node, now):
         wait = format_duration(max(0, node.since + startup_delay(config) - now))
         return f"just started; waiting {wait} to detect an existing lord"
@@ -81,6 +79,14 @@ def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     if not config.valor and not any(m.valor for m in members):
         return "all nodes have valor 0, so none can be elected"
     return _explain_disagreement(config, node, members)
+
+
+def _explain_suspension(node: NodeState, now: Ns) -> str:
+    if node.is_preparing:
+        return "the master cannot start daemons yet"
+    if node.suspended == 0:
+        return "the master is not responding"
+    return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
 
 
 def _explain_disagreement(config: ElectionConfig, node: NodeState, members: list[Member]) -> str:

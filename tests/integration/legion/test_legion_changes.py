@@ -1,6 +1,6 @@
 """Commands and configuration changes leave a legion's daemons running.
 
-No test depends on a second node: one node without a quorum elects itself.
+Most tests need no second node: one node without a quorum elects itself.
 """
 
 from __future__ import annotations
@@ -153,6 +153,26 @@ def test_node_joins_after_its_startup_hooks(masters, options):
     masters.start(f"{hooks}legion-setup = l cmd:echo legion >> {path}\n{options}{JOB}")
     wait_text(path, "^legion$")
     assert path.read_text().split() == ["startup", "legion"]
+
+
+def test_node_votes_during_its_startup_hooks(masters):
+    first, second = f"127.0.0.1:{free_port()}", f"127.0.0.2:{free_port()}"
+    path, gate = masters.directory / "order", masters.directory / "gate"
+
+    def configure(address, valor, peer):
+        return (
+            f"[lowsuper]\nlegion = l {address} {valor} aes-256-gcm:a-secret-that-is-long-enough\n"
+            f"legion-node = l {peer}\nlegion-quorum = l 2\nlegion-freq = 1\nlegion-tolerance = 5\n"
+        )
+
+    hooks = f"exec-as-root = until test -e {gate}; do sleep 0.1; done; echo startup >> {path}\n"
+    for event in ("setup", "node-joined", "lord"):
+        hooks += f"legion-{event} = l cmd:echo {event} >> {path}\n"
+    masters.begin(configure(first, 20, second) + hooks + JOB, name="slow.ini")
+    masters.begin(configure(second, 10, first) + JOB, name="other.ini").wait_started("job")
+    gate.touch()
+    wait_text(path, "^lord$")
+    assert path.read_text().split()[:3] == ["startup", "setup", "node-joined"]
 
 
 def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
