@@ -140,14 +140,12 @@ class LegionManager:
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration, restarting the agent if the legion settings have changed."""
         legions = {legion.name: legion for legion in spec.legions}
-        stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
         previous, self._spec, self._legions = self._spec, spec, legions
-        is_same = previous is not None and not changes_legions(previous, spec)
-        if is_same and (self._can_rejoin or stop_timeouts == self._stop_timeouts):
+        if previous is not None and not changes_legions(previous, spec):
             for name in legions:
                 self._update_stop_timeout(name)
             return
-        self._stop_timeouts = stop_timeouts
+        self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
         self._cancel_removed_hooks()
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
         self._restart_agent("the legion configuration changed")
@@ -455,14 +453,18 @@ class LegionManager:
         return not (_has_expired(lease.until) or (has_lapsed and self._owner.is_busy(name)))
 
     def _update_stop_timeout(self, name: str) -> None:
-        """Follow the longest stop timeout of the configured and the running daemons."""
+        """Follow the longest stop timeout of the configured and the running daemons.
+
+        The agent of an earlier release keeps its value. The lease timer stops the daemons in time.
+        """
         assert self._spec is not None
-        if self._quitting or not self._can_rejoin or name not in self._legions:
+        if self._quitting or name not in self._legions:
             return
         timeout = max_stop_timeout((*self._spec.daemons, *self._owner.list_active()), name)
         if timeout != self._stop_timeouts[name]:
             self._stop_timeouts[name] = timeout
-            self._agent.send(messages.StopTimeout(name, Ns(timeout + SLACK)))
+            if self._can_rejoin:
+                self._agent.send(messages.StopTimeout(name, Ns(timeout + SLACK)))
             if name in self._leases:
                 self._set_lease_timer(name)
 
