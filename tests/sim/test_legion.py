@@ -356,6 +356,26 @@ def test_higher_valor_with_nopreempt_waits_until_the_lord_leaves():
     assert list(world.running) == [0], world.format_trace()
 
 
+@pytest.mark.parametrize("reboots", [False, True])
+def test_restarted_node_with_nopreempt_does_not_challenge_a_lord_that_would_yield(reboots):
+    """The lord of an earlier release yields to any better candidate, as if it lacked the option."""
+    world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), 1)
+    first, lord, third = world.nodes
+    lord.start()
+    third.start()
+    lord.rules = lord.rules.replace(nopreempt=False)
+    expect_lord(world, 20 * SECOND)
+    world.links[1, 0].delay = 200 * MS  # the other follower is heard first
+    if not reboots:
+        first.start()
+        world.run(20 * SECOND)
+        first.quit()
+        world.run(SECOND)
+    first.start()
+    world.run(60 * SECOND)
+    assert [number for _, number in world.starts] == [1], world.format_trace()
+
+
 @pytest.mark.parametrize("seed", [12, 19, 20, 24])
 def test_lord_with_nopreempt_stays_when_a_partition_heals_just_after_its_election(seed):
     world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), seed).start_all()

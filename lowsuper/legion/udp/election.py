@@ -348,7 +348,7 @@ class _UdpElectionStep(AnnounceStep):
             or (
                 self.now >= node.withdrawn_until
                 and sum(_can_sustain_lease(config, m) for m in members) + 1 >= config.quorum
-                and not (config.nopreempt and any(m.lord for m in members))
+                and not (config.nopreempt and self._may_have_lord(members))
             )
         )
         candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
@@ -360,6 +360,16 @@ class _UdpElectionStep(AnnounceStep):
             if m.valor and (not binding or m.lord or (may_yield and m.wish == m.uuid))
         ]
         return max(candidates, key=_rank, default=(0, NULL_UUID))
+
+    def _may_have_lord(self, members: list[Member]) -> bool:
+        """Return whether a member is the lord, or this new node may have yet to hear the lord."""
+        config, node = self.config, self.node
+        if any(m.lord for m in members):
+            return True
+        if self.now >= node.since + startup_delay(config):
+            return False
+        heard = {NULL_UUID, config.uuid, *(m.uuid for m in members if m.seen >= node.since)}
+        return any(m.vote[1] not in heard for m in members)
 
     def _renew_or_resign(
         self, members: list[Member], best: Vote, checksum: int, *, binding: bool
