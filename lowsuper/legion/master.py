@@ -94,6 +94,15 @@ class QueuedHook(Record):
         """Whether this is a lord hook, which must finish before the daemons start."""
         return self.event == "lord"
 
+    def waits_for(self, earlier: QueuedHook) -> bool:
+        """Return whether this hook must not start until an earlier one has finished.
+
+        The next lord does not wait for an unlord hook, so only what it may undo can delay it.
+        """
+        if self.event != "unlord":
+            return True
+        return earlier.legion == self.legion and earlier.event in ("setup", "lord", "unlord")
+
 
 class LegionManager:
     """Supervises the legion agent and acts on its leases and events."""
@@ -130,8 +139,7 @@ class LegionManager:
             set()
         )  # legions whose agent exited without sending the unlord event
         self._queue: list[QueuedHook] = []
-        self._running: QueuedHook | None = None
-        self._hooks = HookRunner(context, self._on_hook_result)
+        self._running: dict[HookRunner, QueuedHook] = {}
         self._commands = CommandFences(context.children, self.on_daemon_changed)
         context.command_fences = self._commands
 
@@ -179,7 +187,7 @@ class LegionManager:
 
     def pending_operation(self) -> str:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
-        if self._queue or self._running is not None:
+        if self._list_hooks():
             return "a legion hook is running"
         if self._agent.is_running and (
             self._quitting or self._awaits_join or not self._agent.has_started
@@ -312,7 +320,7 @@ class LegionManager:
             run_once: Runs one event loop iteration.
         """
         self.on_master_phase("ended")
-        if not self._agent.is_running and not self._queue and self._running is None:
+        if not self._agent.is_running and not self._list_hooks():
             return
         timed_out = False
 
@@ -323,18 +331,20 @@ class LegionManager:
         self._loop.set_timer(_SHUTDOWN_TIMER, Ns(monotonic_ns() + SHUTDOWN_TIMEOUT), give_up)
         for name in self._joined:
             self.on_daemon_changed(name)
-        while not timed_out and (
-            self._agent.is_running or self._queue or self._running is not None
-        ):
+        while not timed_out and (self._agent.is_running or self._list_hooks()):
             run_once()
         self._loop.cancel_timer(_SHUTDOWN_TIMER)
         if self._agent.is_running:
             self._context.log_line(f"{NAME}: stop timed out; sending SIGKILL")
             self._agent.kill()
-        if self._running is not None:
-            origin = self._running.hook.origin
+        for entry in self._queue:
+            origin = entry.hook.origin
+            self._context.log_line(f"{origin.key}: {origin.value}: skipped: shutdown timed out")
+        self._queue = []
+        for runner, entry in tuple(self._running.items()):
+            origin = entry.hook.origin
             self._context.log_line(f"{origin.key}: {origin.value}: timed out; sending SIGKILL")
-            self._hooks.kill()
+            runner.kill()
         self._agent.close_channel()
 
     # The agent.
@@ -559,9 +569,12 @@ class LegionManager:
                 )
         self._run_next()
 
+    def _list_hooks(self) -> list[QueuedHook]:
+        """Return the running hooks, then the queued ones."""
+        return [*self._running.values(), *self._queue]
+
     def _has_lord_hook(self, name: str) -> bool:
-        waiting = self._queue if self._running is None else [*self._queue, self._running]
-        return any(entry.legion == name and entry.is_lord for entry in waiting)
+        return any(entry.legion == name and entry.is_lord for entry in self._list_hooks())
 
     def _drop_lord_hooks(self, name: str) -> None:
         self._queue = [entry for entry in self._queue if entry.legion != name or not entry.is_lord]
@@ -576,19 +589,30 @@ class LegionManager:
             return key in configured or entry.event in ("unlord", "death")
 
         self._queue = [entry for entry in self._queue if is_kept(entry)]
-        if self._running is not None and not is_kept(self._running):
-            self._hooks.kill()
+        for runner, entry in tuple(self._running.items()):
+            if not is_kept(entry):
+                runner.kill()
 
     def _run_next(self) -> None:
-        if self._running is None and self._queue:
-            queued = self._running = self._queue.pop(0)
-            environment = change_environment(self._context.exec_context.environment, queued.changes)
-            self._hooks.run(queued.hook, environment)
+        """Start the queued hooks that wait for no other."""
+        earlier = [*self._running.values()]
+        for position, entry in enumerate(self._queue):
+            if not any(map(entry.waits_for, earlier)):
+                self._run_hook(self._queue.pop(position))
+                self._run_next()  # the hook may have failed already, and changed the queue
+                return
+            earlier.append(entry)
 
-    def _on_hook_result(self, event: HookFinished) -> None:
+    def _run_hook(self, entry: QueuedHook) -> None:
+        runner: HookRunner = HookRunner(
+            self._context, lambda event: self._on_hook_result(self._running.pop(runner), event)
+        )
+        self._running[runner] = entry
+        environment = change_environment(self._context.exec_context.environment, entry.changes)
+        runner.run(entry.hook, environment)
+
+    def _on_hook_result(self, ended: QueuedHook, event: HookFinished) -> None:
         """Handle a hook's exit and start the next queued hook."""
-        ended, self._running = self._running, None
-        assert ended is not None, "a hook must be running"
         name = ended.legion
         if event.status:
             outcome = event.problem or (

@@ -32,6 +32,15 @@ def options():
     )
 
 
+def configure(address, valor, peer, quorum=2):
+    """Return the start of the configuration of one of two nodes."""
+    return (
+        f"[lowsuper]\nlegion = l {address} {valor} aes-256-gcm:a-secret-that-is-long-enough\n"
+        f"legion-node = l {peer}\nlegion-quorum = l {quorum}\n"
+        "legion-freq = 1\nlegion-tolerance = 6\n"
+    )
+
+
 def wait_job(control):
     """Wait until the daemon is ready, and return its PID."""
     wait_until(lambda: control.status()["job"].ready, "the daemon is not ready")
@@ -158,13 +167,6 @@ def test_node_joins_after_its_startup_hooks(masters, options):
 def test_node_votes_during_its_startup_hooks(masters):
     first, second = f"127.0.0.1:{free_port()}", f"127.0.0.2:{free_port()}"
     path, gate = masters.directory / "order", masters.directory / "gate"
-
-    def configure(address, valor, peer):
-        return (
-            f"[lowsuper]\nlegion = l {address} {valor} aes-256-gcm:a-secret-that-is-long-enough\n"
-            f"legion-node = l {peer}\nlegion-quorum = l 2\nlegion-freq = 1\nlegion-tolerance = 5\n"
-        )
-
     hooks = f"exec-as-root = until test -e {gate}; do sleep 0.1; done; echo startup >> {path}\n"
     for event in ("setup", "node-joined", "lord"):
         hooks += f"legion-{event} = l cmd:echo {event} >> {path}\n"
@@ -173,6 +175,21 @@ def test_node_votes_during_its_startup_hooks(masters):
     gate.touch()
     wait_text(path, "^lord$")
     assert path.read_text().split()[:3] == ["startup", "setup", "node-joined"]
+
+
+def test_unlord_hook_does_not_wait_for_a_slow_node_hook(masters):
+    first, second = f"127.0.0.1:{free_port()}", f"127.0.0.2:{free_port()}"
+    path = masters.directory / "order"
+    hooks = f"legion-node-joined = l cmd:echo joined >> {path}; exec sleep 600\n"
+    for event in ("unlord", "death"):
+        hooks += f"legion-{event} = l cmd:echo {event} >> {path}\n"
+    lord = masters.begin(configure(first, 20, second, quorum=1) + hooks + JOB, name="lord.ini")
+    lord.wait_started("job")
+    masters.begin(configure(second, 0, first, quorum=1), name="other.ini")
+    wait_text(path, "^joined$")
+    assert lord.stop() == 0
+    assert path.read_text().split() == ["joined", "unlord"]
+    assert "legion-death" in lord.text
 
 
 def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
