@@ -97,12 +97,12 @@ def find_unusable_files(daemon: DaemonSpec, uid: int, directory: str) -> Iterato
     has_templates = daemon.env_default or daemon.env_expand or daemon.expand_command
     for each in list_daemon_paths(daemon, is_root=False):
         path, reason = os.path.join(directory, each.path), ""
-        if each.use not in ("input", "log") or not path.startswith("/"):
+        if each.use not in ("input", "log", "rotated-log") or not path.startswith("/"):
             continue
         refusal, is_link = find_refusal(each.replace(path=path), uid, 0)
         if is_link or path.startswith(("/dev/fd/", "/proc/")):  # these depend on the process
             continue
-        if each.use == "log":
+        if each.use != "input":
             reason = os.strerror(EISDIR) if os.path.isdir(path) else refusal
         elif has_templates or each.path not in [x.removeprefix("-") for x in daemon.expand_file]:
             reason = _try_input(daemon, each.path, path, uid)

@@ -82,6 +82,7 @@ def test_link_in_the_root_of_a_confined_jail_does_not_lead_out(masters, line):
         ("envfile = -FILE", lambda path: path.write_text("A='1\n")),
         ("credential = name:FILE", lambda path: path.unlink()),
         ("log = FILE", lambda path: os.chown(path, USER, USER)),
+        ("log = FILE\nlog_maxsize = 1M", lambda path: os.chown(path, USER, USER)),
     ],
 )
 def test_reload_keeps_a_daemon_whose_file_would_be_refused(open_masters, home, key, damage):
