@@ -16,6 +16,7 @@ from lowsuper.config.paths import (
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inotify import locate_file
@@ -130,13 +131,16 @@ def has_root_access(daemon: DaemonSpec, uid: int) -> bool:
     return is_root or any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in daemon.caps or ())
 
 
-def validate_upgrade(spec: MasterSpec, daemons: Iterable[tuple[DaemonSpec, int]]) -> None:
+def validate_upgrade(
+    spec: MasterSpec, daemons: Iterable[tuple[DaemonSpec, int]], log: str | None
+) -> None:
     """Refuse to take over from a release without the policy if it refuses a path that is in use.
 
-    `daemons` are those that the master may have to start again, with their users.
+    `daemons` are those that the master may have to start again, with their users. `log` is the
+    path of the master's log.
 
     Raises:
-        LowsuperError: A daemon could not restart, or the configuration could not be reloaded.
+        LowsuperError: A daemon's restart, a reload or the reopening of the log would fail.
     """
     problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, ".")]
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
@@ -144,6 +148,10 @@ def validate_upgrade(spec: MasterSpec, daemons: Iterable[tuple[DaemonSpec, int]]
         chdir = ConfiguredPath(find_origin(spec, ("chdir",), ""), spec.chdir, chdir_use(spec))
         if reason := find_refusal(chdir, 0, 0)[0]:
             reasons.append(f"chdir: {reason}")
+    if log is not None:
+        logto = ConfiguredPath(find_origin(spec, ("logto",), ""), log, master_log_use(spec))
+        if reason := find_refusal(logto, 0, 0)[0]:
+            reasons.append(f"logto: {reason}")
     if reasons:
         raise LowsuperError(f"{reasons[0]}; lowsuper check lists all refused paths")
 

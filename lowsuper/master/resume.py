@@ -123,7 +123,7 @@ def _dry_run(snapshot: ReexecSnapshot, restore_channel: RestoreChannel) -> None:
 
         users = restorer.master.context.users
         daemons = ((spec, users.uid_of(spec)) for spec, _ in snapshot.daemons)
-        validate_upgrade(snapshot.spec, daemons)
+        validate_upgrade(snapshot.spec, daemons, snapshot.saved["log"]["path"])
 
 
 def _open_placeholders(saved: SavedState) -> None:

@@ -7,7 +7,8 @@ import os
 import pytest
 
 from lowsuper.config.read.files import load_config
-from lowsuper.core.base.errors import ConfigError
+from lowsuper.control.path_refusals import validate_upgrade
+from lowsuper.core.base.errors import ConfigError, LowsuperError
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.masters import needs_root
@@ -95,3 +96,14 @@ def test_reload_keeps_a_daemon_whose_file_would_be_refused(open_masters, home, k
         damage(file)
         client.refused("reload")
         assert client.daemon("web")["pid"] == before["pid"]
+
+
+def test_upgrade_is_refused_if_the_masters_log_could_not_be_reopened(open_masters, home):
+    logs, log = open_masters.directory / "logs", f"{home}/link/log"
+    logs.mkdir(0o755)
+    (home / "link").symlink_to(logs)
+    spec = load_config([str(open_masters.write(f"logto = {log}\n{WEB}"))], {})
+    with pytest.raises(LowsuperError, match="logto: the symbolic link"):
+        validate_upgrade(spec, (), log)
+    os.chown(logs, USER, USER)
+    validate_upgrade(spec, (), log)
