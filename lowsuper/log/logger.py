@@ -394,7 +394,7 @@ class LoggerClient:
             fds.append(self._open_fifo(stream))
             message = ffi.new("struct lowsuper_log_msg *")
             message.op = lib.LOWSUPER_LOG_ADD
-            message.name, message.uid = stream.name.encode(), stream.uid
+            message.name, message.uid = stream.name.encode(), stream.writer
             message.max_bytes, message.max_age_ns = stream.max_bytes, stream.max_age
             message.naming, message.backups = stream.naming, stream.backups
             if stream.ring:

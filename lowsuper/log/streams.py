@@ -9,7 +9,7 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
-from lowsuper.linux import pathpolicy
+from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
 
@@ -72,6 +72,11 @@ class LogStream(Record):
     backups: int = DEFAULT_BACKUPS
     backup: str = ""  # name of the rotated file
 
+    @property
+    def writer(self) -> int:
+        """The user that the file is marked with. Any daemon can write to a root master's log."""
+        return safepath.ANY_USER if self.name == MASTER and not self.uid else self.uid
+
 
 def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
     """Return the log stream for a daemon. The log file will be owned by `uid`."""
@@ -130,7 +135,7 @@ def open_log_directory(stream: LogStream) -> tuple[int, bytes, int]:
     """
     try:
         with pathpolicy.ResolvedPath(stream.path, "rotated-log") as file:
-            os.close(file.open_log(stream.uid))
+            os.close(file.open_log(stream.writer))
             return os.dup(file.dir_fd), os.fsencode(file.name), file.trust
     except OSError as error:
         raise pathpolicy.wrap("log", stream.path, error) from None

@@ -115,6 +115,16 @@ def test_rotation_keeps_the_owner_mode_and_acl(masters, place):
         assert (safepath.ANY_USER in safepath.list_log_writers(file.fileno())) == (place != "log")
 
 
+def test_master_log_that_the_logger_creates_counts_as_every_users(masters):
+    log = masters.directory / "log"
+    begin(masters, f"logto = {log}\nlog-maxsize = 1M", log)
+    log.rename(masters.directory / "moved")
+    (masters.directory / "fifo").write_text("l")
+    wait_text(log, "line")
+    with log.open() as file:
+        assert safepath.list_log_writers(file.fileno()) == {safepath.ANY_USER}
+
+
 def test_rotation_leaves_a_file_alone_that_was_moved_into_place(tmp_path):
     (tmp_path / "secret").touch(0o600)
     with (tmp_path / "old").open("w") as old, pathpolicy.pin("", f"{tmp_path}/old", "stat") as file:
