@@ -269,7 +269,11 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 		return 1;
 	if (suspect->is_locked_out)
 		return 0;
-	if (is_directory && (controls(suspect, file) || is_team_directory(suspect, file)))
+	if (is_directory && controls(suspect, file))
+		return 1;
+	/* The owner of a sticky directory could replace the other members' entries. */
+	if (is_directory && is_team_directory(suspect, file) &&
+	    (*walk->next || !(walk->use & LOWSUPER_PATH_OWN)))
 		return 1;
 	if (!strcmp(walk->result->name, "..") || !controls(suspect, &walk->directory))
 		return 0;

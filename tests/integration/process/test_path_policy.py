@@ -133,6 +133,8 @@ def test_sticky_directory_of_the_users_group(tree):
     tree.link("home/file", "/team/file")
     assert not tree.refusal("/home/directory/file", "write")
     assert tree.refusal("/home/file", "write")
+    assert not tree.refusal("/home/directory", "enter")
+    assert all(tree.refusal(f"/home/directory{end}", "own") for end in ("", "/"))
 
 
 @pytest.mark.parametrize(
