@@ -6,7 +6,7 @@ exited.
 The jail sends `place PATH DEVICE INODE KIND` (a mount point was created), `hold` (a descriptor to
 keep open until the jail exits), `entered`, `accepted` (the hooks have succeeded), `ready`,
 `reloadable FLAG`, `reload`, `applied NUMBER`, `deployed` (it has reached every daemon),
-`stopped NAME FLAG`, `failed CODE TEXT`, `finished CODE` and `front FIELDS`.
+`stopped NAME FLAG`, `started NAME FLAG`, `failed CODE TEXT`, `finished CODE` and `front FIELDS`.
 
 The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
 `jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and `diff` (a
@@ -91,6 +91,7 @@ class InnerChannel:
         "pid",
         "reload_failed",
         "server",
+        "started",
         "stopped",
     )
 
@@ -102,6 +103,7 @@ class InnerChannel:
         self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
+        self.started: tuple[str, ...] = ()  # the active manual daemons, likewise
         self.reload_failed = False  # this jail replaces one whose configuration failed
         self._is_deploying = False
         self._previews: list[bytes] = []
@@ -117,9 +119,18 @@ class InnerChannel:
     def report_stopped(self, names: tuple[str, ...]) -> None:
         """Report changes to the daemons that an operator has stopped, for the next jail."""
         if names is not self.stopped:
-            current, self.stopped, known = set(names), names, set(self.stopped)
-            for name in current ^ known:
-                self.send("stopped", name, str(int(name in current)))
+            self._send_changes("stopped", set(self.stopped), set(names))
+            self.stopped = names
+
+    def report_started(self, names: tuple[str, ...]) -> None:
+        """Report changes to the manual daemons that are active, for the next jail."""
+        if names != self.started:
+            self._send_changes("started", set(self.started), set(names))
+            self.started = names
+
+    def _send_changes(self, message: str, known: set[str], current: set[str]) -> None:
+        for name in current ^ known:
+            self.send(message, name, str(int(name in current)))
 
     def report_hook_failure(self, event: HookFailed) -> None:
         """Report that this jail is about to exit because a hook has failed."""

@@ -31,6 +31,7 @@ from lowsuper.core.events import (
     SelectFifo,
     WritePidfiles,
 )
+from lowsuper.core.master.index import index_of
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.values import EnvChange
@@ -137,6 +138,7 @@ class JailSupervisor:
         self._offers: list[tuple[str, MasterSpec]] = []  # sent for `apply`, and not confirmed yet
         self._last_offer = 0
         self._stopped: set[str] = set()  # daemons that an operator has stopped
+        self._started: set[str] = set()  # manual daemons that are active
         self.sources: dict[str, str] = {}  # of the current jail; see `locate_sources`
         self._attempted: set[HookAction] = set()  # the hooks of earlier jails
         self._runtime = ProcessRuntime(
@@ -233,6 +235,7 @@ class JailSupervisor:
         if not self.last_setup[1]:
             self._reload_failed = False
             self._stopped &= {each.name for each in self._spec.daemons}
+            self._started &= {*index_of(self._spec).manual_services}
         if self._handler is not None:
             self._handler.wake_waiters()  # the next attempt may finish in this iteration too
 
@@ -297,11 +300,12 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailEntered())
             case ["accepted"]:
                 self._queue.append(lifecycle.JailAccepted())
-            case ["stopped", name, "0"]:
-                self._stopped.discard(name)
-            case ["stopped", name, _]:
-                if len(self._stopped) < MAX_STOPPED:
-                    self._stopped.add(name)
+            case ["stopped" | "started" as message, name, flag]:
+                names = self._stopped if message == "stopped" else self._started
+                if flag == "0":
+                    names.discard(name)
+                elif len(names) < MAX_STOPPED:
+                    names.add(name)
             case ["ready"]:
                 self._queue.append(lifecycle.JailReady())
             case ["reloadable", flag]:
@@ -481,6 +485,8 @@ class JailSupervisor:
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
             inner.cgroup_fd, inner.disabled = cgroup_fd, self.disabled
             inner.stopped = tuple(x.name for x in self._spec.daemons if x.name in self._stopped)
+            manual = index_of(self._spec).manual_services
+            inner.started = tuple(name for name in manual if name in self._started)
             inner.reload_failed = self._reload_failed
             run_jail(
                 self._mark_repeated().replace(jail=jail_spec),

@@ -7,6 +7,7 @@ from time import monotonic_ns
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import BOOTING, RUNNING, STOPPING, is_replacing, only_awaits_readiness
 from lowsuper.core.master.pacing import EventPacer
+from lowsuper.core.master.pending import find_active_manual
 from lowsuper.master.effects import FatalMasterError
 
 TYPE_CHECKING = False
@@ -98,6 +99,9 @@ class MainLoop:
         channel, state = self._context.jail_channel, self._supervisor.master
         assert channel is not None
         channel.report_stopped(state.manually_stopped)
+        if state.phase in (BOOTING, RUNNING):  # a jail that is being replaced stops all daemons
+            spec, states = self._supervisor.spec, self._supervisor.states
+            channel.report_started(find_active_manual(spec, state, states))
         if not (state.tasks or state.deployment.is_active or state.deployment.pinned):
             channel.report_deployed()
         if not self._is_accepted and state.phase in (BOOTING, RUNNING) and state.hook is None:

@@ -186,7 +186,9 @@ def _supervise(
     )
     effects.bind(master)
     if not isinstance(files, ConfigLoader):
-        supervisor.master = supervisor.master.replace(manually_stopped=files.stopped)
+        supervisor.master = supervisor.master.replace(
+            manually_stopped=files.stopped, due=files.started
+        )
     master.initialize(spec, None if controller is None else controller.early)
     prepared()
     if controller is not None:

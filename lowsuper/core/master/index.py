@@ -6,6 +6,7 @@ their number does not grow with the number of replicas at either end.
 
 from __future__ import annotations
 
+from lowsuper.core.spec.model import MANUAL
 from lowsuper.core.spec.replicas import find_members
 
 TYPE_CHECKING = False
@@ -37,6 +38,9 @@ class DaemonIndex:
         self.has_overlap = any(each.overlap for each in daemons)
         self.has_devices = any(each.devices for each in daemons)
         self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
+        self.manual_services = tuple(
+            each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
+        )
         self._replicas = find_members(daemons)
         self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
         self.set_of = {name: node for node, names in self.sets.items() for name in names}

@@ -86,6 +86,17 @@ def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
     return is_inactive(daemons.get(name)) and name not in state.order.starting
 
 
+def find_active_manual(spec: MasterSpec, state: MasterState, daemons: Daemons) -> tuple[str, ...]:
+    """Return the manual daemons, except oneshots, that are running or are going to start."""
+    return tuple(
+        name
+        for name in index_of(spec).manual_services
+        if not is_inactive(daemons.get(name))
+        or name in state.due
+        or find_pending(state, name).start
+    )
+
+
 def find_waiting(spec: MasterSpec, state: MasterState) -> frozenset[str]:
     """Return the daemons that the master is going to start automatically.
 

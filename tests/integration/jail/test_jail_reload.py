@@ -102,6 +102,18 @@ def test_reload_repeats_mkdir_and_keeps_stopped_daemons_stopped(masters, jail):
     assert master.stop() == 0
 
 
+def test_reload_restarts_only_the_active_manual_daemons(masters, jail):
+    section = "[daemon:{}]\ncommand = /bin/sleep 1000\nstart = manual\n"
+    master = masters.start(jail + "".join(map(section.format, ("on", "off", "idle"))))
+    assert ctl(masters, "start", "on", "off").returncode == 0
+    assert ctl(masters, "stop", "off").returncode == 0
+    for _ in range(2):
+        assert ctl(masters, "reload").returncode == 0
+        assert ctl(masters, "wait", "on", "--timeout", "10s").returncode == 0
+        assert ctl(masters, "is-active", "off", "idle").stdout.count("stopped") == 2
+    assert master.stop() == 0
+
+
 def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
     def write(command):
         replicas = f"[daemon:web]\ncommand = {command}\nreplicas = 2\n"
