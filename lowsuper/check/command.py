@@ -25,6 +25,7 @@ from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.config.read.files import load_config
+from lowsuper.control import exposure
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -34,7 +35,6 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.image import exposure
 from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 from lowsuper.linux import stdio
 from lowsuper.linux.capabilities import find_unavailable
@@ -113,7 +113,7 @@ def read_and_check(
         spec, image_problems = check_images(spec)
         problems += image_problems
     if spec is not None:
-        problems += exposure.check_inputs(spec, inputs)
+        problems += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
         facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
         reported = {(problem.origin, problem.reason) for problem in problems}
         invalid_origins = {problem.origin for problem in problems if problem.is_error}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.image import exposure
 from lowsuper.jail.lifecycle import OUTER_PHASES
 from lowsuper.linux import passwd
 from lowsuper.process.user import resolve, resolve_master

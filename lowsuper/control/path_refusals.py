@@ -13,6 +13,7 @@ from lowsuper.config.paths import (
     list_daemon_paths,
     list_hook_paths,
 )
+from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
@@ -143,6 +144,7 @@ def validate_upgrade(
         LowsuperError: A daemon's restart, a reload or the reopening of the log would fail.
     """
     problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, ".")]
+    problems += exposure.check_daemons(spec, spec.daemons)
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
     if spec.chdir is not None:
         chdir = ConfiguredPath(find_origin(spec, ("chdir",), ""), spec.chdir, chdir_use(spec))

@@ -12,6 +12,7 @@ import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
 from lowsuper.config.paths import find_origin
+from lowsuper.control import exposure
 from lowsuper.control.path_refusals import find_refused_paths, find_unusable_files
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
@@ -100,6 +101,10 @@ class Preflight:
                 reasons += () if may_appear else _find_missing_files(spec, daemon, directory)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
+        stopped = (x for x in spec.daemons if self._is_stopped_first(spec, x, changed))
+        reported = {(x.daemon, x.origin) for x in problems}
+        redirected = exposure.check_daemons(spec, stopped)
+        problems += [x for x in redirected if (x.daemon, x.origin) not in reported]
         if problems:
             raise ConfigError(problems)
 

@@ -10,9 +10,9 @@ import os
 import stat
 from errno import ENOENT
 
+from lowsuper.control import exposure
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
-from lowsuper.image import exposure
 from lowsuper.image.cache import ImageCache, ImageError, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
 from lowsuper.image.volumes import fill_volume

@@ -15,13 +15,13 @@ from lowsuper.config.daemon.images import (
     IMAGE_SIGNAL,
     split_file_reference,
 )
+from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
-from lowsuper.image import exposure
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings

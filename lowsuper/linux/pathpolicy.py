@@ -2,7 +2,7 @@
 
 `csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
 function takes one of the uses that `core.spec.paths` defines. The policy trusts root's links, so
-`guard` adds a rule for those of a container's root; see `image.exposure`.
+`guard` adds a rule for those of a container's root; see `control.exposure`.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import os
 from errno import ECONNRESET, EPIPE
 
 from lowsuper.check import jail as jail_check
+from lowsuper.control import exposure
 from lowsuper.control.disabled_record import find_record
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
@@ -35,7 +36,6 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.image import exposure
 from lowsuper.jail import lifecycle
 from lowsuper.jail.cgroups import OuterCgroups
 from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send

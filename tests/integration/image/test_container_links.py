@@ -100,3 +100,13 @@ def test_daemon_without_an_image_still_follows_the_link(host):
     host.start(f"{DAEMON}[daemon:plain]\n{keys}")
     host.wait("cat /run/logs/file", "text")
     host.stop()
+
+
+@pytest.mark.parametrize("keys", ["mounts = /run/out/d:/d", "envfile = -/run/out/d/env"])
+def test_check_and_reload_report_a_link_before_the_daemon_is_stopped(host, keys):
+    host.start(DAEMON + keys)
+    redirect(host)
+    assert host.output("lowsuper check app.ini", 78).count("a link leads out") == 1
+    assert host.output("lowsuper reload", 1).count("a link leads out") == 1
+    host.output("lowsuper is-ready app")
+    host.stop()

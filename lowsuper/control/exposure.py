@@ -46,6 +46,14 @@ def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     return list(_check((*list_master_paths(spec), *list_jail_paths(spec)), exposed))
 
 
+def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[ConfigProblem]:
+    """Return an error for each path that `require_daemon` would refuse for one of `daemons`."""
+    if spec.jail is not None or not (exposed := list_exposed(spec)):
+        return []
+    paths = (x for each in daemons if each.image for x in list_daemon_paths(each, is_root=True))
+    return list(_check((each for each in paths if each.path.startswith("/")), exposed))
+
+
 def check_inputs(spec: MasterSpec, inputs: Iterable[tuple[str, str]]) -> list[ConfigProblem]:
     """Return an error for each redirected file whose contents are in the configuration.
 
