@@ -50,10 +50,11 @@ class OverlayManager:
         self._discarded: list[str] = []  # workers are deleting these
         self._exposed: set[str] = set()
         self._volumes: set[str] = set()  # the sources that a start has needed
+        self._has_hooks = False  # they may mount or create a volume's directory
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin all others."""
-        self._exposed = exposure.list_exposed(spec)
+        self._exposed, self._has_hooks = exposure.list_exposed(spec), bool(spec.hooks)
         exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
@@ -118,7 +119,7 @@ class OverlayManager:
             if not volume.is_volume or volume.source in self._volumes:
                 continue
             try:
-                if daemon.devices or not os.path.lexists(volume.source):
+                if daemon.devices or self._has_hooks or not os.path.lexists(volume.source):
                     fill_volume(volume, root)
             except (ImageError, OSError) as error:
                 raise KernelError(

@@ -119,3 +119,11 @@ def test_outer_mount_is_attached_first_however_it_is_spelled(host):
     host.build(Cmd=["sh", "-c", "ls /a/b >/out/result"])
     host.output("mkdir /run/outer /run/inner; touch /run/inner/file")
     assert host.run_once(LAYOUTS["daemon"] + "mounts = /run/inner:/a/b;/run/outer:/././a") == "file"
+
+
+def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
+    host.build(files={"/data/seed": "seed"})
+    host.output("mkdir /run/disk")
+    keys = "mounts = /run/disk:/data:copy\ncommand = sh -c 'cat /data/seed >/out/result'"
+    text = f"mount-as-root = tmpfs none /run/disk\n{LAYOUTS['daemon']}{keys}"
+    assert host.run_once(text) == "seed"
