@@ -18,7 +18,7 @@ from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIM
 from fcntl import LOCK_EX, LOCK_NB, flock
 from resource import RLIMIT_NOFILE, getrlimit
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_exists
@@ -440,8 +440,9 @@ class LoggerClient:
                 "log", EINVAL, f"{self._directory}/{name}", "the file is not a FIFO; remove it"
             )
         if os.geteuid() == 0:
-            # Allow the daemon's user to open /dev/stdout.
-            os.fchown(fd, stream.uid, -1)
+            with suppress(PermissionError):  # the master may lack CAP_CHOWN
+                os.fchmod(fd, 0o660)  # or CAP_DAC_OVERRIDE later; the directory is private
+                os.fchown(fd, stream.uid, -1)  # allow the daemon's user to open /dev/stdout
         return fd
 
     def _open_ring(self, stream: LogStream) -> int:

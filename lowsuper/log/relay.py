@@ -363,7 +363,8 @@ class OutputRelays:
             relay.close()
             raise
         if uid != os.geteuid():
-            os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout
+            with suppress(PermissionError):  # the master may lack CAP_CHOWN
+                os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout
         return write_fd
 
     def stop_capture(self, name: str) -> None:

@@ -22,6 +22,7 @@ from fcntl import F_DUPFD_CLOEXEC, fcntl
 from resource import RLIM_INFINITY, RLIMIT_AS, RLIMIT_FSIZE, getrlimit
 from time import monotonic
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
@@ -258,7 +259,8 @@ class TeeClient:
             return shared_fd_source(1, 1), shared_fd_source(2, 2)
         if uid != os.geteuid():
             for _, _, fd in daemon_pipes.pipes:
-                os.fchown(fd, uid, -1)  # allow the daemon to open /dev/stdout
+                with suppress(PermissionError):  # the master may lack CAP_CHOWN
+                    os.fchown(fd, uid, -1)  # allow the daemon to open /dev/stdout
         captured = [output for output, _, _ in daemon_pipes.pipes]
         first, second = (
             self._low_fds[output] if output in captured else target

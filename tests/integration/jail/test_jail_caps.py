@@ -157,3 +157,11 @@ def test_capability_that_the_master_lacks_is_refused(masters):
     master = masters.adopt(PatchedMaster(LACK, str(path), cwd=masters.directory))
     master.wait_line("cap=.*: capability unavailable .*: sys_boot; remove")
     assert master.wait() == 78
+
+
+@pytest.mark.parametrize("keys", ["", "log_timestamps = true", "log = ring"])
+def test_daemon_of_another_user_starts_without_chown(masters, keys):
+    daemon = ("[daemon:a]", "command = sleep 1000", "uid = nobody", "pre_start = true", keys)
+    master = masters.start(text_of("cap = setuid,setgid,kill", *daemon))
+    assert "a: started, pid" in master.text
+    assert master.stop() == 0
