@@ -230,10 +230,21 @@ static int controls(const struct suspect *suspect, const struct file *directory)
 	       (!(directory->status.st_mode & S_ISVTX) && may(suspect, directory, W_OK | X_OK));
 }
 
-/* A group's sticky directory counts as its members' once the link has chosen only the directory. */
-static int is_team_directory(const struct suspect *suspect, const struct file *directory)
+/*
+ * Return whether the last component is output in a sticky directory of the suspect's group, and the
+ * link has chosen only the directory. The logs, pidfiles and sockets that root has created there
+ * must stay usable, but no file may be disclosed or given away.
+ */
+static int is_team_output(const struct walk *walk, const struct suspect *suspect)
 {
-	return !(directory->status.st_mode & S_IWOTH) && may(suspect, directory, W_OK | X_OK);
+	const int is_log = walk->use & W_OK && walk->use & LOWSUPER_PATH_STRICT;
+
+	if (*walk->next || walk->next == suspect->target_end)
+		return 0;
+	if (walk->use & LOWSUPER_PATH_OWN || (walk->use & R_OK && !is_log))
+		return 0;
+	return !(walk->directory.status.st_mode & S_IWOTH) &&
+	       may(suspect, &walk->directory, W_OK | X_OK);
 }
 
 /* Return whether a directory is at or below the link's directory, or one that the suspect owns. */
@@ -269,11 +280,7 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 		return 1;
 	if (suspect->is_locked_out)
 		return 0;
-	if (is_directory && controls(suspect, file))
-		return 1;
-	/* The owner of a sticky directory could replace the other members' entries. */
-	if (is_directory && is_team_directory(suspect, file) &&
-	    (*walk->next || !(walk->use & LOWSUPER_PATH_OWN)))
+	if (is_directory ? controls(suspect, file) : is_team_output(walk, suspect))
 		return 1;
 	if (!strcmp(walk->result->name, "..") || !controls(suspect, &walk->directory))
 		return 0;

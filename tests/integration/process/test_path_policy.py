@@ -137,6 +137,18 @@ def test_sticky_directory_of_the_users_group(tree):
     assert all(tree.refusal(f"/home/directory{end}", "own") for end in ("", "/"))
 
 
+@pytest.mark.parametrize("owner", [0, OTHER])
+def test_private_file_in_a_sticky_directory_of_the_group_is_only_written(tree, owner):
+    tree.add("team/", 0, TEAM, 0o1775)
+    tree.add("team/file", owner, mode=0o600)
+    tree.add("team/closed/", owner, mode=0o700)
+    tree.link("home/link", "/team")
+    refused = {use for use in USES if tree.refusal("/home/link/file", use)}
+    assert refused == {"read", "input", "modify", "own", "owned-log"}
+    assert all(tree.refusal("/home/link/closed/file", use) for use in USES)
+    assert not any(tree.refusal("/home/link/new", use) for use in USES)
+
+
 @pytest.mark.parametrize(
     ("owner", "mode", "is_allowed"), [(OTHER, 0o700, True), (0, 0o750, True), (0, 0o700, False)]
 )
