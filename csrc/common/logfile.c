@@ -68,7 +68,8 @@ void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd)
 	(void)!fchown(fd, (uid_t)-1, old.st_gid);
 	copy_attribute(old_fd, fd, ACL_NAME);
 	fchmod(fd, old.st_mode & 0777);
-	(void)!fchown(fd, old.st_uid, (gid_t)-1);
+	if (fchown(fd, old.st_uid, (gid_t)-1)) /* the owner's bits now apply to the writer */
+		fchmod(fd, (old.st_mode & 0777) | S_IRUSR | S_IWUSR);
 	close(fd);
 }
 

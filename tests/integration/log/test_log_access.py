@@ -133,6 +133,17 @@ def test_rotation_leaves_a_file_alone_that_was_moved_into_place(tmp_path):
     assert access_of(tmp_path / "secret") == (0, 0, 0o600)
 
 
+def test_user_can_open_the_successor_of_another_users_log(home):
+    with (home / "old").open("w") as old, pathpolicy.pin("", f"{home}/old", "stat") as file:
+        os.fchmod(old.fileno(), 0o066)
+        os.seteuid(USER)
+        try:
+            lib.lowsuper_log_create_like(file.dir_fd, b"new", old.fileno())
+        finally:
+            os.seteuid(0)
+    assert access_of(home / "new") == (USER, 0, 0o666)
+
+
 def test_rotations_within_a_second_lose_nothing(masters):
     log = masters.directory / "log"
     begin(masters, f"logto = {log}", log)
