@@ -10,7 +10,7 @@ import os
 from errno import EPERM
 
 from lowsuper.config.paths import list_daemon_paths, list_jail_paths, list_master_paths
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import pathpolicy
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+_MAX_LINKS = 40  # as in path_resolution(7)
 _REASON = "a link leads out of {}, which root in a container can modify"
 _ADVICE = "remove the link, or specify its target"
 
@@ -117,13 +118,26 @@ def _check(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> Iterato
 
 def find_left(path: str, exposed: Collection[str], resolved: str = "") -> str:
     """Return an exposed directory that a path enters but does not end in, or ""."""
-    parent, target = os.path.abspath(path), f"{resolved or os.path.realpath(path)}/"
-    if target == f"{parent}/":
+    target = f"{resolved or os.path.realpath(path)}/"
+    if target == f"{os.path.abspath(path)}/":
         return ""  # the path has no link
     directories = set(map(os.path.realpath, exposed))
-    while parent != (parent := os.path.dirname(parent)):
-        reached = f"{os.path.realpath(parent)}/"
+    for searched in _list_searched(path):
         for each in directories:
-            if reached.startswith(f"{each}/") and not target.startswith(f"{each}/"):
+            if f"{searched}/".startswith(f"{each}/") and not target.startswith(f"{each}/"):
                 return each
     return ""
+
+
+def _list_searched(path: str) -> Iterator[str]:
+    """Yield the resolved directories that lead to a path, and to the targets of its links."""
+    paths = [os.path.abspath(path)]
+    for start in paths:
+        entry = start
+        while entry != (parent := os.path.dirname(entry)):
+            yield (directory := os.path.realpath(parent))
+            with suppress(OSError):  # the entry is not a link
+                target = os.path.normpath(os.path.join(directory, os.readlink(entry)))
+                if target not in paths and len(paths) <= _MAX_LINKS:
+                    paths.append(target)
+            entry = parent

@@ -110,3 +110,11 @@ def test_check_and_reload_report_a_link_before_the_daemon_is_stopped(host, keys)
     assert host.output("lowsuper reload", 1).count("a link leads out") == 1
     host.output("lowsuper is-ready app")
     host.stop()
+
+
+def test_link_is_found_behind_a_link_of_the_host(host):
+    host.output("ln -s out/d /run/current")
+    host.start(f"{DAEMON}mounts = /run/current:/d")
+    redirect(host)
+    assert "a link leads out" in host.output("lowsuper check app.ini", 78)
+    host.stop()
