@@ -677,7 +677,7 @@ class _ConfigChecker:
         if not path:
             if "/" in program:
                 return f"file {join_path(directory, program)} does not exist", ""
-            searched = f"the daemon's PATH ({search_path})" if search_path else "PATH"
+            searched = "the daemon's PATH" if search_path else "PATH"
             advice = "use an absolute path"
             if " " in program:
                 advice = "remove the quotes, which make the arguments part of the program name"

@@ -22,6 +22,7 @@ _NAME_CHARACTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ01234567
 _ASSIGNMENT = "NAME=VALUE"
 _CONDITIONS = ("if-opt", "if-not-opt", "if-env", "if-not-env", "ifenv")
 _SECRET_FIELDS = (":SECRET", ":PASSWORD")
+_BARE_SCHEMES = ("http:", "https:", "tcp:", "syslog:")  # probes and logs are written without "//"
 
 
 def hide(origin: ConfigOrigin) -> ConfigOrigin:
@@ -68,6 +69,8 @@ def hide_passwords(text: str, source: str = "") -> str:
 def _find_passwords(text: str) -> set[str]:
     """Return the passwords in the URLs of a text. A password may contain a slash."""
     passwords = set()
+    for scheme in _BARE_SCHEMES:
+        text = text.replace(f"{scheme}//", scheme).replace(scheme, f"{scheme}//")
     for url in text.split("://")[1:]:
         word = url.partition(" ")[0]
         _, colon, port = word.partition(":")

@@ -84,6 +84,7 @@ class NamespaceView:
             role=NSINIT if plan.new_pid_ns else SHIM,
             programs=environment.locate(argv[0]),
             argv=tuple(map(encode, argv)),
+            shown_program="",
             envp=environment.packed,
             has_tty=False,
             dies_with_master=True,

@@ -107,6 +107,7 @@ class SpawnPlan(Record):
     join_fd: int = -1  # /proc/PID of the process that is in those namespaces
     inherits_oom_score: bool = False  # see `process.oom`
     dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
+    shown_program: str = ""  # for messages, if the program's name has a variable's value
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
@@ -369,7 +370,7 @@ def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911
             return (plan.chdir or b"").decode("utf-8", "surrogateescape")
         case "execve":
             program = plan.argv[0] if len(plan.programs) > 1 else plan.programs[0]
-            return program.decode("utf-8", "surrogateescape")
+            return plan.shown_program or program.decode("utf-8", "surrogateescape")
         case "log":
             return _decode(plan.log)
         case "tty":

@@ -179,4 +179,5 @@ def expand_command(
     except ValueError as error:
         raise KernelError("expand_command", EINVAL, plan.name, str(error)) from None
     programs = Environment(environment).locate(words[0])
-    return plan.replace(argv=tuple(map(encode, words)), programs=programs)
+    shown = "" if words[0] in text else text.split(maxsplit=1)[0]
+    return plan.replace(argv=tuple(map(encode, words)), programs=programs, shown_program=shown)

@@ -9,6 +9,8 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.control.describe_changes import format_value
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.process.plan import EXEC, SpawnPlan, describe_step
+from lowsuper.process.variables import expand_command
 from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_lines, problems_of
 
 S = "hunter2"
@@ -138,9 +140,17 @@ def test_diff_hides_exported_values():
         f"[uwsgi]\nlegion = l 127.0.0.1:1 1 {S}:aes-256-gcm",
         f"{DAEMON}env = PW {S}==",
         f"{DAEMON}ready = http://user:my {S}@127.0.0.1/",
+        f"{DAEMON}health = http:user:{S}@127.0.0.1:1/",
+        f"{DAEMON}log = syslog:user:{S}@127.0.0.1",
     ],
 )
 def test_secret_is_hidden_in_a_malformed_line(text):
     problems = problems_of(text)
     assert problems
     assert_hidden(problems)
+
+
+@pytest.mark.parametrize(("text", "shown"), [("web-${A} x", "web-${A}"), ("web ${A}", "web")])
+def test_failed_start_names_the_program_before_expansion(text, shown):
+    plan = SpawnPlan(name="a", role=EXEC, programs=(), argv=(), envp=(), fds=())
+    assert describe_step(expand_command(plan, "words", text, {"A": S}), "execve", 0) == shown
