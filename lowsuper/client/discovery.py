@@ -137,21 +137,26 @@ def _find_by_path(path: str) -> list[RunningMaster]:
     except OSError:
         pass  # a master may still be running a file that was deleted
     instances = list_instances()
-    found = discovery.select(instances, path) or discovery.select(map(_add_file, instances), path)
-    if not found:
-        raise NoMasterError("no-master", f"no master is running {path}{_alternatives('')}")
-    return found
+    if found := discovery.select(instances, path):
+        return found
+    queried = list(map(_add_file, instances))
+    if found := discovery.select([each for each in queried if each is not None], path):
+        return found
+    problem = f"no master is running {path}"
+    if None in queried:
+        problem = f"cannot determine whether a master is running {path}; use -n NAME"
+    raise NoMasterError("no-master", problem + _alternatives(""))
 
 
-def _add_file(instance: RunningMaster) -> RunningMaster:
-    """Query the configuration file of a master whose lock file this user cannot read."""
+def _add_file(instance: RunningMaster) -> RunningMaster | None:
+    """Query the file of a master whose lock file this user cannot read; None if that fails."""
     if instance.file or not instance.socket:
         return instance
     try:
         with Client(instance.socket, end=monotonic() + QUERY_TIMEOUT) as master:
             return instance.replace(file=next(iter(master.hello()["files"]), ""))
     except ClientError:
-        return instance
+        return None
 
 
 def _choose(

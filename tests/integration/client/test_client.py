@@ -151,6 +151,12 @@ def test_connect_when_name_is_unknown_suggests(fakes):
         lowsuper.connect("./other.ini")
 
 
+def test_master_that_hides_its_file_is_not_reported_as_absent(fakes):
+    fakes("hidden", "").answers["hello"] = lambda _: refuse("denied", "no")
+    with pytest.raises(lowsuper.NoMasterError, match="cannot determine"):
+        lowsuper.connect("./other.ini")
+
+
 def test_connect_fails_for_dead_master(runtime, fakes):
     fake = fakes()
     path = fake.path
