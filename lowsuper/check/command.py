@@ -117,11 +117,10 @@ def read_and_check(
         facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
         reported = {(problem.origin, problem.reason) for problem in problems}
         invalid_origins = {problem.origin for problem in problems if problem.is_error}
-        found = find_problems(spec, facts) if spec.jail is None else _check_with_jail(spec, facts)
+        found = _check_host(spec, facts) if spec.jail is None else _check_with_jail(spec, facts)
         if spec.caps or any(daemon.caps for daemon in spec.daemons):
             found += _check_capabilities(spec)
         found += timing_warnings(spec)
-        found += effect_warnings(spec, facts)
         if any(daemon.devices for daemon in spec.daemons):
             found = check_devices(spec, found)
         if spec.legions:
@@ -208,6 +207,11 @@ def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
     )
 
 
+def _check_host(spec: MasterSpec, facts: SystemFacts) -> list[ConfigProblem]:
+    """Check a configuration without a jail."""
+    return [*find_problems(spec, facts), *effect_warnings(spec, facts)]
+
+
 def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigProblem]:
     """Check a configuration with a jail, both on the host and inside the jail's root."""
     assert spec.jail is not None
@@ -220,12 +224,13 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
     outer, inner = split_jailed(spec)
     inner = inner.replace(control_owner=None, control_allow=())  # they name users of the host
     found += find_problems(outer, host_facts)
+    facts = host_facts
     if not spec.jail.has_separate_root:
         found += find_problems(inner, host_facts)
     elif spec.jail.root is not None and host_facts.is_directory(spec.jail.root):
-        environ = build_environment(os.environ, inner.env).variables
-        found += find_problems(inner, JailSystemFacts(environ, spec.jail))
-    return found
+        facts = JailSystemFacts(build_environment(os.environ, inner.env).variables, spec.jail)
+        found += find_problems(inner, facts)
+    return [*found, *effect_warnings(spec, facts)]
 
 
 def _can_import(name: str) -> bool:

@@ -16,7 +16,8 @@ from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
 from lowsuper.control.preflight import list_programs
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
-from lowsuper.core.spec.jail import NAMESPACE
+from lowsuper.core.spec.jail import CHROOT, NAMESPACE
+from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
@@ -29,7 +30,7 @@ from lowsuper.process.user import read_own_identity, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
@@ -396,7 +397,32 @@ def find_jail_problems(
             origin = daemon.origin.of_key("pidfile", daemon.pidfile)
             reason = "a smart daemon cannot outlive the master in a jail with a pid namespace"
             found.append(ConfigProblem(origin, reason, daemon.name, is_error=False))
-    return found
+    return [*found, *_warn_read_only_state(spec, jail), *_warn_chroot_mounts(spec, jail, mounts)]
+
+
+def _warn_read_only_state(spec: MasterSpec, jail: JailSpec) -> Iterator[ConfigProblem]:
+    """Warn if the records of smart daemons would be on the jail's read-only root."""
+    if not (jail.read_only and spec.state_dir and any(each.pidfile for each in spec.daemons)):
+        return
+    writable = [*jail.tmpfs, *(each.target for each in jail.keeps if not each.read_only)]
+    writable += _STANDARD_DIRECTORIES if jail.standard_mounts else ()
+    if not any(f"{spec.state_dir}/".startswith(f"{each}/") for each in writable):
+        origin = find_origin(spec, ("state-dir",), spec.state_dir)
+        advice = "add namespace-tmpfs or namespace-keep-mount for it"
+        yield ConfigProblem(origin, "read-only in the jail", "", advice, is_error=False)
+
+
+def _warn_chroot_mounts(
+    spec: MasterSpec, jail: JailSpec, mounts: Sequence[str]
+) -> Iterator[ConfigProblem]:
+    """Warn about daemons with mounts, whose propagation can be set only at a mount point."""
+    if jail.way != CHROOT or os.path.realpath(jail.root or "/") in mounts:
+        return
+    for daemon in spec.daemons:
+        if daemon.mounts or daemon.root or has_private_mounts(daemon):
+            reason = "cannot have private mounts, because the chroot directory is not a mount point"
+            advice = "bind-mount the directory on itself, or use the namespace option"
+            yield ConfigProblem(daemon.origin, reason, daemon.name, advice, is_error=False)
 
 
 def _warn_visible_mounts(

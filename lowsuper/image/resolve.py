@@ -15,6 +15,7 @@ from lowsuper.config.daemon.images import (
     IMAGE_SIGNAL,
     split_file_reference,
 )
+from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
@@ -200,6 +201,13 @@ class _Resolver:
         advice = "to expand variables, set expand_command = words; or else write sh -c 'SCRIPT'"
         self._warn(daemon.image, reason, advice, daemon.name)
 
+    def _warn_about_caps(self, reference: str, daemon: DaemonSpec, kept: Sequence[int]) -> None:
+        """The image's User needs the same capabilities as the `uid` key."""
+        if missing := dict(find_missing_caps(daemon, kept)).get("uid"):
+            reason = f"the User requires capabilities that the master drops: {', '.join(missing)}"
+            advice = "add them to the cap option, or set the uid option"
+            self._warn(reference, reason, advice, daemon.name)
+
     def resolve_jail(self, reference: str) -> MasterSpec:
         spec, jail = self._spec, self._spec.jail
         assert jail is not None
@@ -220,6 +228,8 @@ class _Resolver:
             user, group = _choose_user(root, daemon, spec, settings)
             if spec.user is None and (settings.user or (spec.group is None and spec.caps is None)):
                 daemon = daemon.replace(user=user, group=group)
+                if spec.caps is not None and each.user is None and not spec.master_as_root:
+                    self._warn_about_caps(reference, daemon, spec.caps)
             with suppress(SpawnPlanError):  # a hook or a mount may provide the user
                 identity = _look_up(root, user, group, daemon)
                 home = _find_home((*settings.env, *spec.env), identity)

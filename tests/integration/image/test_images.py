@@ -400,3 +400,11 @@ def test_gid_option_keeps_the_user_of_a_jails_image(host, option):
     host.build(User="4321")
     command = "command = sh -c 'echo $(id -u) $(id -g) >/out/result'"
     assert host.run_once(f"gid = 77\n{option}\n{LAYOUTS['jail']}{command}") == "4321 77"
+
+
+def test_check_reports_capabilities_that_the_user_of_a_jails_image_needs(host):
+    host.build(User="4321", Cmd=["sleep", "1000"])
+    for caps, is_reported in (("kill", True), ("kill,setuid,setgid", False)):
+        host.write(f"cap = {caps}\n{LAYOUTS['jail']}")
+        host.output("lowsuper image pull app.ini")
+        assert ("setuid, setgid" in host.output("lowsuper check app.ini")) == is_reported

@@ -153,3 +153,28 @@ def test_root_that_users_may_enter_is_a_warning(check, root):
     problems = check(*lines, "namespace-user = true")
     assert ["set-user-ID" in problem for problem in problems] == [True] * is_open
     assert check(*lines) == []
+
+
+def test_watched_directory_is_looked_up_in_the_jail(check, root, tmp_path):
+    (root / "sources").mkdir()
+    lines = (f"namespace = {root}", "[daemon:a]", "command = sleep 9")
+    assert check(*lines, "watch = /sources/**") == []
+    assert "does not exist yet" in check(*lines, f"watch = {tmp_path}/**")[0]
+
+
+def test_state_directory_on_a_read_only_root_is_reported(check, root):
+    (root / "state").mkdir()
+    options = (f"namespace = {root}", "namespace-readonly = true", "state-dir = /state")
+    daemon = ("[daemon:a]", "command = sleep 9", "pidfile = /tmp/pid")
+    assert "read-only" in "".join(check(*options, *daemon))
+    assert "read-only" not in "".join(check(*options, "namespace-tmpfs = /state", *daemon))
+
+
+def test_private_mounts_need_a_chroot_that_is_a_mount_point(check, root):
+    lines = (f"chroot = {root}", "[daemon:a]", "command = sleep 9", "private_tmp = true")
+    assert "not a mount point" in "".join(check(*lines))
+    with own_mounts():
+        subprocess.run(["mount", "--bind", root, root], check=True)
+        problems = check(*lines)
+        subprocess.run(["umount", root], check=True)
+    assert "not a mount point" not in "".join(problems)
