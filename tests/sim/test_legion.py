@@ -356,8 +356,7 @@ def test_higher_valor_with_nopreempt_waits_until_the_lord_leaves():
     assert list(world.running) == [0], world.format_trace()
 
 
-@pytest.mark.parametrize("reboots", [False, True])
-def test_restarted_node_with_nopreempt_does_not_challenge_a_lord_that_would_yield(reboots):
+def test_restarted_node_with_nopreempt_does_not_challenge_a_lord_that_would_yield():
     """The lord of an earlier release yields to any better candidate, as if it lacked the option."""
     world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), 1)
     first, lord, third = world.nodes
@@ -365,12 +364,13 @@ def test_restarted_node_with_nopreempt_does_not_challenge_a_lord_that_would_yiel
     third.start()
     lord.rules = lord.rules.replace(nopreempt=False)
     expect_lord(world, 20 * SECOND)
-    world.links[1, 0].delay = 200 * MS  # the other follower is heard first
-    if not reboots:
-        first.start()
-        world.run(20 * SECOND)
-        first.quit()
-        world.run(SECOND)
+    first.start()
+    world.run(20 * SECOND)
+    first.quit()
+    world.run(SECOND)
+    # The promise file does not record that the candidate is the lord.
+    first.memory = first.memory.replace(chosen=first.memory.chosen.replace(lord=0))
+    world.links[1, 0].delay = SECOND  # the other follower is heard first
     first.start()
     world.run(60 * SECOND)
     assert [number for _, number in world.starts] == [1], world.format_trace()
