@@ -79,6 +79,8 @@ class Preflight:
             problems += _check_inherited_hooks(active, spec)
         if not runs_hooks:
             problems += _check_legion_addresses(active, spec)
+            problems += _check_legion_files(active, spec)
+        problems += _check_legion_ports(active, spec)
         if self._applies and changes_legions(active, spec):
             problems += self._check_legion_releases(spec, differences)
         for daemon in spec.daemons:
@@ -258,6 +260,29 @@ def _check_legion_addresses(active: MasterSpec, spec: MasterSpec) -> Iterator[Co
             yield ConfigProblem(legion.origin, reason)
 
 
+def _check_legion_ports(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report the new UDP ports of legions that another program has bound."""
+    released = {each.address.port for each in active.legions if each.address is not None}
+    for legion in spec.legions:
+        address = legion.address
+        if address is None or address.port in released:
+            continue
+        if _try_bind(address, _socket.SOCK_DGRAM, reuses=legion.multicast) == EADDRINUSE:
+            reason = f"cannot listen on {address.text}: {os.strerror(EADDRINUSE)}"
+            yield ConfigProblem(legion.origin, reason)
+
+
+def _check_legion_files(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report the missing TLS files without which a restarted legion agent would exit."""
+    for legion in spec.legions if changes_legions(active, spec) else ():
+        etcd = legion.etcd
+        if etcd is None or not any(server.startswith("https:") for server in etcd.servers):
+            continue
+        for path in (etcd.ca, etcd.certificate, etcd.key):
+            if path is not None and _is_missing(path):
+                yield ConfigProblem(legion.origin, f"cannot open {path}: {os.strerror(ENOENT)}")
+
+
 def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
     groups: dict[int, set[Endpoint]] = {}
     for endpoint in (x.endpoint for each in spec.daemons for x in each.listen):
@@ -265,15 +290,17 @@ def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:
     return groups
 
 
-def _try_bind(endpoint: Endpoint) -> int:
-    """Bind a TCP address without listening; return the error if that is certain to last, or 0."""
+def _try_bind(endpoint: Endpoint, kind: int = _socket.SOCK_STREAM, *, reuses: bool = True) -> int:
+    """Bind an address without listening; return the error if that is certain to last, or 0."""
     is_ipv6 = endpoint.kind in ("tcp6", "udp6")
     try:
-        sock = _socket.socket(_socket.AF_INET6 if is_ipv6 else _socket.AF_INET)
+        sock = _socket.socket(_socket.AF_INET6 if is_ipv6 else _socket.AF_INET, kind)
     except OSError:
         return 0
     try:
-        sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
+        sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, reuses)
+        if endpoint.kind == "udp6":
+            sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 1)  # as the agent does
         sock.bind((endpoint.host, endpoint.port))
     except OSError as error:
         return error.errno if error.errno in (EACCES, EADDRINUSE, EADDRNOTAVAIL) else 0

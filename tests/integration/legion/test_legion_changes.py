@@ -5,6 +5,7 @@ Most tests need no second node: one node without a quorum elects itself.
 
 from __future__ import annotations
 
+import re
 import socket
 import subprocess
 import time
@@ -121,6 +122,32 @@ def test_missing_program_or_legion_address_is_refused(masters, options, old, new
         pid = wait_job(control)
         masters.write((options + JOB).replace(old, new, 1))
         with pytest.raises(ClientError, match=new):
+            control.apply()
+        assert control.status()["job"].pid == pid
+
+
+def test_legion_port_that_another_program_has_bound_is_refused(masters, options):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control, socket.socket(type=socket.SOCK_DGRAM) as other:
+        pid = wait_job(control)
+        other.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{other.getsockname()[1]}"
+        masters.write(re.sub(r"127.0.0.1:\d+", address, options) + JOB)
+        with pytest.raises(ClientError, match=address):
+            control.apply()
+        assert control.status()["job"].pid == pid
+        masters.write(options.replace("127.0.0.1", "0.0.0.0", 1) + JOB)  # the agent's own port
+        control.apply()
+        wait_until(lambda: wait_job(control) != pid, "the daemon was not restarted")
+
+
+def test_missing_etcd_certificate_is_refused(masters, options):
+    masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        etcd = f"legion-etcd = l https://127.0.0.1:{free_port()} 30\n"
+        masters.write(f"{etcd}legion-etcd-ca = l {masters.directory}/missing.pem\n{JOB}")
+        with pytest.raises(ClientError, match=r"missing\.pem"):
             control.apply()
         assert control.status()["job"].pid == pid
 
