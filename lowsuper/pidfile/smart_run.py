@@ -30,7 +30,7 @@ from lowsuper.process.signals import (
     leads_group,
     list_descendants,
     record_recipients,
-    signal_members,
+    signal_remaining,
     signal_snapshots,
 )
 
@@ -506,10 +506,10 @@ class SmartDaemonRun:
         elif self._exited and not self._exit_posted:
             pass  # the pending exit event signals the remaining processes; avoid doing it twice
         elif self._exit_posted and self.commands:
-            signal_members(self.members, signal, self._recipients if group else None)
+            signal_remaining(self.members, signal, self._recipients, group=group)
         elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
-            self._launch.signal_remaining(signal, self._recipients if group else None)
+            self._launch.signal_remaining(signal, self._recipients, group=group)
         elif self._launch is not None:
             self._launch.signal(signal, group=group, recipients=self._recipients)
         elif self._domain is not None and not self.over:

@@ -362,7 +362,7 @@ class DaemonRun:
         if self.over:
             return
         if self._main_gone:
-            self.signal_remaining(signal, (self._recipients or recipients) if group else None)
+            self.signal_remaining(signal, self._recipients or recipients, group=group)
             return
         if group and self._main_pid:
             self._is_stopping = True
@@ -384,14 +384,16 @@ class DaemonRun:
         elif self._child.channel_fd < 0:
             send_signal(self._child.pidfd, SIGCONT, group=True)
 
-    def signal_remaining(self, signal: int, recipients: SignalRecipients | None) -> None:
-        """Signal every process in the kill domain, except the earlier `recipients`."""
-        if self._child.channel_fd >= 0 and recipients is None:
-            spawn.send_signal_all(self._child.channel_fd, signal)
+    def signal_remaining(
+        self, signal: int, recipients: SignalRecipients | None, *, group: bool = True
+    ) -> None:
+        """Signal the processes that outlive the main process; see `signals.signal_remaining`."""
+        if self._child.channel_fd >= 0 and (recipients is None if group else not self.members()):
+            spawn.send_signal_all(self._child.channel_fd, signal)  # even if /proc lists no children
             return
-        from lowsuper.process.signals import signal_members
+        from lowsuper.process.signals import signal_remaining
 
-        signal_members(self.members, signal, recipients)
+        signal_remaining(self.members, signal, recipients, group=group)
 
     def _group_recipients(self, signal: int) -> SignalRecipients | None:
         """Return the other recipients of a process group signal, or None if none are known."""

@@ -15,7 +15,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGSTOP
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
-from lowsuper.linux.procfs import is_descendant
+from lowsuper.linux.procfs import is_descendant, parent_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -76,6 +76,29 @@ def find_group_peers(main_pid: int, pids: Iterable[int]) -> dict[int, ProcessSna
         for pid, snapshot in snapshots.items()
         if main and snapshot and snapshot.group == main.group and not is_descendant(main_pid, pid)
     }
+
+
+def signal_remaining(
+    list_members: Callable[[], Iterable[int]],
+    signal: int,
+    recipients: SignalRecipients | None,
+    *,
+    group: bool,
+) -> None:
+    """Signal a kill domain whose main process has exited; see `signal_members`.
+
+    Without `group`, the signal is meant for the main process. It goes to the members that have no
+    parent in the domain, such as a daemon that has forked into the background, but not its workers.
+    """
+
+    def list_topmost() -> list[int]:
+        members = {pid for pid in list_members() if pid > 0}
+        return [pid for pid in members if parent_of(pid) not in members]
+
+    if group:
+        signal_members(list_members, signal, recipients)
+    else:
+        signal_members(list_topmost, signal, None)
 
 
 def signal_snapshots(snapshots: dict[int, ProcessSnapshot], signal: int) -> None:

@@ -331,7 +331,7 @@ def stop_run(
     signal = graceful_signal(spec) if signal is None else signal
     return stopping, (
         *report_failed_start(spec, state.first_attempt),
-        SendSignal(state.run, signal, group=spec.stop_group, send_cont=True),
+        SendSignal(state.run, signal, group=spec.stop_group or main_exited, send_cont=True),
         SetTimer(state.run, stopping.deadline),
         Log(DaemonStopping(spec.name, state.pid, signal, timeout, reason)),
     )

@@ -1,0 +1,38 @@
+"""Signals for the processes that outlive a daemon's main process."""
+
+import signal
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import wait_gone, wait_text
+from tests.support.smart_daemons import PYTHON
+
+# Each process reports its first signal and keeps running. Lower signal numbers are delivered first.
+FORKS = """
+import os, signal, time
+wanted = {signal.SIGUSR1, signal.SIGTERM}
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+if os.fork():
+    os._exit(0)
+name = "server" if os.fork() else "worker"
+open(f"{name}.pid", "w").write(f"{os.getpid()}\\n")
+open(name, "w").write(f"{signal.sigwait(wanted)}\\n")
+time.sleep(1000)
+"""
+
+
+@pytest.mark.parametrize("stop_group", ["true", "false"])
+def test_signal_spares_the_workers_but_stop_does_not(masters, stop_group):
+    directory = masters.directory
+    (directory / "forks.py").write_text(FORKS)
+    keys = f"command = {PYTHON} forks.py\nstop_group = {stop_group}\nstop_timeout = 2"
+    master = masters.start(f"[uwsgi]\nchdir = {directory}\n[daemon:d]\n{keys}\n")
+    master.wait_event("DaemonInBackground", name="d")
+    worker = int(wait_text(directory / "worker.pid", r"(\d+)\n")[1])
+    with Client(socket_of(masters)) as client:
+        client.done("signal", "d", signal="USR1")
+        assert int(wait_text(directory / "server", r"(\d+)\n")[1]) == signal.SIGUSR1
+        client.done("stop", "d")
+    assert int(wait_text(directory / "worker", r"(\d+)\n")[1]) == signal.SIGTERM
+    wait_gone(worker)
