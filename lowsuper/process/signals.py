@@ -164,14 +164,23 @@ def signal_members(
     """Signal every process in a kill domain, except the earlier `recipients`.
 
     `list_members` returns the domain's pids, with 0 for a process outside this pid namespace.
+    Older processes come first, or a parent could replace a worker before its own signal arrives.
     """
     pids = [
         pid
         for pid in list_members()
         if pid > 0 and (recipients is None or not recipients.has_received(pid))
     ]
+    pids.sort(key=_start_order, reverse=True)
     while pids:
         _signal_batch(list_members, pids, signal)
+
+
+def _start_order(pid: int) -> tuple[int, int]:
+    try:
+        return proc.stat(pid).starttime, pid
+    except OSError:
+        return 0, pid  # it is signalled even if /proc hides it
 
 
 def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], signal: int) -> None:

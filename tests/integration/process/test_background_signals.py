@@ -1,9 +1,13 @@
 """Signals for the processes that outlive a daemon's main process."""
 
+import os
 import signal
+import subprocess
 
 import pytest
 
+from lowsuper.linux.native import pid_of
+from lowsuper.process import signals
 from tests.support.control import Client, socket_of
 from tests.support.masters import wait_gone, wait_text
 from tests.support.smart_daemons import PYTHON
@@ -36,3 +40,14 @@ def test_signal_spares_the_workers_but_stop_does_not(masters, stop_group):
         client.done("stop", "d")
     assert int(wait_text(directory / "worker", r"(\d+)\n")[1]) == signal.SIGTERM
     wait_gone(worker)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_older_processes_are_signalled_first(monkeypatch, step):
+    """A parent that is signalled after its worker forks a replacement, which misses the signal."""
+    signalled = []
+    monkeypatch.setattr(signals, "send_signal", lambda pidfd, _: signalled.append(pid_of(pidfd)))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        pids = [os.getpid(), child.pid]
+        signals.signal_members(lambda: pids[::step], 0, None)
+    assert signalled == pids
