@@ -24,6 +24,7 @@ from lowsuper.core.master.conditions import has_failed, is_serving
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.index import index_of
+from lowsuper.core.master.start_order import find_stopped_smart
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.model import STDIN_PIPE
@@ -79,6 +80,10 @@ class CommandHandler:
         if request.command in ("restart", "try-restart"):
             self._require_sockets(names, in_turn=request.rolling)
             self._require_oneshots([] if request.rolling else names)
+        if command == "restart":  # the lookup of a process that was started by hand counts as a run
+            spec, master = self._supervisor.spec, self._supervisor.master
+            for each in find_stopped_smart(spec, master, names, states):
+                runs[each.name] += 1
         self._context.post(connection, command, *targets)
         yield LATER
         yield success_response(

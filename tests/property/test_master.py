@@ -180,6 +180,7 @@ class MasterMachine(RuleBasedStateMachine):
         self.left = []  # smart daemons whose release has not been reported yet
         self.first = set()  # whose first attempt is not settled
         self.held = set()  # daemons stopped by a client
+        self.unwanted = set()  # a client has requested a stop or restart
         self.again = set()  # stopping daemons that will be restarted
         self.hook = None
         self.code = None
@@ -224,12 +225,14 @@ class MasterMachine(RuleBasedStateMachine):
                 self.specs[name] = self.wanted[name]
             case Dispatch(name=name, event=StopIfRunning()):
                 assert name in SMART
-                assert name in self.find_barred()
+                assert name in self.find_barred() | self.unwanted
                 assert isinstance(self.daemons[name], Down | Finished)
+                self.unwanted.discard(name)
                 if self.leftover:
                     self.runs[name] = self.wanted[name]
                     self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, "down")
                 else:
+                    self.daemons[name] = Down(1)
                     self.left.append(name)
                 self.leftover = not self.leftover
             case Broadcast(event=Stop() | Reload() | Kill() as event):
@@ -443,6 +446,8 @@ class MasterMachine(RuleBasedStateMachine):
     def steer(self, verb, names):
         known = {daemon.name for daemon in self.spec.daemons}
         named = tuple(name for name in dict.fromkeys(names) if name in known)
+        if verb in ("stop", "restart"):
+            self.unwanted |= set(named)
         if verb == "stop":
             self.held |= set(named)
         elif verb == "restart":

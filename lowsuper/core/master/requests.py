@@ -80,12 +80,25 @@ def handle_command(
                 idle.difference_update(find_serving_old_instances(state, daemons))
                 idle.update(state.manually_stopped)
                 names = tuple(name for name in names if name not in idle)
-            else:  # a oneshot that was reset or interrupted would keep them from starting
+            else:
+                state = _replace_started_by_hand(spec, state, names, daemons)
+                # A oneshot that was reset or interrupted would keep them from starting.
                 needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
                 names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)
             return _restart(spec, state, names, daemons, reason)
         case _:
             return _start(spec, state, names, daemons)
+
+
+def _replace_started_by_hand(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> MasterState:
+    """Let the restart of stopped smart daemons replace a running process instead of adopting it."""
+    stopped = start_order.find_stopped_smart(spec, state, names, daemons)
+    if not stopped:
+        return state
+    enabled = select_enabled(_allow(spec, state, names), stopped)
+    return state.with_order(outdated=state.order.outdated.union(each.name for each in enabled))
 
 
 def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
@@ -200,9 +213,8 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
         manually_stopped=(*state.manually_stopped, *newly_stopped),
         order=state.order.replace(restarting=state.order.restarting.difference(names)),
     )
-    resets = tuple(
-        Dispatch(name, Terminate()) for name in names if isinstance(daemons.get(name), Finished)
-    )
+    finished = (name for name in names if isinstance(daemons.get(name), Finished))
+    resets = tuple(Dispatch(n, Terminate()) for n in finished if n not in state.order.stopping)
     # Like its failure, the interruption of a oneshot leaves its running dependents alone.
     aborted = {n for n in index_of(spec).oneshots & {*names} if not is_inactive(daemons.get(n))}
     others = tuple(name for name in names if name not in aborted)

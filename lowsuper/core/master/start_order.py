@@ -24,7 +24,8 @@ from lowsuper.core.master.dependencies import (
     select_unhindered,
 )
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_successors, find_unsupervised
+from lowsuper.core.master.pending import find_successors, find_unsupervised, is_stopped
+from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DependencyUnavailable
 
 TYPE_CHECKING = False
@@ -113,6 +114,20 @@ def replace_unsupervised(
     """Let the pending start of smart daemons replace a running process instead of adopting it."""
     outdated = find_unsupervised(spec, state, names, daemons)
     return state.with_order(outdated=state.order.outdated.union(outdated)) if outdated else state
+
+
+def find_stopped_smart(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> list[DaemonSpec]:
+    """Return the stopped or finished smart daemons, which may have been started by hand since."""
+    if START in state.tasks:  # see `find_unsupervised`
+        return []
+    return [
+        each
+        for each in index_of(spec).select(names)
+        if each.pidfile is not None and each.legion is None and each.survives
+        if is_stopped(state, each.name, daemons) and each.name not in state.order.stopping
+    ]
 
 
 def _group(

@@ -10,7 +10,7 @@ from lowsuper.core.events import Dispatch, Reload, Stop, StopIfRunning, Terminat
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_unsupervised, is_stopped, select_enabled
-from lowsuper.core.master.start_order import drop_waiting
+from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
 from lowsuper.core.master.states import RELOAD, START, STOP
 
 TYPE_CHECKING = False
@@ -60,11 +60,14 @@ def _find_requested_stops(spec: MasterSpec, state: MasterState, mode: str) -> se
 def stop_unsupervised(
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
 ) -> Result:
-    """Stop the smart daemons that have yet to be adopted, among these and their dependents."""
-    if not (state.order.waiting or START in state.tasks):
+    """Stop the smart daemons that may be running unsupervised, among these and their dependents."""
+    found = tuple(each.name for each in find_stopped_smart(spec, state, names, daemons))
+    if state.order.waiting or START in state.tasks:
+        lost = with_dependents(spec, state, {*names} - index_of(spec).oneshots, daemons)
+        found += find_unsupervised(spec, state, (*names, *lost), daemons)
+    if not found:
         return state, ()
-    lost = with_dependents(spec, state, {*names} - index_of(spec).oneshots, daemons)
-    found = find_unsupervised(spec, state, (*names, *lost), daemons)
+    found = tuple(index_of(spec).in_file_order({*found}))
     dependents = state.order.waiting.intersection(found).difference(names)
     state = drop_waiting(state, found).replace(active_count=state.active_count + len(found))
     state = state.with_order(

@@ -9,8 +9,9 @@ import pytest
 
 from tests.integration.sdnotify.test_notify import LINUX
 from tests.support.control import Client, socket_of
-from tests.support.masters import is_alive, need, send, wait_gone, wait_text
+from tests.support.masters import RUNTIME, is_alive, need, send, wait_gone, wait_text
 from tests.support.polling import wait_until
+from tests.support.shell import Shell
 from tests.support.smart_daemons import PYTHON
 
 # On SIGUSR2, the server starts a successor and keeps running, as nginx does.
@@ -38,14 +39,20 @@ class Scene:
         (masters.directory / "server.py").write_text(SERVER)
         self.command = f"{PYTHON} {masters.directory}/server.py"
 
-    def start(self, script="exec {}", keys="restart = never"):
+    def start_by_hand(self, script="exec {}"):
         directory = self.masters.directory
+        for name in ("pid", "worker"):
+            (directory / name).unlink(missing_ok=True)
         self.process = subprocess.Popen(
             ["sh", "-c", script.format(self.command)], cwd=directory, start_new_session=True
         )
         self.pid, self.worker = self.read("pid"), self.read("worker")
         if script.endswith("&"):  # a shell that is still running would share the group
             wait_gone(self.process.pid)
+
+    def start(self, script="exec {}", keys="restart = never"):
+        directory = self.masters.directory
+        self.start_by_hand(script)
         section = f"command = {self.command}\npidfile = pid\nfreq = 0.2\nstop_timeout = 10m"
         text = f"[uwsgi]\nchdir = {directory}\n[daemon:d]\n{section}\n{keys}\n"
         master = self.masters.start(text)
@@ -127,6 +134,26 @@ def test_predecessor_in_a_shared_group_is_stopped(scene):
     for pid in (successor, scene.pid, scene.worker):
         wait_gone(pid)
     assert is_alive(scene.read("other"))
+
+
+@pytest.mark.parametrize("state", ["stopped", "failed"])
+@pytest.mark.parametrize(("verb", "result"), [("stop", "stopped"), ("restart", "running")])
+def test_inactive_daemon_that_was_started_by_hand(scene, monkeypatch, state, verb, result):
+    slow_stop = "stop_command = sleep 0.3; kill $MAINPID"  # the client sees the state `stopping`
+    scene.start(keys=f"restart = never\nmin_uptime = 0\n{slow_stop}")
+    if state == "stopped":
+        scene.ask("stop", "d")
+    else:
+        send(scene.pid, signal.SIGKILL)
+    scene.process.wait()
+    scene.wait_state(state)
+    scene.start_by_hand()
+    runtime = scene.masters.directory / ".run"
+    monkeypatch.setenv(RUNTIME, str(runtime))
+    done = Shell(runtime).pipe(verb, "d")
+    assert done.returncode == 0, done.stderr
+    assert not is_alive(scene.pid)
+    scene.wait_state(result)
 
 
 def test_restart_policy_waits_for_the_exit_status(scene):
