@@ -23,7 +23,7 @@ from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
-from lowsuper.log.streams import STDERR_SUFFIX
+from lowsuper.log.streams import STDERR_SUFFIX, stderr_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -159,6 +159,14 @@ class OutputReader:
 
     def __init__(self, master: OutputSource, workers: WorkerPool) -> None:
         self._master, self._workers = master, workers
+        self._followed: dict[ClientConnection, DaemonSpec] = {}  # as it was last started
+
+    def on_started(self, spec: DaemonSpec) -> None:
+        """Tell the clients that follow a daemon which settings its new run has."""
+        for connection, before in self._followed.items():
+            if before.name == spec.name and before is not spec:
+                self._followed[connection] = spec
+                connection.wake()
 
     def read_last(
         self, spec: DaemonSpec, connection: ClientConnection, count: int, timeout: Ns
@@ -185,16 +193,51 @@ class OutputReader:
     def respond(
         self, spec: DaemonSpec, request: ControlRequest, connection: ClientConnection
     ) -> ResponseJob:
-        """Yield a daemon's last output lines, then its new output if `follow` is set."""
+        """Yield a daemon's last output lines, then its new output if `follow` is set.
+
+        If the daemon restarts with another log, the response continues with that one.
+        """
+        if not request.follow:
+            yield from self._open(_select_stream(spec, request), request, connection)
+            return
+        self._followed[connection] = spec
+        try:
+            while (yield from self._follow(request, connection)):
+                pass
+        finally:
+            del self._followed[connection]
+
+    def _follow(
+        self, request: ControlRequest, connection: ClientConnection
+    ) -> Generator[bytes | int, None, bool]:
+        """Yield the output of one log; return True if the daemon has moved to another."""
+        spec = _select_stream(self._followed[connection], request)
+        job, is_complete = self._open(spec, request, connection), False
+        try:
+            for chunk in job:
+                if isinstance(chunk, bytes):
+                    is_complete = chunk.endswith(b"\n") if chunk else is_complete
+                elif is_complete:
+                    current = _select_stream(self._followed[connection], request)
+                    if _source_of(current) != _source_of(spec):
+                        return True
+                yield chunk
+        finally:
+            job.close()
+        return False
+
+    def _open(
+        self, spec: DaemonSpec, request: ControlRequest, connection: ClientConnection
+    ) -> Generator[bytes | int, None, None]:
         if not _logs_to_file(spec):
-            return self._respond(spec, request, connection.wake)
+            yield from self._respond(spec, request, connection.wake)
+            return
 
         def work(loop: EventLoop) -> ResponseJob:
             return self._respond(spec, request, _noop, loop)
 
-        if request.follow:
-            return self._workers.stream(connection, work)
-        return self._workers.respond(connection, work)
+        run_worker = self._workers.stream if request.follow else self._workers.respond
+        yield from run_worker(connection, work)
 
     def _respond(
         self,
@@ -268,6 +311,24 @@ def _yield_raw_output(recent: bytes, follower: LogFollower) -> ResponseJob:
     while True:
         data = follower.read(CHUNK_SIZE)
         yield success_response(output=_decode(data)) if data else PARK
+
+
+def _select_stream(spec: DaemonSpec, request: ControlRequest) -> DaemonSpec:
+    """Return a specification whose `log` is the destination of the requested stream."""
+    return with_stderr_log(spec) if request.stderr else spec
+
+
+def with_stderr_log(spec: DaemonSpec) -> DaemonSpec:
+    """Return a specification whose `log` is the destination of standard error."""
+    if spec.log_stderr is not None and spec.log_stderr.is_syslog:
+        return stderr_spec(spec)  # its ring buffer has a separate name
+    return spec if spec.log_stderr in (None, spec.log) else spec.replace(log=spec.log_stderr)
+
+
+def _source_of(spec: DaemonSpec) -> tuple[object, ...]:
+    """Return a value that identifies where a daemon's output is read from."""
+    log = spec.log
+    return (spec.name,) if log is None else (spec.name, log.kind, log.path, log.fd)
 
 
 def _logs_to_file(spec: DaemonSpec) -> bool:

@@ -76,7 +76,7 @@ class RequestHandler:
     def on_state_change(self, name: str, state: State) -> None:
         """Invalidate a daemon's cached status and notify clients of its new state."""
         self._pauses.on_state_change(name, state)
-        self._queries.invalidate(name)
+        self._queries.on_state_change(name, state)
         self._waiters.on_state_change(name)
         self._reloads.on_state_change(name, state)
         if self._events.has_subscribers:

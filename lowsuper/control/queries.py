@@ -8,7 +8,7 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns, localtime, monotonic_ns, strf
 import lowsuper
 from lowsuper.control import describe, protocol
 from lowsuper.control.describe import DaemonRuntimeInfo, seconds
-from lowsuper.control.follow import EventStream, OutputReader
+from lowsuper.control.follow import EventStream, OutputReader, with_stderr_log
 from lowsuper.control.protocol import (
     FAILED,
     READY,
@@ -24,7 +24,7 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import timestamp_fields
 from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Down, Up
+from lowsuper.core.daemon import AwaitingPidfile, Down, Up
 from lowsuper.core.master import find_pending, find_waiting
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import is_disabled
@@ -32,7 +32,6 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
-from lowsuper.log.streams import stderr_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -68,6 +67,12 @@ class QueryHandler:
         self._name, self._events, self._waiters = name, events, waiters
         self._output = OutputReader(context.master, workers)
         self._status_cache: dict[str, tuple[object, str]] = {}  # see `_render`
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Discard a daemon's cached status, and let followers move to the log of a new run."""
+        self.invalidate(name)
+        if isinstance(state, Up | AwaitingPidfile):
+            self._output.on_started(self._supervisor.specs[name])
 
     def invalidate(self, name: str) -> None:
         """Discard the cached status of a daemon."""
@@ -116,7 +121,7 @@ class QueryHandler:
         lines, no_lines = yield from self._output.read_last(
             spec, connection, WHY_LINES, WHY_LOG_TIMEOUT
         )
-        if (errors := _with_stderr_log(spec)) is not spec:
+        if (errors := with_stderr_log(spec)) is not spec:
             more, _ = yield from self._output.read_last(
                 errors, connection, WHY_LINES, WHY_LOG_TIMEOUT
             )
@@ -189,7 +194,6 @@ class QueryHandler:
     def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with a daemon's recent output, and optionally follow it."""
         spec = yield from self._context.resolve_one(request)
-        spec = _with_stderr_log(spec) if request.stderr else spec
         yield from self._output.respond(spec, request, connection)
 
     def legion(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
@@ -357,13 +361,6 @@ class QueryHandler:
     def _find_standby(self, spec: DaemonSpec) -> str | None:
         """Return a daemon's legion if this node is not its lord."""
         return spec.legion if is_disallowed(self._supervisor.master, spec) else None
-
-
-def _with_stderr_log(spec: DaemonSpec) -> DaemonSpec:
-    """Return a specification whose `log` is the destination of standard error."""
-    if spec.log_stderr is not None and spec.log_stderr.is_syslog:
-        return stderr_spec(spec)  # its ring buffer has a separate name
-    return spec if spec.log_stderr in (None, spec.log) else spec.replace(log=spec.log_stderr)
 
 
 def format_time(time: Ns | None) -> str:

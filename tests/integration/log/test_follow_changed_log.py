@@ -1,0 +1,26 @@
+"""Following the output of a daemon whose `log` changes."""
+
+import pytest
+
+from tests.support.control import Client, socket_of
+
+DAEMON = "[daemon:d]\ncommand = echo one; exec sleep 1000\nmin_uptime = 0\n"
+LOGS = {"buffer": "", "first": "log = {T}/first\n", "second": "log = {T}/second\n"}
+
+
+def read_until(client, text):
+    while text not in client.next().get("lines", ()):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("first", "second"), ("buffer", "first"), ("first", "buffer")]
+)
+def test_follower_moves_to_the_new_log(masters, old, new):
+    masters.start(DAEMON + LOGS[old])
+    with Client(socket_of(masters)) as follower, Client(socket_of(masters)) as client:
+        if "one" not in follower.done("logs", name="d", follow=True)["lines"]:
+            read_until(follower, "one")
+        masters.write(DAEMON.replace("echo one", "echo two") + LOGS[new])
+        client.done("apply")
+        read_until(follower, "two")
