@@ -395,19 +395,19 @@ def _start_error(
     reasons = master.why(daemon.name)
     if reasons.failure:
         cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
-    elif daemon.exit is not None and daemon.exit.status:
+    elif daemon.exit is not None and daemon.exit.status and daemon.exit.status not in daemon.words:
         cause = f"{daemon.exit.status}; {daemon.words}"
     else:
         cause = daemon.words
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
-    service = "" if daemon.type == "oneshot" else f"{_describe_service(master, reasons)}; "
-    outlook = f"{daemon.name}: {service}{_describe_retry(reasons)}"
+    service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
+    outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": reasons.lines}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
 
 
 def _describe_service(master: MasterClient, daemon: Daemon) -> str:
-    """Say whether a process from before the failed start is still serving."""
+    """Say whether a process from before the failed start is still serving; "" if there was none."""
     others = master.status().values()
     old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
     family = _name_set(daemon.name)
@@ -415,7 +415,7 @@ def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     if replicas := [x.name for x in related if x.ready and x.name != daemon.name and not old]:
         return f"still serving: {', '.join(replicas)}"
     if not old:
-        return "no old process is serving"
+        return "no old process is serving" if daemon.run > 1 else ""
     return f"the old process (pid {old[-1].pid}) is still serving"
 
 

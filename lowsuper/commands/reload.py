@@ -15,7 +15,7 @@ from lowsuper.core.base.units import format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
     from typing import Any
 
     from lowsuper.client import Client, Daemon
@@ -55,7 +55,7 @@ def reload(call: Invocation) -> int:
         if is_valid and not call.has("json") and not call.has("quiet"):
             screen.write(format_changes(changes, unchanged_text=""))
             try:
-                restarts = _describe_restarts(master.status().values())
+                restarts = _describe_restarts(master.status().values(), changes.get("removed", ()))
             except ClientError as error:
                 if error.code != "not-possible":  # a jail that is down can still be reloaded
                     raise
@@ -92,9 +92,12 @@ def apply(call: Invocation) -> int:
     return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
 
 
-def _describe_restarts(daemons: Iterable[Daemon]) -> str:
-    """Return a line that counts the daemons that a reload restarts and leaves running."""
-    active = [each for each in daemons if each.state not in STOPPED_STATES]
+def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:
+    """Return a line that counts the daemons that a reload restarts and leaves running.
+
+    Removed daemons are listed separately. A smart one is stopped only if it is a surplus replica.
+    """
+    active = [x for x in daemons if x.state not in STOPPED_STATES and x.name not in removed]
     smart = sum(each.smart for each in active)
     plain = len(active) - smart
     parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []

@@ -11,6 +11,7 @@ from __future__ import annotations
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.daemon.states import EXITED
 from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,
@@ -104,6 +105,7 @@ from lowsuper.core.report.log_events import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction, MasterEvent
     from lowsuper.core.master.decode import Request
     from lowsuper.core.master.hooks import HookStep
@@ -376,6 +378,7 @@ def _complete_startup(spec: MasterSpec, state: MasterState, daemons: Daemons, no
     """Complete a startup or reload after every daemon has had its first start attempt."""
     elapsed = now - state.since
     wanted = select_autostart(state, spec.daemons)
+    wanted = [each for each in wanted if not _has_exited_cleanly(daemons.get(each.name))]
     failed = sum(not is_ready(daemons.get(each.name)) for each in wanted)
     # A reload may have interrupted the initial startup.
     first = state.phase == BOOTING
@@ -660,3 +663,8 @@ def _on_hook_finished(
     else:
         state, actions = _advance(spec, state, daemons, now)
     return state, (Log(failure), *actions)
+
+
+def _has_exited_cleanly(state: State | None) -> bool:
+    """Return whether a daemon that is not a oneshot has exited successfully and for good."""
+    return isinstance(state, Finished) and state.outcome == EXITED

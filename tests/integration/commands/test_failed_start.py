@@ -48,3 +48,27 @@ def test_retry_is_announced_while_the_failed_run_is_stopping(masters, shell, key
         f"start_timeout = 50ms\nstopsignal = none\nstop_timeout = 1h\n{keys}\n"
     )
     assert words in shell.pipe("start", "web").stderr
+
+
+def test_failed_first_start_names_its_cause_once_and_no_old_process(masters, shell):
+    masters.start(f"{DAEMON}start = manual\nrestart = never\n")
+    (masters.directory / "broken").touch()
+    done = shell.pipe("start", "web")
+    assert done.stderr.count("exited with 3") == 1
+    assert "old process" not in done.stderr
+
+
+def test_successful_exit_is_not_counted_as_a_failed_start(masters):
+    job = "[daemon:job]\ncommand = true\nrestart = never\nready = log:never\n"
+    master = masters.begin(DAEMON + job)
+    master.wait_event("StartupCompleted")
+    assert not master.has_line("could not be started")
+
+
+def test_reload_does_not_count_a_surplus_smart_replica(masters, shell):
+    masters.allow_survivors()
+    smart = "[daemon:s]\ncommand = sleep 1000\npidfile = {T}/s%(replica).pid\ndaemonize = true\n"
+    masters.start(f"{DAEMON}{smart}replicas = 3\n")
+    masters.write(f"{DAEMON}{smart}replicas = 2\n")
+    assert "leaving 2 smart" in shell.pipe("reload").stdout
+    assert shell.pipe("stop", "--all").returncode == 0
