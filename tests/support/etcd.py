@@ -301,6 +301,8 @@ class FaultyProxy:
             each.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
+        self._shut(self._server)
+        self._threads[0].join()  # first, or it could add a connection that is never shut down
         self._over.set()
         for each in self._sockets:
             self._shut(each)
