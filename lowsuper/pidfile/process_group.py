@@ -69,12 +69,13 @@ class GroupKillDomain:
     can be reused once it is empty, and is never looked up again.
     """
 
-    __slots__ = ("_is_killed", "_loop", "_on_change", "_watched", "domain_type")
+    __slots__ = ("_exited", "_is_killed", "_loop", "_on_change", "_watched", "domain_type")
 
     def __init__(self, loop: EventLoop, on_change: Callable[[], None]) -> None:
         """Create an empty domain. `on_change` is called when it may have become empty again."""
         self._loop, self._on_change, self.domain_type = loop, on_change, "process"
         self._watched: dict[int, tuple[ProcessId, Group]] = {}  # by pidfd; NO_GROUP: it is shared
+        self._exited: list[int] = []  # pidfds that stay in the loop until the exit is reported
         self._is_killed = False
 
     def add(self, main: ProcessId, own_group: int = 0) -> None:
@@ -96,10 +97,11 @@ class GroupKillDomain:
         self._watched[pidfd] = process, group
         self._loop.watch(pidfd, READ, self._on_member_exit)
 
-    def _unwatch(self, pidfd: int) -> None:
-        del self._watched[pidfd]
-        self._loop.unwatch(pidfd)
-        os.close(pidfd)
+    def _close_exited(self) -> None:
+        while self._exited:
+            pidfd = self._exited.pop()
+            self._loop.unwatch(pidfd)
+            os.close(pidfd)
 
     def _watch_another(self, previous: ProcessId, group: Group) -> None:
         """Watch a live member of a group, if there is one, after the exit of `previous`."""
@@ -121,10 +123,12 @@ class GroupKillDomain:
             if has_exited(pidfd):
                 if group != NO_GROUP:
                     self._watch_another(process, group)
-                self._unwatch(pidfd)
+                del self._watched[pidfd]
+                self._exited.append(pidfd)
 
     def _on_member_exit(self) -> None:
         self._update()
+        self._close_exited()
         if self._is_killed:
             with suppress(OSError):
                 self.kill()  # a process may have forked before it was killed
@@ -158,5 +162,6 @@ class GroupKillDomain:
 
     def release(self) -> None:
         """Stop watching the processes and leave them running."""
-        for pidfd in tuple(self._watched):
-            self._unwatch(pidfd)
+        self._exited += self._watched
+        self._watched.clear()
+        self._close_exited()

@@ -7,6 +7,9 @@ from contextlib import suppress
 
 import pytest
 
+from lowsuper.linux import procfs
+from lowsuper.linux.loop import EventLoop
+from lowsuper.pidfile.process_group import GroupKillDomain
 from tests.integration.sdnotify.test_notify import LINUX
 from tests.support.control import Client, socket_of
 from tests.support.masters import RUNTIME, is_alive, need, send, wait_gone, wait_text
@@ -115,7 +118,7 @@ SHARED = {
 @pytest.mark.parametrize("script", SHARED.values(), ids=SHARED)
 @pytest.mark.parametrize("crashes", [False, True])
 def test_other_programs_in_the_group_are_left_alone(scene, script, crashes):
-    scene.start(script)
+    scene.start(script, "restart = never" if crashes else "")
     if crashes:
         send(scene.pid, signal.SIGKILL)
         scene.wait_state("failed")
@@ -127,7 +130,7 @@ def test_other_programs_in_the_group_are_left_alone(scene, script, crashes):
 
 
 def test_predecessor_in_a_shared_group_is_stopped(scene):
-    master = scene.start(SHARED["script"])
+    master = scene.start(SHARED["script"], keys="")
     send(scene.pid, signal.SIGUSR2)
     successor = master.wait_moved("d")
     scene.ask("stop", "d")
@@ -167,3 +170,18 @@ def test_restart_policy_waits_for_the_exit_status(scene):
     process, scene.process = scene.process, None
     process.wait()
     scene.wait_state("stopped")
+
+
+def test_exit_is_reported_even_if_a_query_notices_it_first():
+    loop, changes = EventLoop(), []
+    domain = GroupKillDomain(loop, lambda: changes.append(domain.is_empty()))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as child:
+        pidfd, process = procfs.open_process(child.pid)
+        os.close(pidfd)
+        domain.add(process.id)
+    assert domain.members() == []
+    loop.set_timer(("test",), loop.now(), lambda: None)
+    loop.run_once(lambda: None)
+    domain.release()
+    loop.close()
+    assert changes == [True]
