@@ -20,6 +20,7 @@ from lowsuper.core.events import (
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
+    ConfigRestored,
     ControlCommand,
     ControlDaemonExited,
     DaemonDown,
@@ -39,6 +40,7 @@ from lowsuper.core.events import (
     ReloadFileTouched,
     RemoveDaemon,
     Restart,
+    RestoreConfig,
     RunHook,
     SignalReceived,
     Start,
@@ -182,6 +184,7 @@ class MasterMachine(RuleBasedStateMachine):
         self.held = set()  # daemons stopped by a client
         self.unwanted = set()  # a client has requested a stop or restart
         self.again = set()  # stopping daemons that will be restarted
+        self.touched = set()  # a queued touch hook still runs if an apply removes it
         self.hook = None
         self.code = None
         self.lord = False
@@ -197,6 +200,10 @@ class MasterMachine(RuleBasedStateMachine):
         for action in actions:
             self.perform(action)
         self.stopped = self.stopped or self.state.phase in (STOPPING, ENDED)
+        if self.is_restoring:
+            self.is_restoring = False
+            self.install(self.previous)
+            self.send(ConfigRestored())
         while self.left:
             name = self.left.pop(0)
             if name in self.first:
@@ -261,7 +268,7 @@ class MasterMachine(RuleBasedStateMachine):
                 if hook.phase == "as-user-atexit":
                     assert self.stopped or self.reloaded
                 else:
-                    assert hook in self.spec.hooks
+                    assert hook in self.spec.hooks or hook in self.touched
                     assert not self.stopped
                 assert hook.phase != "touch" or self.state.phase == RUNNING
                 if hook.phase.startswith("as-user") and self.spec.user and not self.reloaded:
@@ -273,6 +280,8 @@ class MasterMachine(RuleBasedStateMachine):
                 assert not self.stopped
                 assert not self.loading, "two at once"
                 self.loading = action
+            case RestoreConfig():
+                self.is_restoring = True
             case CancelLoad():
                 assert self.loading
                 self.loading = None
@@ -296,7 +305,7 @@ class MasterMachine(RuleBasedStateMachine):
                 pass
 
     loading = None
-    reloaded = leftover = False
+    reloaded = leftover = is_restoring = False
 
     @property
     def wanted(self):
@@ -334,6 +343,18 @@ class MasterMachine(RuleBasedStateMachine):
     def in_legion(self):
         return {daemon.name for daemon in self.spec.daemons if daemon.legion is not None}
 
+    def install(self, spec):
+        """Make a configuration the active one; return the earlier specs of its daemons."""
+        self.spec = spec
+        self.held &= {daemon.name for daemon in spec.daemons}
+        placed = {d.name: self.daemons.get(d.name, Down()) for d in spec.daemons}
+        self.daemons = placed | {
+            name: state for name, state in self.daemons.items() if name not in placed
+        }
+        there = {name: self.specs[name] for name in self.specs if name in self.daemons}
+        self.specs = {name: self.specs.get(name) or self.wanted[name] for name in self.daemons}
+        return there
+
     @precondition(lambda self: self.loading)
     @rule()
     def end_reading(self):
@@ -341,19 +362,11 @@ class MasterMachine(RuleBasedStateMachine):
         if self.next_spec is None:
             self.send(ConfigRejected())
             return
-        before = self.spec
-        self.spec, self.reloaded = self.next_spec, True
-        self.held &= {daemon.name for daemon in self.spec.daemons}
-        placed = {d.name: self.daemons.get(d.name, Down()) for d in self.spec.daemons}
-        self.daemons = placed | {
-            name: state for name, state in self.daemons.items() if name not in placed
-        }
-        specs = {name: self.specs.get(name) or self.wanted[name] for name in self.daemons}
-        there = {name: self.specs[name] for name in self.specs if name in specs}
+        self.previous, self.reloaded = self.spec, True
+        there = self.install(self.next_spec)
         heirs = find_successions(there, self.spec)
-        self.specs = specs
         if applies:
-            differ = compare(before, there, self.spec)
+            differ = compare(self.previous, there, self.spec)
             self.send(ConfigApplied(differ.added, differ.removed, differ.restarted, heirs))
         else:
             self.send(ConfigReloaded(heirs))
@@ -399,7 +412,9 @@ class MasterMachine(RuleBasedStateMachine):
     def touch(self, data):
         hooks = [hook for hook in self.spec.hooks if hook.phase == "touch"]
         if hooks and self.code is None:
-            self.send(HookFileTouched(data.draw(st.sampled_from(hooks))))
+            hook = data.draw(st.sampled_from(hooks))
+            self.touched.add(hook)
+            self.send(HookFileTouched(hook))
 
     @precondition(lambda self: any(isinstance(s, Starting) for s in self.daemons.values()))
     @rule()
