@@ -169,12 +169,10 @@ class Environment:
 
     def locate(self, program: str) -> tuple[bytes, ...]:
         """Return where execvp(3) would look for a program, in order."""
-        if "/" in program:
-            return (encode(program),)
         candidates = self._candidates.get(program)
         if candidates is None:
-            candidates = tuple(encode(f"{directory}/{program}") for directory in self.path)
-            self._candidates[program] = candidates
+            paths = [program] if "/" in program else [f"{each}/{program}" for each in self.path]
+            candidates = self._candidates[program] = tuple(map(encode, paths))
         return candidates
 
 

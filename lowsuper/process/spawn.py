@@ -160,6 +160,8 @@ def _plan_flags(plan: SpawnPlan) -> int:
 
 def _join(strings: Sequence[bytes], name: str) -> bytes:
     """Concatenate the strings, terminating each with a NUL byte."""
+    if not strings:
+        return b""
     text = b"\0".join((*strings, b""))
     if text.count(b"\0") != len(strings):
         raise KernelError("spawn", EINVAL, name, "command or environment contains a NUL byte")
