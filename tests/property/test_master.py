@@ -234,7 +234,6 @@ class MasterMachine(RuleBasedStateMachine):
                 assert name in SMART
                 assert name in self.find_barred() | self.unwanted
                 assert isinstance(self.daemons[name], Down | Finished)
-                self.unwanted.discard(name)
                 if self.leftover:
                     self.runs[name] = self.wanted[name]
                     self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, "down")
@@ -461,8 +460,10 @@ class MasterMachine(RuleBasedStateMachine):
     def steer(self, verb, names):
         known = {daemon.name for daemon in self.spec.daemons}
         named = tuple(name for name in dict.fromkeys(names) if name in known)
-        if verb in ("stop", "restart"):
-            self.unwanted |= set(named)
+        if verb in ("stop", "restart", "try-restart"):
+            self.unwanted.update(
+                named, dependencies.with_dependents(self.spec, self.state, {*named}, self.daemons)
+            )
         if verb == "stop":
             self.held |= set(named)
         elif verb == "restart":
