@@ -149,3 +149,16 @@ def test_only_the_first_run_of_an_interval_job_waits_for_the_election():
         assert world.state("job").run == 1
         world.ask(LOST)
         world.run(SECOND)
+
+
+def test_waiting_daemon_that_an_apply_moves_into_the_legion_needs_the_lease():
+    database = daemon("db")
+    spec = config(database, daemon("web", after=("db",)))
+    world = SimulatedMaster(config(), scripts={"db": [Behaviour(exec_after=5 * SECOND)]}).boot()
+    world.apply(spec)
+    world.run(SECOND)
+    world.apply(config(database, daemon("web", legion="l")))
+    world.run(10 * SECOND)
+    assert "web" not in world.spawned
+    world.ask(GAINED)
+    assert isinstance(world.run(SECOND).state("web"), Up)

@@ -116,6 +116,9 @@ def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
     """Start or restart these daemons at once, with the current configuration."""
     # A daemon that was removed and added again may still be stopping.
     active = tuple(name for name in names if not is_stopped(state, name, daemons))
+    queued = index_of(spec).select(state.order.waiting.intersection(names))
+    barred = [each.name for each in queued if legion.is_disallowed(state, each)]
+    state = start_order.drop_waiting(state, barred)
     stopped = index_of(spec).select({*names}.difference(active, state.order.waiting))
     # An old instance inherits the pin, which records that it is on an earlier configuration.
     state = state.with_deployment(pinned=state.deployment.pinned.union(active))
