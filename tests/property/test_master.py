@@ -366,6 +366,7 @@ class MasterMachine(RuleBasedStateMachine):
         heirs = find_successions(there, self.spec)
         if applies:
             differ = compare(self.previous, there, self.spec)
+            self.unwanted.update(differ.restarted)
             self.send(ConfigApplied(differ.added, differ.removed, differ.restarted, heirs))
         else:
             self.send(ConfigReloaded(heirs))
