@@ -395,8 +395,8 @@ def _start_error(
     reasons = master.why(daemon.name)
     if reasons.failure:
         cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
-    elif daemon.exit is not None and daemon.exit.status and daemon.exit.status not in daemon.words:
-        cause = f"{daemon.exit.status}; {daemon.words}"
+    elif daemon.exit is not None and (status := daemon.exit.status):
+        cause = f"{status}; {daemon.words.replace(f', {status}', '')}"
     else:
         cause = daemon.words
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
