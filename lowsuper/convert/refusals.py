@@ -17,6 +17,7 @@ from lowsuper.control.path_refusals import find_refused_paths, find_unusable_fil
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
 from lowsuper.core.base.errors import ConfigError, suppress
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ def find(text: str) -> dict[int, ConfigProblem]:
     """Return the first reason for refusing each line of a configuration, by line index."""
     lines = text.split("\n")
     problems: dict[int, ConfigProblem] = {}
-    with open(os.memfd_create("converted"), "wb") as file:
+    with open(native.memfd_create("converted"), "wb") as file:
         file.write(text.encode("utf-8", "surrogateescape"))
         file.flush()
         path = f"/proc/self/fd/{file.fileno()}"
