@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
@@ -29,6 +30,7 @@ from lowsuper.process.signals import (
     find_group_peers,
     leads_group,
     list_descendants,
+    record_members,
     record_recipients,
     signal_remaining,
     signal_snapshots,
@@ -122,6 +124,7 @@ class SmartDaemonRun:
         "_status_pending",
         "_status_source",
         "_timeout",
+        "_wrapper_stop",
         "before_exit",
         "commands",
         "identity",
@@ -160,6 +163,7 @@ class SmartDaemonRun:
         self._domain: AdoptedKillDomain | None = None
         self.identity = NO_PROCESS  # of the main process
         self._recipients: SignalRecipients | None = None  # of the last stop signal
+        self._wrapper_stop: SignalRecipients | None = None  # the members when it was signalled
         self._pidfd = -1  # of the main process; -1 if `_launch` watches it
         self._exited = False  # the main process has exited
         self._exit_posted = False  # its exit event has been posted
@@ -355,6 +359,9 @@ class SmartDaemonRun:
                 # The main process exited earlier; this is the launcher's exit.
                 if not has_remaining:
                     self._post_empty()
+                elif (stop := self._wrapper_stop) is not None:
+                    # Race: the wrapper forked its next command while it was being signalled.
+                    signal_remaining(self.members, stop.signal, stop, group=True)
             case Exited() if self._pidfd >= 0:
                 pass  # only the launcher exited; the pidfd reports the daemon's exit
             case Exited(has_processes=has_remaining):
@@ -509,6 +516,9 @@ class SmartDaemonRun:
             signal_remaining(self.members, signal, self._recipients, group=group)
         elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
+            if group:
+                with suppress(OSError):
+                    self._wrapper_stop = record_members(signal, self.members())
             self._launch.signal_remaining(signal, self._recipients, group=group)
         elif self._launch is not None:
             self._launch.signal(signal, group=group, recipients=self._recipients)

@@ -67,6 +67,11 @@ def record_recipients(signal: int, group: int, pids: Iterable[int]) -> SignalRec
     )
 
 
+def record_members(signal: int, pids: Iterable[int]) -> SignalRecipients:
+    """Record the processes of a kill domain that is about to be signalled as a whole."""
+    return SignalRecipients(signal, {pid: each for pid in pids if pid and (each := _snapshot(pid))})
+
+
 def find_group_peers(main_pid: int, pids: Iterable[int]) -> dict[int, ProcessSnapshot]:
     """Return those of `pids` that share the main process's group and are not its ancestors."""
     main = _snapshot(main_pid)

@@ -349,3 +349,19 @@ time.sleep(600)
         client.done("reload", "d")
         assert client.daemon("d")["pid"] == pid
     stop(open_masters, master, pid)
+
+
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+def test_last_child_of_a_wrapper_gets_the_stop_signal(masters, domain_type):
+    """The wrapper can fork its next command while it is being signalled."""
+    (masters.directory / "app").write_text("echo $$ >pid; exec sleep 600\n")
+    (masters.directory / "wrapper.py").write_text(
+        "import signal, subprocess\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})\n"
+        "unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ())\n"
+        "subprocess.run(['sh', 'app'], preexec_fn=unblock)\n"
+        "signal.sigwait({signal.SIGTERM})\n"
+        "subprocess.Popen(['sleep', '600'], preexec_fn=unblock)\n"
+    )
+    text = configure(masters, domain_type, "pidfile", f"command = {sys.executable} wrapper.py")
+    stop(masters, *begin(masters, text))
