@@ -226,18 +226,18 @@ def parent_of(pid: int) -> int:
     if directory_fd < 0:
         return 0
     try:
-        return _read_parent(directory_fd)
+        return max(0, _read_parent(directory_fd))
     finally:
         os.close(directory_fd)
 
 
 def _read_parent(directory_fd: int) -> int:
-    """Return the parent PID, or 0 if it is outside our namespace or the process is gone."""
+    """Return the parent PID, 0 if it is outside our namespace, or -1 if the process is gone."""
     try:
         return proc.stat(dir_fd=directory_fd).ppid
     except OSError as error:
         if error.errno in _GONE:
-            return 0
+            return -1
         raise KernelError("read", error.errno or 0, "/proc/PID/stat") from None
 
 
@@ -268,16 +268,20 @@ def is_descendant(pid: int, ancestor_pid: int) -> bool:
 
     The result is False if the PIDs are equal or either process does not exist.
     """
-    child_fd = _open_directory(pid)
+    child, child_fd = pid, _open_directory(pid)
     try:
         while child_fd >= 0:
             parent = _read_parent(child_fd)
-            if parent in (0, ancestor_pid):
-                return parent != 0
+            if parent < 0 and child != pid:  # an ancestor has exited, so `pid` has new ones
+                exited_fd, child, child_fd = child_fd, pid, _open_directory(pid)
+                os.close(exited_fd)
+                continue
+            if parent <= 0 or parent == ancestor_pid:
+                return parent > 0
             parent_fd = _open_directory(parent)
             if _read_parent(child_fd) == parent:
                 os.close(child_fd)
-                child_fd = parent_fd
+                child, child_fd = parent, parent_fd
             else:  # the child was reparented or has exited; retry
                 _close(parent_fd)
     finally:

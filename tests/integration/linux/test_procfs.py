@@ -19,7 +19,7 @@ from lowsuper.core.spec.identity import NO_SCRIPT, is_same_process
 from lowsuper.linux import native, procfs
 from lowsuper.pidfile.verify import runs_program
 from lowsuper.process.program import look_up_program
-from tests.support.masters import DEADLINE, children_of, find_program, needs_root
+from tests.support.masters import DEADLINE, children_of, find_program, kill_all, needs_root
 from tests.support.spawning import in_child, wait_for
 
 NOBODY = 65534
@@ -584,3 +584,29 @@ def test_unreadable_program_is_treated_as_a_binary(tmp_path):
 
         uid = NOBODY if os.geteuid() == 0 else None
         assert in_child(act, uid=uid) == (((status.st_dev, status.st_ino),), "")
+
+
+def test_descendant_whose_parent_exits_during_the_search(monkeypatch):
+    script = "sh -c 'sleep 600 & echo $$ $!; read _' <&0; echo reaped; read _"
+    reaper = "import prctl, os, sys; prctl.set_child_subreaper(1); os.execvp('sh', sys.argv[1:])"
+    command = [sys.executable, "-c", reaper, "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        parent, child = map(int, shell.stdout.readline().split())
+        read_stat, seen = procfs.proc.stat, []
+
+        def end_parent_after_its_confirmation(**keywords):
+            stat = read_stat(**keywords)
+            seen.append(stat.ppid)
+            if seen == [parent, parent]:
+                os.write(shell.stdin.fileno(), b"\n")
+                shell.stdout.readline()
+            return stat
+
+        try:
+            with monkeypatch.context() as patch:
+                patch.setattr(procfs.proc, "stat", end_parent_after_its_confirmation)
+                assert procfs.is_descendant(child, shell.pid)
+        finally:
+            kill_all([child])
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(child, 0)  # if this process is a subreaper too
