@@ -333,7 +333,8 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
             for name in ("first", "last")
         )
     )
-    first, last = master.wait_started("first"), master.wait_started("last")
+    master.wait_ready()
+    first, last = master.pid_of("first"), master.pid_of("last")
     (instance,) = masters.cgroups()
     for _ in range(2):
         master.wait_output("settled")
