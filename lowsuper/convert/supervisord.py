@@ -475,8 +475,8 @@ def _convert_command(daemon: DaemonSection, section: Section) -> list[str]:
 
 
 def _report_truncation(daemon: DaemonSection, section: Section, sources: list[str]) -> None:
-    """Report a program that reopens the master's output, which only a `uid` turns into a pipe."""
-    is_direct = {daemon.get("log") or "stdout", daemon.get("log_stderr")} & {"stdout", "stderr"}
+    """Report a program that reopens the master's output, which `log` passes on without a pipe."""
+    is_direct = {daemon.get("log"), daemon.get("log_stderr")} & {"stdout", "stderr"}
     if is_direct and daemon.get("uid") in ("", "root") and any(map(_TRUNCATION.search, sources)):
         reason = ">/dev/stdout or >/dev/stderr erases lowsuper's output if that is a file; use >>"
         section.report("command", reason)

@@ -36,6 +36,7 @@ def convert(tmp_path):
         (f"SCRIPT{STDOUT}", "echo a >> /dev/stdout", []),
         (f"SCRIPT{STDOUT}\nuser=nobody", "echo a > /dev/stdout", []),
         ("SCRIPT\nredirect_stderr=true", "echo a > /dev/stdout", []),
+        ("SCRIPT\nstdout_logfile=/dev/stdout\nstderr_logfile=/dev/stderr", "echo >/dev/stdout", []),
         ("a\nstopwaitsecs=3600", "", ["stopwaitsecs"]),
         ("a\nstopwaitsecs=3600\nautorestart=false\nstartsecs=0", "", []),
         ("a\nstopwaitsecs=30", "", []),
