@@ -11,10 +11,10 @@ from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.config.paths import (
     ETCD_FILES,
     ConfiguredPath,
-    chdir_use,
     find_origin,
     list_daemon_paths,
     list_master_paths,
+    with_chdir_use,
 )
 from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
@@ -174,7 +174,7 @@ class _ConfigChecker:
         user = self._resolve(spec.user, spec.group, self._origin("uid"), add_groups=spec.add_groups)
         self._master_uid = 0 if user is None or spec.master_as_root else user.uid
         for path in list_master_paths(spec):
-            self._check_policy(path.replace(use=chdir_use(spec)) if path.use == "enter" else path)
+            self._check_policy(with_chdir_use(spec, path))
         for hook in spec.hooks:
             drops = hook.phase.startswith("as-user") and not spec.master_as_root
             self._check_hook(hook, user if drops else None)

@@ -143,6 +143,11 @@ def chdir_use(spec: MasterSpec) -> PathUse:
     return "replace" if any(x.use != "enter" for x in list_relative_paths(spec)) else "enter"
 
 
+def with_chdir_use(spec: MasterSpec, path: ConfiguredPath) -> ConfiguredPath:
+    """Return a path of the master, with the use of `chdir_use` if it is a working directory."""
+    return path.replace(use=chdir_use(spec)) if path.use == "enter" else path
+
+
 def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOrigin:
     """Return the line on which one of the options `keys` names a path."""
     origins = [each for each in spec.origins if each.key in keys]

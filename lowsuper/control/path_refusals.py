@@ -8,10 +8,11 @@ from errno import EACCES, EFBIG, EINVAL, EISDIR, ENOENT, EPERM
 
 from lowsuper.config.paths import (
     ConfiguredPath,
-    chdir_use,
     find_origin,
     list_daemon_paths,
     list_hook_paths,
+    list_master_paths,
+    with_chdir_use,
 )
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
@@ -141,15 +142,15 @@ def validate_upgrade(
     path of the master's log.
 
     Raises:
-        LowsuperError: A daemon's restart, a reload or the reopening of the log would fail.
+        LowsuperError: A restart, a reload or the reopening of the log would fail.
     """
     problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, ".")]
     problems += exposure.check_daemons(spec, spec.daemons)
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
-    if spec.chdir is not None:
-        chdir = ConfiguredPath(find_origin(spec, ("chdir",), ""), spec.chdir, chdir_use(spec))
-        if reason := find_refusal(chdir, 0, 0)[0]:
-            reasons.append(f"chdir: {reason}")
+    for each in list_master_paths(spec):
+        reason, is_link = find_refusal(with_chdir_use(spec, each), 0, 0)
+        if is_link:
+            reasons.append(f"{each.origin.key}: {reason}")
     if log is not None:
         logto = ConfiguredPath(find_origin(spec, ("logto",), ""), log, master_log_use(spec))
         if reason := find_refusal(logto, 0, 0)[0]:
@@ -165,11 +166,10 @@ def validate_reload_hooks(spec: MasterSpec) -> None:
         ConfigError: The path policy refuses the path of a hook.
     """
     problems = [
-        ConfigProblem(path.origin, reason)
+        ConfigProblem(each.origin, reason)
         for hook in find_hooks(spec, *reload_phases(spec))
         for each in list_hook_paths(hook)
-        for path in [each.replace(use=chdir_use(spec)) if each.use == "enter" else each]
-        if (reason := find_refusal(path, 0, 0)[0])
+        if (reason := find_refusal(with_chdir_use(spec, each), 0, 0)[0])
     ]
     if problems:
         raise ConfigError(problems)

@@ -191,12 +191,23 @@ def test_skipped_replica_keeps_the_environment_of_an_earlier_release(
         assert list(client.done("diff")["changes"]["changed"]) == ["web-1"]
 
 
-def test_upgrade_is_refused_while_the_path_policy_refuses_a_path(masters, tmp_path, start_earlier):
+@pytest.mark.parametrize(
+    ("option", "key"),
+    [
+        ("", "chdir = {T}/current"),
+        ("chdir = {T}/current", ""),
+        ("pidfile = {T}/current/pid", ""),
+        ("hook-asap = write:{T}/current/mark x", ""),
+    ],
+)
+def test_upgrade_is_refused_while_the_path_policy_refuses_a_path(
+    masters, tmp_path, start_earlier, option, key
+):
     link = tmp_path / "current"
     (tmp_path / "private").mkdir(0o700)
     link.symlink_to("private")
     os.lchown(link, 4321, 4321)
-    master = start_earlier("e581b87", f"[daemon:d]\ncommand = sleep 1000\nchdir = {link}\n")
+    master = start_earlier("e581b87", f"{option}\n[daemon:d]\ncommand = sleep 1000\n{key}\n")
     with Client(socket_of(masters)) as client:
         install(tmp_path)
         assert str(link) in client.refused("reexec")[1]
