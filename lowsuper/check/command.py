@@ -179,9 +179,10 @@ def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
 
 
 def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return problems for legions whose libraries or ciphers are missing or outdated."""
+    """Return problems for legions whose libraries, ciphers or TLS files are unusable."""
     from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.etcd.driver import require_etcd_client
+    from lowsuper.legion.etcd.tls import check_tls_files
 
     disable_unused_legacy_provider(each.cipher for each in spec.legions)
     found = []
@@ -192,6 +193,9 @@ def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
             else:
                 found += etcd3gw_warnings(legion.origin)
                 require_etcd_client(legion)
+                if spec.jail is None or not spec.jail.has_separate_root:
+                    # The master may have more privileges than this process.
+                    found += check_tls_files(legion, must_open=False)
         except UnsupportedError as error:
             found.append(ConfigProblem(legion.origin, str(error)))
     return found

@@ -79,7 +79,7 @@ class Preflight:
             problems += _check_inherited_hooks(active, spec)
         if not runs_hooks:
             problems += _check_legion_addresses(active, spec)
-            problems += _check_legion_files(active, spec)
+        problems += _check_legion_files(active, spec, may_appear=runs_hooks)
         problems += _check_legion_ports(active, spec)
         if self._applies and changes_legions(active, spec):
             problems += self._check_legion_releases(spec, differences)
@@ -272,15 +272,15 @@ def _check_legion_ports(active: MasterSpec, spec: MasterSpec) -> Iterator[Config
             yield ConfigProblem(legion.origin, reason)
 
 
-def _check_legion_files(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
-    """Report the missing TLS files without which a restarted legion agent would exit."""
+def _check_legion_files(
+    active: MasterSpec, spec: MasterSpec, *, may_appear: bool
+) -> Iterator[ConfigProblem]:
+    """Report the TLS files with which a restarted legion agent would exit."""
     for legion in spec.legions if changes_legions(active, spec) else ():
-        etcd = legion.etcd
-        if etcd is None or not any(server.startswith("https:") for server in etcd.servers):
-            continue
-        for path in (etcd.ca, etcd.certificate, etcd.key):
-            if path is not None and _is_missing(path):
-                yield ConfigProblem(legion.origin, f"cannot open {path}: {os.strerror(ENOENT)}")
+        if legion.etcd is not None and legion.etcd.uses_tls:
+            from lowsuper.legion.etcd.tls import check_tls_files  # loads OpenSSL
+
+            yield from check_tls_files(legion, must_open=not may_appear)
 
 
 def _group_by_port(spec: MasterSpec) -> dict[int, set[Endpoint]]:

@@ -34,6 +34,11 @@ class EtcdSpec(Record):
     user: str | None = None
     password: Secret | None = None
 
+    @property
+    def uses_tls(self) -> bool:
+        """Whether any server is reached through HTTPS."""
+        return any(server.startswith("https:") for server in self.servers)
+
 
 class LegionSpec(Record):
     """The configuration of one legion. `origin` omits the secret, so it is safe to log."""

@@ -10,8 +10,6 @@ from __future__ import annotations
 import socket
 import ssl
 from base64 import b64decode, b64encode
-from contextlib import ExitStack
-from errno import EINVAL
 from urllib.parse import quote_from_bytes, urlsplit
 
 import requests
@@ -20,7 +18,6 @@ from etcd3gw.exceptions import ConnectionFailedError, ConnectionTimeoutError, Et
 from requests.adapters import HTTPAdapter
 
 from lowsuper.core.base import jsonline
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.legion.etcd.responses import request_timeout
 from lowsuper.legion.etcd.states import (
@@ -45,7 +42,7 @@ from lowsuper.legion.etcd.states import (
     WatchEnded,
     WatchKeys,
 )
-from lowsuper.linux import pathpolicy
+from lowsuper.legion.etcd.tls import create_tls_context
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -126,35 +123,6 @@ class SharedClientState:
         self.context = create_tls_context(etcd)
         self.tokens: dict[int, str] = {}  # authentication token by server index
         self.cluster = ""  # ID of the cluster that granted the last lease
-
-
-def create_tls_context(etcd: EtcdSpec) -> ssl.SSLContext | None:
-    """Create the TLS context, or return None if no server uses HTTPS.
-
-    Raises:
-        KernelError: A certificate or key file is unreadable or invalid.
-    """
-    if not any(server.startswith("https:") for server in etcd.servers):
-        return None
-    path = etcd.ca or "the system's certificates"
-    try:
-        with ExitStack() as stack:
-            ca, certificate, key = (
-                file and stack.enter_context(pathpolicy.pin("open", file, "read")).path
-                for file in (etcd.ca, etcd.certificate, etcd.key)
-            )
-            context = ssl.create_default_context(cafile=ca)
-            if certificate is not None:
-                path = etcd.certificate or path
-                context.load_cert_chain(certificate, key, password="")
-    except KernelError:
-        raise
-    except ssl.SSLError as error:
-        advice = f"{error.reason or error}: expected a certificate and its key in PEM format"
-        raise KernelError("load", EINVAL, path, advice) from None
-    except OSError as error:
-        raise KernelError("open", error.errno or EINVAL, f"{path} or its key") from None
-    return context
 
 
 def key_prefix(legion: str) -> bytes:

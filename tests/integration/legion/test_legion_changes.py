@@ -5,15 +5,19 @@ Most tests need no second node: one node without a quorum elects itself.
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import subprocess
+import sys
 import time
+from pathlib import Path
 
 import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
+from tests.support.etcd import Certificates
 from tests.support.masters import needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -150,6 +154,37 @@ def test_missing_etcd_certificate_is_refused(masters, options):
         with pytest.raises(ClientError, match=r"missing\.pem"):
             control.apply()
         assert control.status()["job"].pid == pid
+
+
+def test_invalid_etcd_tls_file_is_refused(masters, options):
+    tls, invalid = Certificates(masters.directory), masters.directory / "invalid.pem"
+    invalid.write_text("not PEM\n")
+    files = {"ca": tls.ca, "cert": tls.client[0], "key": tls.client[1]}
+
+    def write(**changes):
+        etcd = f"legion-etcd = l https://127.0.0.1:{free_port()} 30\n"
+        etcd += "".join(f"legion-etcd-{key} = l {x}\n" for key, x in (files | changes).items())
+        return masters.write(f"exec-as-user = true\n{etcd}{JOB}")
+
+    def check(path):
+        command = [sys.executable, "-m", "lowsuper", "check", path]
+        return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode
+
+    assert check(write(key=tls.named[1])) == os.EX_CONFIG
+    assert check(write()) == 0
+    master = masters.start(options + JOB)
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+        for changes in (*({key: invalid} for key in files), {"key": tls.named[1]}):
+            write(**changes)
+            for request in ("apply", "reload"):
+                with pytest.raises(ClientError, match="PEM"):
+                    control.request(request)
+        assert control.status()["job"].pid == pid
+        write()
+        control.request("apply")
+        wait_gone(pid)
+    assert "_ssl" not in Path(f"/proc/{master.pid}/maps").read_text()
 
 
 def test_start_on_a_follower_ends_a_manual_stop(masters, options):
