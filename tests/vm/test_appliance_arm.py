@@ -40,7 +40,7 @@ lowsuper --namespace /data/jail --namespace-user 200000 \\
   --attach-control-daemon '/bin/busybox grep -q 200000 /proc/self/uid_map' >&2
 truncate -s 3G /tmp/large.log
 lowsuper --logto /tmp/large.log --attach-control-daemon 'echo appended'
-tail -c 2000 /tmp/large.log | grep -q '^appended'
+tail -c 2000 /tmp/large.log | tr -d '\\0' | grep -q '^appended'
 lowsuper -n init wait lord large-uid --ready -q --timeout 300
 lowsuper -n init wait blocked --ready -q --timeout 300
 agent=$(grep -l 'legion[.]agent' /proc/[0-9]*/cmdline | cut -d / -f 3)
