@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import random
 from dataclasses import replace
+from itertools import permutations
 
 import pytest
 
@@ -849,6 +850,31 @@ def test_node_whose_voters_promise_too_little_lets_another_lead():
         node.start()
     world.run(120 * SECOND)
     assert [number for _, number in world.starts] == [1]
+
+
+@pytest.mark.parametrize(
+    ("quorums", "lord"),
+    [((2, 0), 1), ((2, 1, 1), 1), ((3, 3, 0), 2), ((2, 2, 0), 0), ((4, 2, 2, 5), 1)],
+)
+def test_node_that_cannot_reach_its_quorum_lets_another_lead(quorums, lord):
+    size = len(quorums)
+    world = LegionSimulation(Plan("l" * size, tuple(range(size, 0, -1)), quorums=quorums), 0)
+    world.start_all(SECOND).run(120 * SECOND)
+    assert [number for _, number in world.starts] == list(world.running) == [lord]
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (1, 3), (2, 3), (3, 2)])
+def test_rolling_quorum_change_has_a_lord_after_each_step(old, new, order):
+    world = LegionSimulation(Plan(quorum=old), 0).start_all(SECOND)
+    world.run(30 * SECOND)
+    for number in order:
+        world.nodes[number].written = NodeConfig(quorum=new)
+        world.nodes[number].reload()
+        world.run(45 * SECOND)
+        assert len(world.running) == 1, world.format_trace()
+    assert list(world.running) == [0]
+    check_safety(world)
 
 
 # A node that cannot be the lord still votes.

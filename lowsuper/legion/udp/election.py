@@ -182,8 +182,9 @@ class _UdpElectionStep(AnnounceStep):
         # An old record may be outdated: a later agent may have run without saving its promises.
         is_recent = promises.at >= now - self.config.tolerance
         if is_recent:
-            shared_at = promises.shared_promise_at
-            self.node = self.node.replace(settled=True, shared_promise_at=shared_at)
+            # Without a quorum, only the startup delay lets this node learn of an existing lord.
+            settled, shared_at = self.config.quorum > 1, promises.shared_promise_at
+            self.node = self.node.replace(settled=settled, shared_promise_at=shared_at)
         chosen = promises.chosen
         if chosen is not None and (is_recent or chosen.promised_until >= now):
             vote = chosen.valor, chosen.uuid
@@ -340,6 +341,8 @@ class _UdpElectionStep(AnnounceStep):
     def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
         """Return the valor and UUID of the highest-ranking candidate."""
         config, node = self.config, self.node
+        # The votes of a node without a quorum are never binding.
+        voters = [m for m in members if m.quorum > 1 and _can_sustain_lease(config, m)]
         # A node is not a candidate if it is suspended, lacks a quorum, recently lost an election,
         # or has `nopreempt` set while another node is lord.
         is_candidate = node.state != SUSPENDED and (
@@ -347,18 +350,19 @@ class _UdpElectionStep(AnnounceStep):
             or node.state == LORD
             or (
                 self.now >= node.withdrawn_until
-                and sum(_can_sustain_lease(config, m) for m in members) + 1 >= config.quorum
+                and self._find_quorum(voters) > 0
                 and not (config.nopreempt and self._may_have_lord(members))
             )
         )
         candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
         # A node that returns from a partition is a candidate until it learns of this lord.
         may_yield = not (config.nopreempt and node.state == LORD)
-        candidates += [
-            (m.valor, m.uuid)
-            for m in members
-            if m.valor and (not binding or m.lord or (may_yield and m.wish == m.uuid))
-        ]
+        # A member that uses binding votes may decline to stand, even if this node has no quorum.
+        has_wishes = all(m.wish for m in members)
+        for m in members:
+            may_decline = binding or (has_wishes and m.quorum > 1)
+            if m.valor and (not may_decline or m.lord or (may_yield and m.wish == m.uuid)):
+                candidates.append((m.valor, m.uuid))
         return max(candidates, key=_rank, default=(0, NULL_UUID))
 
     def _may_have_lord(self, members: list[Member]) -> bool:
