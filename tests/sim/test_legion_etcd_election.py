@@ -74,6 +74,8 @@ class Etcd:
         self.serial = count(1000)
         self.leases = {}  # id -> (ttl, expiry time)
         self.lord = None  # Holder
+        self.released = 0  # revision of the release key
+        self.records_release = True  # false if the nodes run an earlier release
         self.nodes = {}  # uuid -> Member
         self.watchers = []  # (callback, pending request)
 
@@ -103,7 +105,9 @@ class Etcd:
 
     def write(self, low, term, *, again):
         self.revision += 1
-        self.lord = LordKeyHolder(low.rules.uuid, term, low.rules.ttl, self.revision)
+        self.lord = LordKeyHolder(
+            low.rules.uuid, term, low.rules.ttl, self.revision, self.records_release
+        )
         for answer, flight in self.watchers:
             answer(Heartbeat(flight.serial, self.lord) if again else WatchEnded(flight.serial))
         if not again:
@@ -114,6 +118,16 @@ class Etcd:
             answer(WatchEnded(flight.serial))
         else:
             self.watchers.append((answer, flight))
+
+    def delete_lord(self):
+        self.lord = None
+        self.change()
+
+    def wipe(self):
+        self.leases, self.nodes = {}, {}
+        self.revision = self.released = 0
+        self.world.token = 0  # tokens start again
+        self.delete_lord()
 
     def go_wrong(self):
         """Make a stalled leader expire some leases, or a new leader renew them."""
@@ -136,7 +150,8 @@ class Etcd:
             case ClaimLordKey() | RenewLordKey() | ReleaseLordKey():
                 return self.serve_title(low, flight)
             case ReadKeys():
-                return KeysRead(serial, self.revision, self.lord, tuple(self.nodes.values()))
+                members = tuple(self.nodes.values())
+                return KeysRead(serial, self.revision, self.lord, members, self.released)
             case _:
                 return self.serve_lease(low, serial, request)
 
@@ -149,8 +164,8 @@ class Etcd:
             fits = self.lord is not None and (self.lord.uuid, self.lord.term) == mine
         if isinstance(request, ReleaseLordKey):
             if fits:
-                self.lord = None
-                self.change()
+                self.delete_lord()
+                self.released = self.revision if self.records_release else self.released
             return RequestDone(flight.serial)
         if not fits:
             return LordKeyConflict(flight.serial, self.lord)
@@ -649,6 +664,32 @@ def test_successor_does_not_yield_to_the_dead_lord(fault):
         assert (world.starts - starts, [*world.running]) == (1, [1]), f"seed {seed}"
         assert world.lows[1].occurred.count("lord") == 1, f"seed {seed}"
         assert not world.overlaps
+
+
+@pytest.mark.parametrize(
+    ("fault", "records_release"), [("delete_lord", True), ("wipe", True), ("wipe", False)]
+)
+def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_vanishes(fault, records_release):
+    for seed in range(10):
+        world = settle_three(seed)
+        world.etcd.records_release = records_release
+        world.run(world.plan.ttl)
+        world.cut.add(0)
+        getattr(world.etcd, fault)()
+        world.run(3 * world.plan.ttl)
+        assert not world.overlaps, f"seed {seed}"
+        assert [*world.running] == [1], f"seed {seed}"
+
+
+@pytest.mark.parametrize("records_release", [True, False])
+def test_released_key_is_claimed_immediately(records_release):
+    for seed in range(10):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=5 * SECOND)
+        world.etcd.records_release = records_release
+        world.run(world.plan.ttl)
+        Chaos(world).quit(world.lows[0])
+        assert world.run(world.plan.ttl, lambda etcd=world.etcd: etcd.lord is None), f"seed {seed}"
+        assert world.run(SECOND, lambda running=world.running: 1 in running), f"seed {seed}"
 
 
 def test_former_lord_takes_over_again_when_it_returns():

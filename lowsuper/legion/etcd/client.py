@@ -281,9 +281,10 @@ class EtcdClient:
                 response = self._post(client, "kv/put", body)
             case ReleaseLordKey(term=term):
                 delete = {"request_delete_range": {"key": self._lord_key}}
+                record = {"key": encode64(self._prefix + b"released"), "value": ""}
                 body = {
                     "compare": [self._compare_value(term)],
-                    "success": [delete],
+                    "success": [delete, {"request_put": record}],
                     "failure": [],
                 }
                 response = self._post(client, "kv/txn", body)
@@ -304,6 +305,7 @@ class EtcdClient:
             "ttl": config.ttl,
             "name": config.name,
             "valor": config.valor,
+            "records_release": True,
         }
         return encode64(jsonline.encode(value).encode())
 
@@ -339,15 +341,18 @@ class EtcdClient:
         body = {"key": encode64(self._prefix), "range_end": encode64(end)}
         response = self._post(client, "kv/range", body)
         self._check_cluster(response["header"])
-        holder, members = None, list[Member]()
+        holder, members, released = None, list[Member](), 0
         for pair in response.get("kvs", ()):
             key = b64decode(pair["key"])[len(self._prefix) :]
             if key == b"lord":
                 holder = read_holder(pair)
+            elif key == b"released":
+                released = int(pair["mod_revision"])
             elif key.startswith(b"nodes/") and len(members) < MAX_MEMBERS:
                 member = read_member(key[len(b"nodes/") :], pair, self._max_scroll)
                 members += [] if member is None else [member]
-        return KeysRead(serial, int(response["header"]["revision"]), holder, tuple(members))
+        revision = int(response["header"]["revision"])
+        return KeysRead(serial, revision, holder, tuple(members), released)
 
     def _watch(self, client: Etcd3Client, pending: PendingRequest, revision: int) -> Response:
         end = self._prefix[:-1] + b"0"
@@ -405,7 +410,7 @@ def read_holder(pair: dict[str, Any]) -> LordKeyHolder:
     is_valid = isinstance(uuid, str) and type(term) is int and type(ttl) is int
     if not is_valid or len(uuid) > MAX_NAME or not 0 <= ttl <= MAX_TTL:
         return LordKeyHolder("", 0, MAX_TTL, revision)
-    return LordKeyHolder(uuid, term, ttl, revision)
+    return LordKeyHolder(uuid, term, ttl, revision, document.get("records_release") is True)
 
 
 def read_member(uuid: bytes, pair: dict[str, Any], max_scroll: int) -> Member | None:

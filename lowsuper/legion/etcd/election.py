@@ -11,7 +11,8 @@ These rules prevent two lords even if requests are delayed or lost:
 - Another node overwrites the key only after it has *seen* the key unchanged for the lord's `ttl` on
   its own clock, and therefore after the lease has expired.
 - A lord deletes its key, allowing an immediate takeover, only after the master confirms that all
-  its daemons have exited.
+  its daemons have exited. The same transaction writes the release key. A node that sees the lord
+  key vanish without that record, as when etcd loses its data, waits for the lord's `ttl`.
 - Every claim has a new term number and every request names its term, so a request that arrives
   after its term has no effect.
 
@@ -352,7 +353,7 @@ class _EtcdElectionStep(EtcdResponseHandler):
         free = node.changed + (0 if node.holder is None else node.holder.ttl)
         better = [m for m in self._list_outranking() if m.uuid != holder_uuid(node.holder)]
         since = max((m.since for m in better), default=0)
-        return max(free, since) + len(better) * _head_start(self.config)
+        return max(free, node.unreleased_until, since) + len(better) * _head_start(self.config)
 
     def _send(self, lane: str, request: Request, timeout: Ns = 0) -> None:
         node = self.node

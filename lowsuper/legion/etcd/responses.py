@@ -72,6 +72,14 @@ def holder_uuid(holder: LordKeyHolder | None) -> str:
     return "" if holder is None else holder.uuid
 
 
+def _has_released(holder: LordKeyHolder, keys: KeysRead) -> bool:
+    """Return whether a former holder of the lord key has deleted it after its daemons exited.
+
+    A node of an earlier release leaves no record, so only a loss of etcd's data is detected.
+    """
+    return (keys.released if holder.records_release else keys.revision) > holder.revision
+
+
 class EtcdResponseHandler(ElectionStep):
     """The part of an election step that handles etcd responses and server failover."""
 
@@ -201,6 +209,8 @@ class EtcdResponseHandler(ElectionStep):
             is_present=is_present,
         )
         self._update_holder(event.holder)
+        if self.node.unreleased is not None and _has_released(self.node.unreleased, event):
+            self.node = self.node.replace(unreleased=None, unreleased_until=0)
         self._update_members([m for m in event.members if m.uuid != self.config.uuid])
         self.node = self.node.replace(last_read=pending.sent)
         if is_present and not self.node.joined:
@@ -209,6 +219,7 @@ class EtcdResponseHandler(ElectionStep):
 
     def _update_holder(self, holder: LordKeyHolder | None) -> None:
         """Record the current holder of the lord key, and resign if this node has lost it."""
+        self._update_unreleased(holder)
         node, config = self.node, self.config
         if node.last_read < 0 or holder_uuid(node.holder) != holder_uuid(holder):
             self.emit(ReportStatus())
@@ -226,6 +237,15 @@ class EtcdResponseHandler(ElectionStep):
             # A claim that had timed out succeeded after all.
             assert holder is not None, "this node must hold the lord key"
             self._on_key_acquired(term, holder.revision)
+
+    def _update_unreleased(self, holder: LordKeyHolder | None) -> None:
+        """Assume that another node keeps its lease when its key vanishes, until it claims anew."""
+        node, former = self.node, self.node.holder
+        if holder is None and former is not None and former.uuid not in ("", self.config.uuid):
+            until = max(node.unreleased_until, self.now + former.ttl)
+            self.node = node.replace(unreleased=former, unreleased_until=until)
+        elif node.unreleased is not None and node.unreleased.uuid == holder_uuid(holder):
+            self.node = node.replace(unreleased=None, unreleased_until=0)
 
     def _update_members(self, current: list[Member]) -> None:
         """Replace the member list and report the nodes that joined or left."""

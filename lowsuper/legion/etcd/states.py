@@ -64,6 +64,7 @@ class LordKeyHolder(Record):
     term: int  # identifies the holder's claim
     ttl: Ns  # validity of the key after each write
     revision: int  # etcd revision of the last write
+    records_release: bool = False  # it writes the release key when it deletes the lord key
 
 
 # Requests.
@@ -101,7 +102,7 @@ class RenewLordKey(Record):
 
 
 class ReleaseLordKey(Record):
-    """Request: delete the lord key if this node still holds it in `term`."""
+    """Request: replace the lord key with the release key if this node holds it in `term`."""
 
     term: int
 
@@ -177,6 +178,8 @@ class NodeState(Record):
     revision: int = 0  # latest known etcd revision
     holder: LordKeyHolder | None = None
     changed: Ns = 0  # when the last change of the lord key was observed
+    unreleased: LordKeyHolder | None = None  # a holder whose key vanished without a release
+    unreleased_until: Ns = 0  # when its lease has certainly expired
     members: tuple[Member, ...] = ()  # excludes this node
     ignored: frozenset[str] = frozenset()  # candidates that failed to claim the lord key
     ignored_until: Ns = 0
@@ -247,6 +250,7 @@ class KeysRead(Record):
     revision: int
     holder: LordKeyHolder | None
     members: tuple[Member, ...]  # includes this node
+    released: int = 0  # revision at which the release key was last written, or 0
 
 
 class Heartbeat(Record):

@@ -60,6 +60,8 @@ def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     if not _has_contact(config, node, now):
         error = next((t.text for t in node.server_errors if t is not None), "")
         return f"{NOT_RESPONDING}{error and f': {error}'}"
+    if now < node.unreleased_until:
+        return "the lord key has vanished from etcd; waiting for the lord's lease to expire"
     if not config.valor and not any(m.valor for m in node.members):
         return "all nodes have valor 0, so none can be elected"
     return "election in progress"

@@ -265,6 +265,22 @@ def test_deleted_key_ends_leadership_immediately(cluster, arena):
     assert int(token) > int(lease["token"])
 
 
+def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_is_deleted(cluster, arena):
+    proxy = FaultyProxy(cluster.members[0].port)
+    try:
+        first = arena.enter(node="first", servers=[proxy.url])
+        arena.wait(1)
+        arena.enter(node="second").wait("Occurred", event="join")
+        proxy.is_deaf = True
+        key = f"/lowsuper/legion/{quote(arena.legion, safe='')}/lord"
+        deleted_at = now_boot()
+        cluster.members[0].ask("kv/deleterange", key=encode(key))
+        assert arena.wait(2)["node"] == "second"
+        assert arena.of("up")[1]["at"] > max(lease_expiry(first), deleted_at + TTL * SECOND)
+    finally:
+        proxy.close()
+
+
 # Passwords and certificates.
 
 
