@@ -68,6 +68,7 @@ class Refusal(Pointer):
 class Path(Pointer):
     root_fd: int
     trusted_uid: int
+    exposed: Pointer
     dir_fd: int
     fd: int
     trust: int
@@ -110,7 +111,7 @@ class _FFI(Protocol):
     @overload
     def new(self, cdecl: Literal["struct lowsuper_path *"]) -> Path: ...
     @overload
-    def new(self, cdecl: Literal["char[]"], init: int) -> Chars: ...
+    def new(self, cdecl: Literal["char[]"], init: int | bytes) -> Chars: ...
     @overload
     def new(self, cdecl: Literal["struct lowsuper_message *"]) -> Message: ...
     @overload
@@ -149,6 +150,7 @@ class _Lib(Protocol):
     LOWSUPER_HAS_ROOT: int
     LOWSUPER_HAS_HOSTNAME: int
     LOWSUPER_HAS_NETNS: int
+    LOWSUPER_HAS_EXPOSED: int
     LOWSUPER_HAS_TTY: int
     LOWSUPER_HAS_PTY: int
     LOWSUPER_SPARES_GROUP: int
@@ -232,6 +234,7 @@ class _Lib(Protocol):
     LOWSUPER_PATH_OWN: int
     LOWSUPER_PATH_ENTRY: int
     LOWSUPER_PATH_FRESH_ROOT: int
+    LOWSUPER_PATH_UNEXPOSED: int
     LOWSUPER_PATH_CREATE: int
     LOWSUPER_PATH_NOFOLLOW: int
     LOWSUPER_PATH_NO_MAGIC: int
@@ -245,6 +248,7 @@ class _Lib(Protocol):
     LOWSUPER_REFUSED_TYPE: int
     LOWSUPER_REFUSED_OWNER: int
     LOWSUPER_REFUSED_NO_READER: int
+    LOWSUPER_REFUSED_EXPOSED: int
     LOWSUPER_LOG_NUMBERED: int
     LOWSUPER_LOG_TIME: int
     LOWSUPER_LOG_FIXED: int
@@ -355,7 +359,7 @@ class _Lib(Protocol):
     def lowsuper_has_private_group(self, fd: int, uid: int) -> int: ...
     def lowsuper_path_resolve(self, path: bytes, use: int, result: Path) -> int: ...
     def lowsuper_path_open(
-        self, path: bytes, use: int, flags: int, mode: int, refusal: Refusal
+        self, path: bytes, exposed: bytes, use: int, flags: int, mode: int, refusal: Refusal
     ) -> int: ...
     def lowsuper_log_add_writer(self, fd: int, uid: int) -> None: ...
     def lowsuper_log_create_like(self, dir_fd: int, name: bytes, old_fd: int) -> None: ...
@@ -363,7 +367,9 @@ class _Lib(Protocol):
     def lowsuper_log_file(
         self, dir_fd: int, name: Chars, trust: int, uid: int, access: int, refusal: Refusal
     ) -> int: ...
-    def lowsuper_log_open(self, path: bytes, uid: int, access: int, refusal: Refusal) -> int: ...
+    def lowsuper_log_open(
+        self, path: bytes, exposed: bytes, uid: int, access: int, refusal: Refusal
+    ) -> int: ...
     def lowsuper_receive(self, fd: int, message: Pointer, size: int, passed_fd: Number) -> int: ...
     def lowsuper_send(self, fd: int, message: Pointer | bytes, size: int, pass_fd: int) -> int: ...
 

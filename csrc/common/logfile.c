@@ -145,11 +145,12 @@ int lowsuper_log_check(const struct lowsuper_path *path, uint32_t uid, int acces
 	return path->fd < 0 ? 0 : validate(path->dir_fd, path->fd, path->trust, uid, access, refusal);
 }
 
-int lowsuper_log_open(const char *path, uint32_t uid, int access, struct lowsuper_refusal *refusal)
+int lowsuper_log_open(const char *path, const char *exposed, uint32_t uid, int access,
+		      struct lowsuper_refusal *refusal)
 {
 	static const int uses[] = { LOWSUPER_PATH_WRITE, LOWSUPER_PATH_READ,
 				    LOWSUPER_PATH_READ | LOWSUPER_PATH_WRITE };
-	struct lowsuper_path found = { .root_fd = -1 };
+	struct lowsuper_path found = { .root_fd = -1, .exposed = exposed };
 	int fd = lowsuper_path_resolve(path, uses[access] | LOWSUPER_PATH_STRICT, &found);
 
 	*refusal = found.refusal;

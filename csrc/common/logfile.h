@@ -25,7 +25,8 @@ enum lowsuper_log_access {
  */
 int lowsuper_log_file(int dir_fd, const char *name, int trust, uint32_t uid, int access,
 		      struct lowsuper_refusal *refusal);
-int lowsuper_log_open(const char *path, uint32_t uid, int access, struct lowsuper_refusal *refusal);
+int lowsuper_log_open(const char *path, const char *exposed, uint32_t uid, int access,
+		      struct lowsuper_refusal *refusal);
 int lowsuper_log_check(const struct lowsuper_path *path, uint32_t uid, int access,
 		       struct lowsuper_refusal *refusal);
 

@@ -10,6 +10,11 @@
  * A link of root's in a user's directory counts as the user's, who could have moved it there from
  * another name. A second hard link in such a directory counts as a link too.
  *
+ * Root in a container can create links of root's in the host directories that it can write to. The
+ * caller names these exposed directories. A path that follows a link at or below one of them must
+ * end at or below it. The container cannot move a directory out of its mount, so the result stays
+ * valid for as long as the descriptors are open.
+ *
  * This file is linked into both the extension and the helper program.
  */
 #define _GNU_SOURCE
@@ -54,6 +59,12 @@ struct writer {
 	uint32_t uid, gid;
 };
 
+struct exposed {
+	const char *path;
+	dev_t device;
+	ino_t inode;
+};
+
 struct walk {
 	struct lowsuper_path *result;
 	int use;
@@ -63,8 +74,9 @@ struct walk {
 	int is_writable;		/* others can modify `directory` itself */
 	int has_writer;
 	int needs_directory;		/* the last component is followed by a slash */
-	int links, suspect_count;
+	int links, suspect_count, bound_count;
 	struct suspect suspects[SUSPECTS_MAX];
+	struct exposed bounds[LINKS_MAX]; /* the walk must end in each of these directories */
 	char *next;			/* the unresolved end of `rest`; links are inserted before it */
 	const char *link_end;		/* the end of the last link's target in `rest` */
 	char rest[2 * PATH_MAX];
@@ -139,6 +151,107 @@ static int refuse(struct walk *walk, const struct suspect *suspect)
 	return fail(EPERM);
 }
 
+/* Exposed directories. */
+
+/* Return whether a file is the one that `exposed` identifies. */
+static int is_identified(const struct exposed *exposed, const struct stat *status)
+{
+	return exposed->device == status->st_dev && exposed->inode == status->st_ino;
+}
+
+/* Return how many levels a directory is below `top`, INT_MAX if it is elsewhere, or -1. */
+static int find_depth(const struct file *directory, const struct exposed *top)
+{
+	struct file current = *directory, parent;
+	int depth = 0;
+
+	while (depth >= 0 && depth < INT_MAX && !is_identified(top, &current.status)) {
+		if (hold(&parent, openat(current.fd, "..", LOOKUP_FLAGS)))
+			depth = -1;
+		else
+			depth = is_same(&parent.status, &current.status) ? INT_MAX : depth + 1;
+		if (current.fd != directory->fd)
+			close(current.fd);
+		current = parent;
+	}
+	if (current.fd >= 0 && current.fd != directory->fd)
+		close(current.fd);
+	return depth;
+}
+
+/* Find the innermost exposed directory that contains the current one. Returns 1, 0 or -1. */
+static int find_exposed(const struct walk *walk, struct exposed *found)
+{
+	int least = INT_MAX;
+
+	for (const char *path = walk->result->exposed; path && *path; path += strlen(path) + 1) {
+		struct exposed each;
+		struct stat status;
+		int depth;
+
+		if (stat(path, &status))
+			continue; /* a volume may not exist yet */
+		each = (struct exposed){ path, status.st_dev, status.st_ino };
+		depth = find_depth(&walk->directory, &each);
+		if (depth < 0)
+			return -1;
+		if (depth < least) {
+			least = depth;
+			*found = each;
+		}
+	}
+	return least < INT_MAX;
+}
+
+static int refuse_exposed(struct walk *walk, const struct exposed *exposed)
+{
+	struct lowsuper_refusal *const refusal = &walk->result->refusal;
+
+	*refusal = (struct lowsuper_refusal){ .reason = LOWSUPER_REFUSED_EXPOSED };
+	memcpy(refusal->component, exposed->path,
+	       strnlen(exposed->path, sizeof refusal->component - 1));
+	return fail(EPERM);
+}
+
+/* Note that the walk follows a link in the current directory. */
+static int add_bound(struct walk *walk)
+{
+	const int found = find_exposed(walk, &walk->bounds[walk->bound_count]);
+
+	walk->bound_count += found > 0;
+	return found < 0 ? -1 : 0;
+}
+
+/* Refuse unless the walk may end in the current directory, at `file` if that is not NULL. */
+static int check_bounds(struct walk *walk, const struct file *file)
+{
+	const int is_parent = file && file->fd >= 0 && !strcmp(walk->result->name, "..");
+	const int uses_file = file && file->fd >= 0 && !(walk->use & LOWSUPER_PATH_NOFOLLOW);
+
+	for (int i = 0; i < walk->bound_count; i++) {
+		const struct exposed *const bound = &walk->bounds[i];
+		int depth;
+
+		if (uses_file && is_identified(bound, &file->status))
+			continue;
+		depth = find_depth(is_parent ? file : &walk->directory, bound);
+		if (depth < 0)
+			return -1;
+		if (depth == INT_MAX)
+			return refuse_exposed(walk, bound);
+	}
+	return 0;
+}
+
+static int check_unexposed(struct walk *walk)
+{
+	struct exposed exposed = { "", 0, 0 };
+
+	if (!(walk->use & LOWSUPER_PATH_UNEXPOSED) || !find_exposed(walk, &exposed))
+		return 0;
+	return refuse_exposed(walk, &exposed); /* also if the search has failed */
+}
+
 /* Directories. */
 
 /* Return whether another user can add entries to the current directory, and remember who. */
@@ -177,6 +290,10 @@ static int enter(struct walk *walk, struct file directory)
 {
 	int32_t *const trust = &walk->result->trust;
 
+	if (!S_ISDIR(directory.status.st_mode)) {
+		close(directory.fd);
+		return fail(ENOTDIR);
+	}
 	if (*trust == LOWSUPER_PATH_STICKY) {
 		const int is_mounted = directory.status.st_dev != walk->directory.status.st_dev &&
 				       may_be_forged(walk, directory.fd);
@@ -186,8 +303,6 @@ static int enter(struct walk *walk, struct file directory)
 	}
 	close(walk->directory.fd);
 	walk->directory = directory;
-	if (!S_ISDIR(directory.status.st_mode))
-		return fail(ENOTDIR);
 	walk->is_writable = find_writer(walk);
 	if (walk->is_writable && !is_sticky(walk)) {
 		*trust = LOWSUPER_PATH_SHARED;
@@ -395,7 +510,7 @@ static int follow(struct walk *walk, const struct file *link, int is_last)
 		return fail(ELOOP);
 	if (!size || size >= walk->next - walk->rest)
 		return fail(ENAMETOOLONG);
-	if (add_suspect(walk, link))
+	if (add_suspect(walk, link) || add_bound(walk))
 		return -1;
 	/* Do not circumvent protected_symlinks; see proc_sys_fs(5). */
 	if (is_last && is_sticky(walk) && !is_trusted(walk, link->status.st_uid) &&
@@ -530,7 +645,7 @@ static int finish(struct walk *walk, const struct file *file)
 	result->is_fixed = result->trust == LOWSUPER_PATH_TRUSTED ||
 			   (result->trust == LOWSUPER_PATH_STICKY && file->fd >= 0 &&
 			    is_trusted(walk, file->status.st_uid));
-	if (check_suspects(walk, file) || check_hard_link(walk, file))
+	if (check_bounds(walk, file) || check_suspects(walk, file) || check_hard_link(walk, file))
 		return -1;
 	if (!walk->needs_directory || file->fd < 0 || S_ISDIR(file->status.st_mode))
 		return 0;
@@ -574,7 +689,7 @@ static int look_up(struct walk *walk, struct file *file, int is_last)
 			return refuse(walk, walk->suspects);
 		if (!(walk->use & LOWSUPER_PATH_PARENTS))
 			return fail(ENOENT);
-		if (mkdirat(dir_fd, name, 0755) && errno != EEXIST)
+		if (check_bounds(walk, NULL) || (mkdirat(dir_fd, name, 0755) && errno != EEXIST))
 			return -1;
 	} else if (fd >= 0 || errno != ENOTDIR) {
 		return hold(file, fd);
@@ -588,7 +703,7 @@ static int step(struct walk *walk)
 	const int is_last = next_component(walk);
 	struct file file = { .fd = -1 };
 
-	if (is_last < 0)
+	if (is_last < 0 || check_unexposed(walk))
 		return -1;
 	check_search(walk);
 	if (look_up(walk, &file, is_last) && !(is_last && errno == ENOENT))
@@ -642,6 +757,9 @@ int lowsuper_path_resolve(const char *path, int use, struct lowsuper_path *resul
 		if (walk.suspects[i].is_locked_out)
 			refuse(&walk, &walk.suspects[i]);
 	err = errno;
+	/* Nor where a container cannot. */
+	if (result->fd < 0 && check_bounds(&walk, NULL))
+		err = errno;
 	if (result->fd >= 0)
 		close(result->fd);
 	if (walk.directory.fd >= 0)
@@ -675,10 +793,10 @@ static int reopen(const struct lowsuper_path *path, int use, int flags, uint32_t
 	return err ? -err : file.fd;
 }
 
-int lowsuper_path_open(const char *path, int use, int flags, uint32_t mode,
+int lowsuper_path_open(const char *path, const char *exposed, int use, int flags, uint32_t mode,
 		       struct lowsuper_refusal *refusal)
 {
-	struct lowsuper_path found = { .root_fd = -1 };
+	struct lowsuper_path found = { .root_fd = -1, .exposed = exposed };
 	int fd = -ESTALE;
 
 	use |= flags & O_NOFOLLOW ? LOWSUPER_PATH_NOFOLLOW : 0;

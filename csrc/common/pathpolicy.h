@@ -20,7 +20,8 @@ enum lowsuper_path_use {
 	LOWSUPER_PATH_PARENTS = 256,	/* create missing parent directories */
 	LOWSUPER_PATH_OUTPUT = 512,	/* a log: a link may lead to our own standard output or error */
 	LOWSUPER_PATH_STRICT = 1024,	/* distrust root's links below any directory that others modify */
-	LOWSUPER_PATH_FRESH_ROOT = 2048	/* the root is a new copy of an image: trust its links */
+	LOWSUPER_PATH_FRESH_ROOT = 2048,	/* the root is a new copy of an image: trust its links */
+	LOWSUPER_PATH_UNEXPOSED = 4096	/* refuse to look up any name in an exposed directory */
 };
 
 enum lowsuper_path_reason {
@@ -31,7 +32,9 @@ enum lowsuper_path_reason {
 	/* The further checks of logfile.c: */
 	LOWSUPER_REFUSED_TYPE,
 	LOWSUPER_REFUSED_OWNER,
-	LOWSUPER_REFUSED_NO_READER
+	LOWSUPER_REFUSED_NO_READER,
+	/* The rule for containers. The component is the exposed directory. */
+	LOWSUPER_REFUSED_EXPOSED
 };
 
 /* Who else can change the meaning of a name in a directory. The logger's protocol has these. */
@@ -53,6 +56,8 @@ struct lowsuper_path {
 	/* Set by the caller: */
 	int32_t root_fd;		/* a directory to treat as the root and working directory, or -1 */
 	uint32_t trusted_uid;		/* a user to trust besides root and the effective user, or 0 */
+	/* The paths of the exposed directories, as consecutive strings up to an empty one; or NULL. */
+	const char *exposed;
 	/* The result. After a success, the caller closes both descriptors. */
 	int32_t dir_fd;			/* O_PATH descriptor of the directory that contains `name` */
 	int32_t fd;			/* O_PATH descriptor of the file, or -1 if it does not exist */
@@ -67,7 +72,7 @@ struct lowsuper_path {
 int lowsuper_path_resolve(const char *path, int use, struct lowsuper_path *result);
 
 /* Open `path` as open(2) does, close-on-exec. Returns the descriptor or -errno. */
-int lowsuper_path_open(const char *path, int use, int flags, uint32_t mode,
+int lowsuper_path_open(const char *path, const char *exposed, int use, int flags, uint32_t mode,
 		       struct lowsuper_refusal *refusal);
 
 /* cffi:end */

@@ -24,6 +24,7 @@ struct task {
 	const char *hostname;
 	const char *netns;
 	const char *log;
+	const char *exposed;		/* as in lowsuper_path; only for the paths of the host */
 	int log_fd;			/* -1: none, or not open yet */
 	char **programs;
 	char **argv;			/* NULL-terminated, like envp */

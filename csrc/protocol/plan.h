@@ -69,6 +69,7 @@ enum lowsuper_flag {
 	LOWSUPER_JOINS = 0x1000000,	/* the plan includes a lowsuper_join */
 	LOWSUPER_HAS_PTY = 0x2000000,	/* one of descriptors 0 to 2 is a new pseudoterminal */
 	LOWSUPER_SPARES_GROUP = 0x10000000,	/* a joined command's group outlives its success */
+	LOWSUPER_HAS_EXPOSED = 0x20000000,	/* the plan names exposed directories */
 	LOWSUPER_CAPS_ARE_LIMIT = 65536	/* `caps` only restricts the bounding set */
 };
 
@@ -96,7 +97,8 @@ enum lowsuper_mount_flag {
  * `string_bytes` bytes of NUL-terminated strings follow. First come the working directory, root,
  * host name, log file and network namespace, each only if its HAS_* flag is set. Then come the
  * programs, argv, envp, the path of each lowsuper_fd whose `fd` is -1, and the source and target of
- * each mount.
+ * each mount. With LOWSUPER_HAS_EXPOSED, the remaining strings are the exposed directories (see
+ * pathpolicy.c), and the last one is empty.
  */
 struct lowsuper_head {
 	int32_t error_fd;		/* write end of the error pipe, or -1 */

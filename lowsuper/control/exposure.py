@@ -1,7 +1,7 @@
-"""Find host paths that a container may have redirected with a link in one of its mounts.
+"""Tell the path policy in which host directories a container can create links that belong to root.
 
-The path policy trusts root's links, and cannot tell a container's root from the host's. A path that
-enters a directory to which such a root can write must therefore stay in that directory.
+`csrc/common/pathpolicy.c` refuses a path that such a link leads out of its exposed directory, while
+it opens the path. The checks in this module only report that refusal in advance.
 """
 
 from __future__ import annotations
@@ -10,20 +10,17 @@ import os
 from errno import EPERM
 
 from lowsuper.config.paths import list_daemon_paths, list_jail_paths, list_master_paths
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-_MAX_LINKS = 40  # as in path_resolution(7)
-_REASON = "a link leads out of {}, which root in a container can modify"
-_ADVICE = "remove the link, or specify its target"
 
 
 def list_exposed(spec: MasterSpec) -> set[str]:
@@ -40,16 +37,21 @@ def list_exposed(spec: MasterSpec) -> set[str]:
     return exposed
 
 
+def pack(spec: MasterSpec) -> bytes:
+    """Return the exposed directories in the form that `pathpolicy` and the helper take."""
+    return pathpolicy.pack_exposed(list_exposed(spec))
+
+
 def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     """Return an error for each path of the master or its jail that leaves an exposed directory."""
-    if not (exposed := list_exposed(spec)):
+    if not (exposed := pack(spec)):
         return []
     return list(_check((*list_master_paths(spec), *list_jail_paths(spec)), exposed))
 
 
 def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[ConfigProblem]:
-    """Return an error for each path that `require_daemon` would refuse for one of `daemons`."""
-    if spec.jail is not None or not (exposed := list_exposed(spec)):
+    """Return an error for each path of one of `daemons` that leaves an exposed directory."""
+    if spec.jail is not None or not (exposed := pack(spec)):
         return []
     paths = (x for each in daemons if each.image for x in list_daemon_paths(each, is_root=True))
     return list(_check((each for each in paths if each.path.startswith("/")), exposed))
@@ -63,81 +65,68 @@ def check_inputs(spec: MasterSpec, inputs: Iterable[tuple[str, str]]) -> list[Co
     exposed = list_exposed(spec)
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     return [
-        ConfigProblem(origin, f"{path}: {_REASON.format(directory)}", advice=_ADVICE)
+        ConfigProblem(
+            origin, f"{path}: {LEADS_OUT.format(path=directory)}", advice=LEADS_OUT_ADVICE
+        )
         for path, target in inputs
-        if (directory := find_left(path, exposed, target))
+        if (directory := _find_left_by_input(path, target, exposed))
     ]
 
 
-def guard(spec: MasterSpec) -> None:
-    """Check the files of the master and of the daemons in images whenever this process opens one.
+def _find_left_by_input(path: str, target: str, exposed: Iterable[str]) -> str:
+    """Return an exposed directory that `path` enters, but that does not contain the opened file.
 
-    The helper opens the sources of mounts; see `require_daemon` and `require_jail`.
+    The configuration defines the exposed directories, so they were unknown when it was opened.
     """
-    exposed = list_exposed(spec)
+    for each in exposed if path != target else ():
+        is_inside = f"{target}/".startswith(os.path.join(os.path.realpath(each), ""))
+        if not is_inside and pathpolicy.is_exposed(path, pathpolicy.pack_exposed([each])):
+            return each
+    return ""
+
+
+def guard(spec: MasterSpec) -> None:
+    """Apply a configuration's exposed directories whenever this process opens one of its paths."""
+    pathpolicy.guard(create_guard(spec))
+
+
+def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
+    """Return the guard of the paths of the master, of its jail and of the daemons in images.
+
+    Plans and volumes get the exposed directories explicitly; see `image.overlays`.
+    """
+    exposed = pack(spec)
     if not exposed:
-        pathpolicy.guard(None)
-        return
+        return None
     daemons = (each.replace(mounts=()) for each in spec.daemons if each.image is not None)
     paths = [x for each in daemons for x in list_daemon_paths(each, is_root=True)]
-    guarded = {each.path for each in (*list_master_paths(spec), *paths) if each.root is None}
+    paths += (*list_master_paths(spec), *list_jail_paths(spec))
+    guarded = {each.path for each in paths if each.root is None}
+    absolute = {os.path.normpath(each) for each in guarded if each.startswith("/")}
+    relative = [each for each in guarded if not each.startswith("/")]
 
-    def find_redirection(path: str) -> str:
-        if "\0" in path or not (directory := find_left(path, exposed)):
-            return ""
-        path = os.path.abspath(path)
+    def find_exposed(path: str) -> bytes:
+        try:
+            path = os.path.abspath(path)
+            moving = set(map(os.path.abspath, relative))
+        except OSError:  # the working directory has been deleted
+            moving = {path} if not path.startswith("/") else set()
         names = {path, path.rstrip("0123456789").removesuffix(".")}  # a log and its backups
-        if names.isdisjoint(map(os.path.abspath, guarded)):
-            return ""
-        return f"{_REASON.format(directory)}; {_ADVICE}"
+        return exposed if names & absolute or names & moving else b""
 
-    pathpolicy.guard(find_redirection)
+    return find_exposed
 
 
-def require_daemon(daemon: DaemonSpec, exposed: Collection[str]) -> None:
-    """Raise KernelError if one of a daemon's host paths leaves an exposed directory."""
-    _require(list_daemon_paths(daemon, is_root=True), exposed)
-
-
-def require_jail(spec: MasterSpec) -> None:
-    """Raise KernelError if a path from which a jail is built leaves an exposed directory."""
-    _require(list_jail_paths(spec), list_exposed(spec))
-
-
-def _require(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> None:
+def require_image(daemon: DaemonSpec, exposed: bytes) -> None:
+    """Raise KernelError if a link redirects the file from which a daemon's image was imported."""
+    paths = (each for each in list_daemon_paths(daemon, is_root=True) if each.origin.key == "image")
     if exposed and (problem := next(_check(paths, exposed), None)):
         origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
         raise KernelError(origin.key, EPERM, origin.value, advice)
 
 
-def _check(paths: Iterable[ConfiguredPath], exposed: Collection[str]) -> Iterator[ConfigProblem]:
+def _check(paths: Iterable[ConfiguredPath], exposed: bytes) -> Iterator[ConfigProblem]:
     for each in paths:
-        if each.root is None and (directory := find_left(each.path, exposed)):
-            yield ConfigProblem(each.origin, _REASON.format(directory), each.daemon, _ADVICE)
-
-
-def find_left(path: str, exposed: Collection[str], resolved: str = "") -> str:
-    """Return an exposed directory that a path enters but does not end in, or ""."""
-    target = f"{resolved or os.path.realpath(path)}/"
-    if target == f"{os.path.abspath(path)}/":
-        return ""  # the path has no link
-    directories = set(map(os.path.realpath, exposed))
-    for searched in _list_searched(path):
-        for each in directories:
-            if f"{searched}/".startswith(f"{each}/") and not target.startswith(f"{each}/"):
-                return each
-    return ""
-
-
-def _list_searched(path: str) -> Iterator[str]:
-    """Yield the resolved directories that lead to a path, and to the targets of its links."""
-    paths = [os.path.abspath(path)]
-    for start in paths:
-        entry = start
-        while entry != (parent := os.path.dirname(entry)):
-            yield (directory := os.path.realpath(parent))
-            with suppress(OSError):  # the entry is not a link
-                target = os.path.normpath(os.path.join(directory, os.readlink(entry)))
-                if target not in paths and len(paths) <= _MAX_LINKS:
-                    paths.append(target)
-            entry = parent
+        if each.root is None and (directory := pathpolicy.find_left(each.path, each.use, exposed)):
+            reason = LEADS_OUT.format(path=directory)
+            yield ConfigProblem(each.origin, reason, each.daemon, LEADS_OUT_ADVICE)

@@ -48,13 +48,13 @@ class OverlayManager:
         self._pins: dict[str, int] = {}  # by root
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
-        self._exposed: set[str] = set()
+        self.exposed = b""  # for the host paths of daemons; see `control.exposure`
         self._volumes: set[str] = set()  # the sources that a start has needed
         self._has_hooks = False  # they may mount or create a volume's directory
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin all others."""
-        self._exposed, self._has_hooks = exposure.list_exposed(spec), bool(spec.hooks)
+        self.exposed, self._has_hooks = exposure.pack(spec), bool(spec.hooks)
         exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
@@ -94,7 +94,7 @@ class OverlayManager:
                 if not os.path.exists(f"{each.path}/hosts"):  # an earlier release has mounted it
                     _write_hosts(f"{each.path}/hosts", daemon)
                 return f"{each.path}/merged"
-        self.require_paths(daemon)
+        exposure.require_image(daemon, self.exposed)
         self._fill_late_volumes(daemon, root)
         path = self.create_scratch(name, root)
         try:
@@ -106,10 +106,6 @@ class OverlayManager:
             raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None
         return f"{path}/merged"
 
-    def require_paths(self, daemon: DaemonSpec) -> None:
-        """Raise KernelError if a container has redirected one of a daemon's host paths."""
-        exposure.require_daemon(daemon, self._exposed)
-
     def _fill_late_volumes(self, daemon: DaemonSpec, root: str) -> None:
         """Create the volumes on file systems that were mounted after the configuration was read.
 
@@ -120,7 +116,7 @@ class OverlayManager:
                 continue
             try:
                 if daemon.devices or self._has_hooks or not os.path.lexists(volume.source):
-                    fill_volume(volume, root)
+                    fill_volume(volume, root, self.exposed)
             except (ImageError, OSError) as error:
                 raise KernelError(
                     "mounts", 0, volume.source, f"cannot create the volume: {error}"

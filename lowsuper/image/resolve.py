@@ -28,6 +28,7 @@ from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
 from lowsuper.image.volumes import fill_volume
 from lowsuper.linux import passwd
+from lowsuper.linux.pathpolicy import find_left
 from lowsuper.process.container import find_linked_mount_point
 from lowsuper.process.user import identity_in_image, resolve_identity
 
@@ -280,17 +281,17 @@ class _Resolver:
 def _fill_volumes(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
     """Prepare the mounts that have the `copy` option; yield an error for each failure."""
     in_use = {(daemon.root, each) for daemon in active for each in daemon.mounts}
-    exposed = exposure.list_exposed(spec.replace(daemons=(*spec.daemons, *active)))
+    exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active)))
     for daemon in spec.daemons:
         disks = (x.removeprefix(MOUNT) for x in daemon.devices if x.startswith(MOUNT))
         unmounted = [each for each in disks if not os.path.ismount(each)]
         for volume in (each for each in daemon.mounts if each.is_volume):
             if (daemon.root, volume) in in_use and os.path.lexists(volume.source):
                 continue  # its daemon may have emptied it
-            if _is_below(volume.source, unmounted) or exposure.find_left(volume.source, exposed):
+            if _is_below(volume.source, unmounted) or find_left(volume.source, "own", exposed):
                 continue  # the daemon's start fills or refuses it
             try:
-                fill_volume(volume, daemon.root or IMAGE_ROOT)
+                fill_volume(volume, daemon.root or IMAGE_ROOT, exposed)
             except (ImageError, OSError) as error:
                 origin = daemon.origin.of_key("mounts", volume.source)
                 yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)

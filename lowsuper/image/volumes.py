@@ -24,14 +24,16 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
-def fill_volume(volume: BindMount, root: str) -> None:
+def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
     """Create a volume if it is missing, and fill it if it is empty and belongs to root.
+
+    `exposed` is a result of `pathpolicy.pack_exposed`.
 
     Raises:
         ImageError, OSError: The volume cannot be created or filled.
     """
     is_missing = not os.path.lexists(volume.source)
-    fds = [_open_volume(volume.source)]
+    fds = [_open_volume(volume.source, exposed)]
     try:
         if not (_is_new(fds[0]) or _STAGING in os.listdir(fds[0])):
             return
@@ -62,17 +64,17 @@ def _is_new(fd: int) -> bool:
     return os.fstat(fd).st_uid == 0 and {*os.listdir(fd)} <= {_STAGING, "lost+found"}
 
 
-def _open_volume(path: str) -> int:
+def _open_volume(path: str, exposed: bytes) -> int:
     """Open a volume, creating it if necessary. A new parent hides set-user-ID files from users."""
     path = os.path.normpath(path)
     for each, mode in ((os.path.dirname(path), 0o700), (path, 0o755)):
         if not os.path.lexists(each):
             with (
-                pathpolicy.ResolvedPath(each, "entry", parents=True) as entry,
+                pathpolicy.ResolvedPath(each, "entry", parents=True, exposed=exposed) as entry,
                 suppress(FileExistsError),
             ):
                 os.close(make_directory(entry.name, entry.dir_fd, mode))
-    return pathpolicy.open_path(path, "own", _DIRECTORY)
+    return pathpolicy.open_path(path, "own", _DIRECTORY, exposed=exposed)
 
 
 def _copy_files(image_fd: int, volume_fd: int) -> None:

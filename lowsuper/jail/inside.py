@@ -21,7 +21,7 @@ from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
-from lowsuper.linux import mount, native, null_device, passwd
+from lowsuper.linux import mount, native, null_device, passwd, pathpolicy
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
@@ -132,6 +132,7 @@ def _enter_and_run(
         namespace.join_netns(jail)
 
     _enter(spec, channel, outer_pidfd, joined, lambda: _run_hooks(spec, spawner, null_fd))
+    pathpolicy.guard(None)  # the guarded paths are those of the host
     if jail.has_separate_root:
         passwd.use_files(passwd.read_files("/"))
     if jail.net:

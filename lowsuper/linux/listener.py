@@ -140,7 +140,9 @@ class Listener:
         remove_stale_socket(name, self._dir_fd, None if guarded else owner[0])
         # Binding through /proc avoids the path length limit and uses the verified directory.
         bind_path = f"/proc/self/fd/{self._dir_fd}/{name}"
-        if is_trusted and len(os.fsencode(self.path)) <= MAX_SOCKET_PATH:
+        exposed = pathpolicy.find_exposed(self.path)
+        is_fixed = is_trusted and not pathpolicy.is_exposed(os.path.dirname(self.path), exposed)
+        if is_fixed and len(os.fsencode(self.path)) <= MAX_SOCKET_PATH:
             bind_path = self.path  # so that ss(8) shows the real path
         if mode is None:
             self.socket.bind(bind_path)
@@ -221,10 +223,9 @@ class Listener:
         directory = os.path.dirname(self.path)
         if self._dir_fd < 0 or os.path.lexists(directory):
             return
-        pathpolicy.reject_redirected(self.path)
         before = os.fstat(self._dir_fd)
         name = os.path.basename(directory)
-        parent_fd, is_trusted = open_directory_of(directory)
+        parent_fd, is_trusted = open_directory_of(directory, socket_path=self.path)
         try:
             if not is_trusted and os.geteuid() == 0:
                 return  # another user could swap the directory before the chown
@@ -325,24 +326,29 @@ def offer(endpoint: Endpoint, saved: SavedListener) -> None:
     _unclaimed[_key_of(endpoint)] = saved
 
 
-def open_directory_of(path: str, *, guarded: bool = False) -> tuple[int, bool]:
+def open_directory_of(
+    path: str, *, guarded: bool = False, socket_path: str = ""
+) -> tuple[int, bool]:
     """Open a file's directory; return a descriptor to close and whether it is trusted.
 
-    With `guarded`, a directory that other users can redirect is rejected.
+    With `guarded`, a directory that other users can redirect is rejected. `socket_path` is the
+    configured path, if `path` is only a part of it.
 
     Raises:
         OSError: The directory is inaccessible or unsafe.
     """
+    exposed, is_trusted = pathpolicy.find_exposed(socket_path or path), False
     try:
-        pathpolicy.reject_redirected(path)
-        return safepath.open_trusted(os.path.dirname(path) or "/", sticky=True), True
-    except pathpolicy.PathRefusedError as error:
-        raise pathpolicy.wrap("open", path, error) from None
+        fd = safepath.open_trusted(os.path.dirname(path) or "/", sticky=True)
+        if not exposed:
+            return fd, True
+        os.close(fd)  # only the path policy knows the links of containers
+        is_trusted = True
     except safepath.UntrustedPathError as error:
         if guarded:
             raise KernelError("open", EACCES, os.path.dirname(path), str(error)) from None
     try:
-        return pathpolicy.open_parent(path, "entry")[0], False
+        return pathpolicy.open_parent(path, "entry", exposed=exposed)[0], is_trusted
     except OSError as error:
         raise pathpolicy.wrap("open", path, error) from None
 

@@ -1,23 +1,23 @@
 """Use configured paths so that a user who controls part of one gains nothing through it.
 
 `csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
-function takes one of the uses that `core.spec.paths` defines. The policy trusts root's links, so
-`guard` adds a rule for those of a container's root; see `control.exposure`.
+function takes one of the uses that `core.spec.paths` defines. `control.exposure` uses `guard` to
+name the exposed directories, in which a link of root's may be that of a container's root.
 """
 
 from __future__ import annotations
 
 import os
-from errno import EINVAL, ENOENT, EPERM
+from errno import EINVAL, ENOENT
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
-    from lowsuper._native import Refusal
+    from lowsuper._native import Path, Refusal
     from lowsuper.core.spec.paths import PathUse
 
 _READ, _WRITE = lib.LOWSUPER_PATH_READ, lib.LOWSUPER_PATH_WRITE
@@ -47,6 +47,8 @@ _LOG_ACCESS: dict[PathUse, int] = {
 
 _NO_ID = 0xFFFFFFFF
 _LINK_REMEDY = "who has no such access to its target; specify the target in the configuration"
+LEADS_OUT = "a link leads out of {path}, which root in a container can modify"
+LEADS_OUT_ADVICE = "remove the link, or specify its target"
 _SHARED = "in a directory that other users can modify"
 _REFUSALS = {
     lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}, {_LINK_REMEDY}",
@@ -64,6 +66,7 @@ _REFUSALS = {
         f"{{path}} is owned by {{user}}, {_SHARED}; give it to root or to the daemon's user"
     ),
     lib.LOWSUPER_REFUSED_NO_READER: "the FIFO has no reader",
+    lib.LOWSUPER_REFUSED_EXPOSED: f"{LEADS_OUT}; {LEADS_OUT_ADVICE}",
 }
 
 
@@ -71,25 +74,59 @@ class PathRefusedError(PermissionError):
     """The policy refuses a path. `strerror` names the component, its user and the remedy."""
 
 
-_find_redirection: Callable[[str], str] | None = None
+_guards: dict[str, Callable[[str], bytes] | None] = {"active": None, "pending": None}
 
 
-def guard(find_redirection: Callable[[str], str] | None) -> None:
-    """Set the function that returns why this process must not use a path, or ""."""
-    global _find_redirection  # noqa: PLW0603
-    _find_redirection = find_redirection
+def pack_exposed(directories: Iterable[str]) -> bytes:
+    """Return the `exposed` argument for some directories. It is empty if there are none."""
+    packed = b"".join(os.fsencode(each) + b"\0" for each in sorted(directories) if each)
+    return packed and packed + b"\0"
 
 
-def reject_redirected(path: str) -> None:
-    """Raise PathRefusedError if a container has redirected a path; see `guard`."""
-    if _find_redirection is not None and (reason := _find_redirection(path)):
-        raise PathRefusedError(EPERM, reason, path)
+def guard(find: Callable[[str], bytes] | None) -> None:
+    """Set the function that implements `find_exposed` in this process."""
+    _guards.update(active=find, pending=None)
+
+
+def guard_pending(find: Callable[[str], bytes] | None) -> None:
+    """Add the function of a configuration that is being prepared, until the next `guard`."""
+    _guards["pending"] = find
+
+
+def find_exposed(path: str) -> bytes:
+    """Return the packed exposed directories that apply to a path by default."""
+    for find in _guards.values():
+        if find is not None and (exposed := find(path)):
+            return exposed
+    return b""
+
+
+def is_exposed(path: str, exposed: bytes) -> bool:
+    """Return whether a path has a component that root in a container can replace."""
+    return bool(exposed and _probe(path, lib.LOWSUPER_PATH_UNEXPOSED, exposed))
+
+
+def find_left(path: str, use: PathUse, exposed: bytes) -> str:
+    """Return the exposed directory because of which a path is refused now, or ""."""
+    found = _probe(path, _USES[use], exposed) if exposed else None
+    return "" if found is None else os.fsdecode(ffi.string(found.refusal.component))
+
+
+def _probe(path: str, bits: int, exposed: bytes) -> Path | None:
+    """Resolve a path, and return the result only if an exposed directory causes a refusal."""
+    found, directories = ffi.new("struct lowsuper_path *"), ffi.new("char[]", exposed)
+    found.root_fd, found.exposed = -1, directories
+    with suppress(OSError):
+        lib.lowsuper_path_resolve(_encode(path), bits, found)
+        for fd in {found.fd, found.dir_fd} - {-1}:
+            os.close(fd)
+    return found if found.refusal.reason == lib.LOWSUPER_REFUSED_EXPOSED else None
 
 
 class ResolvedPath:
     """A path that has passed the policy, held by descriptor. Use it in a `with` statement."""
 
-    __slots__ = ("_found", "_path", "_use", "dir_fd", "fd", "name", "trust")
+    __slots__ = ("_exposed", "_found", "_path", "_use", "dir_fd", "fd", "name", "trust")
 
     def __init__(
         self,
@@ -101,6 +138,7 @@ class ResolvedPath:
         is_image: bool = False,
         root_fd: int = -1,
         trusted_uid: int = 0,
+        exposed: bytes | None = None,
     ) -> None:
         """Resolve a path whose last component need not exist.
 
@@ -110,14 +148,18 @@ class ResolvedPath:
             is_image: The root is a new copy of an image, in which no user has placed a link.
             root_fd: A directory to treat as the root.
             trusted_uid: A user to trust besides root and our own.
+            exposed: A result of `pack_exposed`. Default: `find_exposed`, for a path of the host.
 
         Raises:
             OSError: The path is refused, or its directory cannot be opened.
         """
-        if root_fd < 0:
-            reject_redirected(path)
+        if exposed is None:
+            exposed = b"" if confined or root_fd >= 0 else find_exposed(path)
+        self._exposed = exposed
         found = self._found = ffi.new("struct lowsuper_path *")
         found.root_fd, found.trusted_uid = root_fd, trusted_uid
+        if exposed:
+            found.exposed = directories = ffi.new("char[]", exposed)  # noqa: F841  # keeps it alive
         bits = _USES[use] | (lib.LOWSUPER_PATH_PARENTS if parents else 0)
         bits |= lib.LOWSUPER_PATH_NO_MAGIC if confined else 0
         bits |= lib.LOWSUPER_PATH_FRESH_ROOT if is_image else 0
@@ -154,8 +196,8 @@ class ResolvedPath:
 
     @property
     def is_fixed(self) -> bool:
-        """Whether no other user can make the original path name another file."""
-        return bool(self._found.is_fixed)
+        """Whether no other user or container can make the original path name another file."""
+        return bool(self._found.is_fixed) and not is_exposed(self._path, self._exposed)
 
     def check_log(self, uid: int) -> None:
         """Raise OSError if the further checks of `logfile.c` apply and would refuse the file."""
@@ -182,11 +224,13 @@ def pin(call: str, path: str, use: PathUse) -> ResolvedPath:
     return resolved
 
 
-def open_path(path: str, use: PathUse, flags: int, mode: int = 0) -> int:
+def open_path(
+    path: str, use: PathUse, flags: int, mode: int = 0, *, exposed: bytes | None = None
+) -> int:
     """Open a file as `os.open` does. The caller closes the descriptor."""
-    reject_redirected(path)
+    exposed = find_exposed(path) if exposed is None else exposed
     refusal = ffi.new("struct lowsuper_refusal *")
-    fd = lib.lowsuper_path_open(_encode(path), _USES[use], flags, mode, refusal)
+    fd = lib.lowsuper_path_open(_encode(path), exposed, _USES[use], flags, mode, refusal)
     return _check(fd, path, refusal)
 
 
@@ -199,9 +243,9 @@ def stat(path: str) -> os.stat_result:
         os.close(fd)
 
 
-def open_parent(path: str, use: PathUse) -> tuple[int, str]:
+def open_parent(path: str, use: PathUse, *, exposed: bytes | None = None) -> tuple[int, str]:
     """Return a descriptor of a file's directory, which the caller closes, and the file's name."""
-    found = ResolvedPath(path, use)
+    found = ResolvedPath(path, use, exposed=exposed)
     if found.fd >= 0:
         os.close(found.fd)
     return found.dir_fd, found.name
@@ -209,9 +253,8 @@ def open_parent(path: str, use: PathUse) -> tuple[int, str]:
 
 def open_log(path: str, use: PathUse, uid: int) -> int:
     """Open a file for the daemon that runs as `uid`, with the further checks of `logfile.c`."""
-    reject_redirected(path)
     refusal = ffi.new("struct lowsuper_refusal *")
-    fd = lib.lowsuper_log_open(_encode(path), uid, _LOG_ACCESS[use], refusal)
+    fd = lib.lowsuper_log_open(_encode(path), find_exposed(path), uid, _LOG_ACCESS[use], refusal)
     return _check(fd, path, refusal)
 
 

@@ -124,8 +124,9 @@ class OutputRelay:
         envp = () if zone is None else (b"TZ=" + zone,)
         plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=envp, fds=fds)
         if self.file is not None:
-            pathpolicy.reject_redirected(self.file[0])
             plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
+        path = self.file[0] if self.file is not None else "".join(arguments[2:3])  # or a socket
+        plan = plan.replace(exposed=pathpolicy.find_exposed(path))
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
         os.close(child.error_fd)
         os.close(child.pidfd)  # end of file on the channel reports the exit
@@ -162,8 +163,6 @@ class OutputRelay:
     def _start_opener(self) -> None:
         try:
             os.close(self._spawn(self.channel, _only_option(lib.LOWSUPER_RELAY_OPENER)))
-        except pathpolicy.PathRefusedError as error:
-            self._log_not_reopened(str(error.strerror))
         except OSError as error:
             self._log_not_reopened(os.strerror(error.errno or 0))
 

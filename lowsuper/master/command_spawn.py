@@ -68,8 +68,6 @@ class CommandPlanner:
         spec = _select_settings(batch, master, self._preparer, privileged=privileged).replace(
             command=line.command
         )
-        if spec.image is not None and not batch.pid:  # the command mounts the sources again
-            self._preparer.get_overlays().require_paths(spec)
         if privileged:
             plan = self._build_plan(spec).replace(uid=None, gid=None, groups=None)
         elif batch.environment is None:

@@ -84,7 +84,7 @@ class ConfigLoader:
         )
         self.environ = dict(os.environ)
         self._log_path: str | None = None
-        self._is_jailed = False
+        self._is_jailed = self._has_containers = False
         self.active_daemons: tuple[DaemonSpec, ...] = ()  # set before each reload
 
     @property
@@ -101,7 +101,18 @@ class ConfigLoader:
         users = passwd.start_caching()
         spec = self.read(is_reload=False)
         passwd.load_cache(users)
-        return self._adapt(spec)
+        spec = self._adapt(spec)
+        self.guard_paths(spec)
+        return spec
+
+    def guard_paths(self, spec: MasterSpec) -> None:
+        """Protect the files that are opened before a configuration takes effect from containers."""
+        # Once set, this stays set: a configuration without containers must clear the guard.
+        self._has_containers |= uses_images(spec) or spec.jail is not None
+        if self._has_containers:
+            from lowsuper.control.exposure import create_guard
+
+            pathpolicy.guard_pending(create_guard(spec))
 
     def set_active(self, spec: MasterSpec, log: MasterLog, path: str | None) -> None:
         """Record the active configuration and the master's log, for later reloads.
@@ -355,6 +366,8 @@ class ConfigReloader:
         if self._validate is not None:
             self._validate(spec)
         try:
+            if isinstance(source, ConfigLoader):
+                source.guard_paths(spec)
             self._prepare(spec)
             if isinstance(source, ConfigLoader):
                 source.configure_log(spec)
@@ -369,6 +382,8 @@ class ConfigReloader:
     def restore(self, spec: MasterSpec) -> None:
         """Return to the resources and the log of a configuration that was accepted earlier."""
         source, self._replaced = self._source, None
+        if isinstance(source, ConfigLoader):
+            source.guard_paths(spec)
         self._attempt(lambda: self._prepare(spec))
         if isinstance(source, ConfigLoader):
             self._attempt(lambda: source.configure_log(spec))

@@ -45,7 +45,7 @@ from lowsuper.jail.process import JailProcess
 from lowsuper.jail.resolver import ResolverFile
 from lowsuper.jail.root import CreatedMountPoint, locate_sources
 from lowsuper.jail.setns import NamespaceClient
-from lowsuper.linux import pathpolicy, pidfd
+from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.statedir import close_all
@@ -443,6 +443,7 @@ class JailSupervisor:
         """Create the jail, first waiting for any namespaces that it joins."""
         jail_spec = self._spec.jail
         assert jail_spec is not None, "a reload cannot remove the jail"
+        exposure.guard(self._spec)  # the new process keeps this until it has entered the jail
         if jail_spec.joins is None:
             self._fork_jail(jail_spec, [])
             return
@@ -476,7 +477,6 @@ class JailSupervisor:
         self.disabled = tuple(sorted({*self.disabled, *stored}))
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
-            pathpolicy.guard(None)  # the paths are those of the host
             for pipe in pipes:
                 os.dup2(pipe.fd, pipe.target)
             if jail_spec.image is not None:
@@ -497,7 +497,6 @@ class JailSupervisor:
             )
 
         try:
-            exposure.require_jail(self._spec)
             self.sources = locate_sources(jail_spec)
             if self._overlays is not None and jail_spec.image and jail_spec.root:
                 scratch = self._overlays.create_scratch("", jail_spec.root)

@@ -218,7 +218,7 @@ class StartPreparer:
             plan = add_sockets(plan, self.listen_sockets.open(spec), names)
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
-        plan = _confine(plan, spec, master.jail)
+        plan = _confine(plan, spec, master.jail, self.overlays)
         if spec.credentials:
             runtime_dir = self._context.runtime_directory
             if not runtime_dir:
@@ -315,9 +315,13 @@ class StartPreparer:
         return self._sockets
 
 
-def _confine(plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None) -> SpawnPlan:
+def _confine(
+    plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None, overlays: OverlayManager | None
+) -> SpawnPlan:
     """Return the plan with a daemon's namespaces, mounts, capabilities and seccomp filter."""
     plan = isolate(plan, spec)
+    if spec.image is not None and overlays is not None:
+        plan = plan.replace(exposed=overlays.exposed)
     caps = spec.caps
     if caps is None and spec.bounding_caps is not None:
         caps = spec.bounding_caps

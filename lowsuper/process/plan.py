@@ -114,6 +114,7 @@ class SpawnPlan(Record):
     has_private_mounts: bool = False  # see `process.private_mounts`
     has_reaper: bool = False  # with NSINIT: the daemon sees an unprivileged PID 1 instead
     drops_device_caps: bool = False  # even if `caps` is None
+    exposed: bytes = b""  # a link must not lead out of these; see `pathpolicy.pack_exposed`
 
 
 class UserIdentity(Record):

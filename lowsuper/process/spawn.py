@@ -70,6 +70,7 @@ _SWITCHES = (
     ("has_pty", lib.LOWSUPER_HAS_PTY),
     ("spares_group", lib.LOWSUPER_SPARES_GROUP),
     ("joins", lib.LOWSUPER_JOINS),
+    ("exposed", lib.LOWSUPER_HAS_EXPOSED),
 )
 """The plan fields that set a flag if they are true."""
 _STEP_EXECVE = lib.LOWSUPER_STEP_EXECVE
@@ -221,7 +222,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
         _join_shared(PROGRAMS, programs, name),
         _join(argv, name),
         _join_shared(ENVIRONMENT, envp, name),
-        _join(paths, name),
+        _join(paths, name) + plan.exposed,
     )
     caps = plan.caps or 0
     header = _HEADER.pack(

@@ -43,7 +43,7 @@ static int connect_to(struct receiver *receiver, const struct sockaddr *address,
 static int connect_path(struct receiver *receiver)
 {
 	struct sockaddr_un address = { .sun_family = AF_UNIX };
-	struct lowsuper_path found = { .root_fd = -1 };
+	struct lowsuper_path found = { .root_fd = -1, .exposed = receiver->exposed };
 	int err = -lowsuper_path_resolve(receiver->address, LOWSUPER_PATH_WRITE, &found);
 
 	receiver->refusal = found.refusal;
@@ -52,7 +52,7 @@ static int connect_path(struct receiver *receiver)
 	close(found.dir_fd);
 	if (found.fd < 0)
 		return ENOENT;
-	if (found.is_fixed && strlen(receiver->address) < sizeof address.sun_path)
+	if (found.is_fixed && !found.exposed && strlen(receiver->address) < sizeof address.sun_path)
 		strcpy(address.sun_path, receiver->address); /* works without /proc */
 	else
 		join_text(address.sun_path, "/proc/self/fd/", "", found.fd);

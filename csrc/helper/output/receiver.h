@@ -12,6 +12,7 @@
 struct receiver {
 	const char *address;		/* the path of a socket, or a host */
 	const char *port;		/* the host's UDP port, or "" */
+	const char *exposed;		/* as in lowsuper_path */
 	int fd;				/* -1 while disconnected */
 	int is_stream;
 	int lookup_fd;			/* delivers the host's address, or -1 */

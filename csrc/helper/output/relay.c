@@ -437,13 +437,19 @@ static _Noreturn void hold(struct relay *relay, char *stack)
 	}
 }
 
+static int open_log(const struct task *task, struct lowsuper_refusal *refusal)
+{
+	return lowsuper_log_open(task->log, task->exposed, task->plan->uid, LOWSUPER_LOG_APPEND,
+				 refusal);
+}
+
 /* An opener's first descriptor is the channel to the relay that needs the log. */
 static _Noreturn void send_log(const struct task *task)
 {
 	const struct relay peer = { .channel = task->fds[0].fd };
 	const char type = LOWSUPER_RELAY_NEW_LOG;
 	struct lowsuper_refusal refusal;
-	const int fd = lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
+	const int fd = open_log(task, &refusal);
 
 	if (fd >= 0)
 		lowsuper_send(peer.channel, &type, 1, fd);
@@ -464,7 +470,8 @@ static void set_up_options(struct task *task, struct relay *relay)
 	if (!*task->programs[2])
 		return;
 	relay->syslog = (struct syslog){
-		.receiver = { task->programs[2], task->programs[3], .fd = -1, .lookup_fd = -1 },
+		.receiver = { task->programs[2], task->programs[3], task->exposed, .fd = -1,
+			      .lookup_fd = -1 },
 		.tag = task->programs[1],
 		.is_journal = relay->options & LOWSUPER_RELAY_JOURNAL,
 		.is_stderr = relay->options & LOWSUPER_RELAY_STDERR,
@@ -502,8 +509,7 @@ void relay_run(struct task *task)
 		_exit(127);
 	relay.is_capturing = !opens_log || relay.options & LOWSUPER_RELAY_CAPTURES;
 	if (opens_log) /* here, so that a hung mount cannot block the master */
-		destination =
-			lowsuper_log_open(task->log, task->plan->uid, LOWSUPER_LOG_APPEND, &refusal);
+		destination = open_log(task, &refusal);
 	if (!relay.is_capturing)
 		prepare_to_run_ahead(&relay);
 	/* Without capabilities, any process of this user could otherwise open our descriptors. */

@@ -84,7 +84,8 @@ static int open_log(struct task *task, int target, const char *path)
 
 	if (getresuid(&real, &effective, &saved))
 		return -1;
-	fd = lowsuper_log_open(path, plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
+	fd = lowsuper_log_open(path, task->exposed,
+			       plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
 			       LOWSUPER_LOG_APPEND, &task->refusal);
 	if (fd >= 0 && needs_access)
 		allow_log_reopen(fd, plan->uid);
@@ -96,7 +97,7 @@ static int open_log(struct task *task, int target, const char *path)
 
 int task_open(struct task *task, const char *path, int use, int flags, uint32_t mode)
 {
-	const int fd = lowsuper_path_open(path, use, flags, mode, &task->refusal);
+	const int fd = lowsuper_path_open(path, task->exposed, use, flags, mode, &task->refusal);
 
 	if (fd >= 0)
 		return fd;

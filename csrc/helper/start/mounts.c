@@ -86,12 +86,16 @@ static int is_skipped(const struct lowsuper_mount *mount)
 /* Clone the mount sources before changing the root, because they are host paths. */
 int step_sources(struct task *task, int32_t *arg)
 {
+	const char *const exposed = task->exposed;
+
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {
 		struct lowsuper_mount *const mount = &task->mounts[i];
 		int path_fd;
 
 		if (mount->fd >= 0 || mount->flags & NOT_BIND)
 			continue; /* the master has passed a mount tree, or none is needed */
+		/* The optional mounts are the standard ones. /etc/resolv.conf may lead anywhere. */
+		task->exposed = mount->flags & LOWSUPER_MOUNT_OPTIONAL ? NULL : exposed;
 		path_fd = open_mount_path(task, task->mount_paths[2 * i], source_use(task, mount));
 		*arg = (int32_t)i;
 		if (path_fd < 0 && is_skipped(mount))
@@ -104,6 +108,7 @@ int step_sources(struct task *task, int32_t *arg)
 			return -1;
 		close(path_fd);
 	}
+	task->exposed = NULL; /* the remaining steps open the container's own paths */
 	return 0;
 }
 

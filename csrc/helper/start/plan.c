@@ -69,6 +69,10 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 		   (plan->flags & LOWSUPER_HAS_LOG ? 1u : 0u) +
 		   (plan->flags & LOWSUPER_HAS_NETNS ? 1u : 0u) + (uint64_t)plan->programs +
 		   plan->argv + plan->envp + count_paths(task) + (uint64_t)plan->mounts * 2;
+	if (plan->flags & LOWSUPER_HAS_EXPOSED && found > expected + 1 && !bytes[size - 2])
+		expected = found;
+	else if (plan->flags & LOWSUPER_HAS_EXPOSED)
+		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 1);
 	if (found != expected || (found && bytes[size - 1]))
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 1);
 
@@ -87,6 +91,8 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 	task->envp = parse_strings(&pos, &slots, plan->envp);
 	task->paths = parse_strings(&pos, &slots, count_paths(task));
 	task->mount_paths = parse_strings(&pos, &slots, plan->mounts * 2);
+	if (plan->flags & LOWSUPER_HAS_EXPOSED)
+		task->exposed = pos;
 }
 
 void task_read(struct task *task, int fd)

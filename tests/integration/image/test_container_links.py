@@ -118,3 +118,15 @@ def test_link_is_found_behind_a_link_of_the_host(host):
     redirect(host)
     assert "a link leads out" in host.output("lowsuper check app.ini", 78)
     host.stop()
+
+
+@in_both_layouts
+def test_link_that_stays_inside_is_mounted(host, layout):
+    redirect(host, "/run/out/old")
+    mount = "/run/out/d:/d"
+    is_jail = "namespace" in layout
+    keys = f"namespace-keep-mount = {mount}\n{layout}" if is_jail else f"{layout}mounts = {mount}\n"
+    host.start(f"logto = /run/out/d/log\n{keys}command = sh -c 'touch /d/new; exec sleep 1000'")
+    host.wait("test -e /run/out/old/new")
+    host.output("lowsuper check app.ini")
+    host.stop()

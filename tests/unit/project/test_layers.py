@@ -77,7 +77,7 @@ CLIENTS = (
     "core.base",
 )
 """Modules that also run outside a master, where its modules are not loaded."""
-MAX_FUNCTION_IMPORTS = 224
+MAX_FUNCTION_IMPORTS = 225
 
 
 def module_of(path):
