@@ -78,5 +78,5 @@ def test_kernel_options_are_enabled_in_debians_kernel(images):
     kernel = Target(ARCHITECTURES["armhf"]).kernel
     config = kernel.with_name(kernel.name.replace("vmlinuz", "config")).read_text()
     table = GUIDE.read_text().partition("\n- Basic operation")[2].partition("\n\n")[0]
-    options = set(re.findall(r"(?<= )[A-Z][A-Z0-9_]+\b", table))
+    options = set(re.findall(r"(?<= )[A-Z][A-Z0-9_]+\b(?!:)", table))
     assert options - set(re.findall(r"(?m)^CONFIG_(\w+)=[ym]", config)) == {"OABI_COMPAT"}
