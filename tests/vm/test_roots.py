@@ -41,7 +41,7 @@ sha256sum image >image.sha256
 update-root install image
 update-root status | grep -q new
 head -c 1000 image | update-root install --sha256 "$(cut -c -64 image.sha256)" - && exit 1
-test "$(update-root status)" = "$before"
+test "$(update-root status)" = "$(echo "$before" | head -n 1)" # the overwritten root is no fallback
 rm image.sha256
 update-root install image 2>&1 | grep warning
 update-root status | grep -q new
