@@ -197,6 +197,7 @@ def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
 
 
 @needs_root
+@pytest.mark.timing
 def test_master_loop_iterations_are_short(masters, tmp_path):
     """LOWSUPER_EFFORT=15 tries it with thousands of daemons."""
     count = 200 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
