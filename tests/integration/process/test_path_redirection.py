@@ -89,9 +89,11 @@ def test_link_in_the_root_of_a_confined_jail_does_not_lead_out(masters, line):
 def test_reload_keeps_a_daemon_whose_file_would_be_refused(open_masters, home, key, damage):
     file = home / "file"
     file.write_text("A=1\n")
-    open_masters.start(f"{WEB}{key.replace('FILE', str(file))}\nenvfile = -{home}/missing\n")
+    keys = f"{key.replace('FILE', str(file))}\nenvfile = -{home}/missing\n"
+    master = open_masters.start(WEB + keys)
     with Client(socket_of(open_masters)) as client:
-        client.done("reload", wait=True)
+        client.done("reload")
+        master.wait_event("ReloadCompleted")
         (before,) = client.wait("ready", "web")
         damage(file)
         client.refused("reload")
