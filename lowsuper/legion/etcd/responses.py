@@ -239,7 +239,7 @@ class EtcdResponseHandler(ElectionStep):
             self._on_key_acquired(term, holder.revision)
 
     def _update_unreleased(self, holder: LordKeyHolder | None) -> None:
-        """Assume that another node keeps its lease when its key vanishes, until it claims anew."""
+        """Treat the lease of another node as valid for one TTL after its lord key disappears."""
         node, former = self.node, self.node.holder
         if holder is None and former is not None and former.uuid not in ("", self.config.uuid):
             until = max(node.unreleased_until, self.now + former.ttl)
