@@ -42,6 +42,19 @@ def pack(spec: MasterSpec) -> bytes:
     return pathpolicy.pack_exposed(list_exposed(spec))
 
 
+def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> bytes:
+    """Like `pack`, for a configuration whose images are not applied yet, and the `active` daemons.
+
+    An image's User is unknown before the import, so a daemon without a user counts as root.
+    """
+    assumed = (
+        each.replace(image_ids=(0, 0))
+        for each in spec.daemons
+        if each.image and each.user in (None, "0", "root")
+    )
+    return pack(spec.replace(daemons=(*assumed, *active)))
+
+
 def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     """Return an error for each path of the master or its jail that leaves an exposed directory."""
     if not (exposed := pack(spec)):
@@ -118,7 +131,10 @@ def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
 
 
 def require_image(daemon: DaemonSpec, exposed: bytes) -> None:
-    """Raise KernelError if a link redirects the file from which a daemon's image was imported."""
+    """Raise KernelError if a link redirects the file from which a daemon's image was imported.
+
+    `lowsuper image pull REFERENCE` has no configuration, and so knows no exposed directories.
+    """
     paths = (each for each in list_daemon_paths(daemon, is_root=True) if each.origin.key == "image")
     if exposed and (problem := next(_check(paths, exposed), None)):
         origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"

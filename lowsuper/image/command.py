@@ -8,6 +8,7 @@ import os
 from lowsuper.config.daemon.images import SHORT_DIGEST_SIZE, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
+from lowsuper.control.exposure import pack_for_import
 from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
 from lowsuper.image.cache import DEFAULT_DIRECTORY, ImageCache, ImageError, normalize
 from lowsuper.image.pull import print_progress, pull
@@ -66,7 +67,7 @@ def _dispatch(operands: list[str], options: dict[str, str]) -> int:
                 if (source.endswith(".ini") or find_format(source) != INI) and ":" not in source:
                     _pull_configured(source, directory)
                 else:
-                    _pull(cache, source)
+                    _pull(cache, source, b"")
         case ["list"]:
             cache.open(create=False)
             stdio.write(_format_json(cache) if "json" in options else _format_table(cache))
@@ -86,14 +87,14 @@ def _pull_configured(path: str, directory: str | None) -> None:
     if not references:
         raise ImageError(f"{path} has no image or namespace-image setting")
     for reference in dict.fromkeys(references):
-        _pull(ImageCache(directory or spec.image_dir), reference)
+        _pull(ImageCache(directory or spec.image_dir), reference, pack_for_import(spec))
 
 
-def _pull(cache: ImageCache, reference: str) -> None:
+def _pull(cache: ImageCache, reference: str, exposed: bytes) -> None:
     try:
         name = normalize(parse_reference(reference))
         cache.open(create=True)
-        digest = pull(cache, name, print_progress)
+        digest = pull(cache, name, exposed, print_progress)
     except (ImageError, OSError, ValueError) as error:
         raise ImageError(f"cannot pull {reference}: {error}") from None
     stdio.write(f"sha256:{cache.source_digest(digest)}\n")

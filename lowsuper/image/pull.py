@@ -59,10 +59,11 @@ def print_progress(line: str) -> None:
         os.write(2, os.fsencode(f"lowsuper: {line}\n"))
 
 
-def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> str:
+def pull(cache: ImageCache, reference: str, exposed: bytes, progress: Callable[[str], None]) -> str:
     """Resolve a normalized reference, add its image to the cache and return the digest.
 
-    A damaged cache entry for the same image is repaired.
+    A damaged cache entry for the same image is repaired. `exposed` is a result of
+    `exposure.pack_for_import`.
 
     Raises:
         ImageError, OSError: The pull failed; the reference keeps its previous image.
@@ -78,7 +79,7 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
         stack.callback(remove_scratch, scratch)
         stack.callback(unlock, scratch_fd)
         progress(f"fetching {reference}")
-        source_digest = _fetch(reference, scratch, progress)
+        source_digest = _fetch(reference, scratch, exposed, progress)
         digest, config = _read_layout(f"{scratch}/layout")
         pin_fd = cache.pin(digest)
         if pin_fd < 0:
@@ -101,13 +102,13 @@ def pull(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> 
     return digest
 
 
-def _fetch(reference: str, scratch: str, progress: Callable[[str], None]) -> str:
+def _fetch(reference: str, scratch: str, exposed: bytes, progress: Callable[[str], None]) -> str:
     """Copy an image to the layout in `scratch`; return the digest that the source has for it."""
     name, wanted = split_digest(reference)
     is_verified = bool(wanted) and reference.startswith("docker://")  # by skopeo
     skopeo = ["skopeo", "--tmpdir", scratch]
     with ExitStack() as stack:
-        source = pin_source(reference if is_verified else name, scratch, stack)
+        source = pin_source(reference if is_verified else name, scratch, exposed, stack)
         digest = wanted
         if not is_verified:
             # The copy cannot tell: it converts the manifest, and selects one from a list.

@@ -62,7 +62,7 @@ def resolve_images(
     Raises:
         ConfigError: An image is unavailable or does not fit the configuration.
     """
-    resolver = _Resolver(spec, fetch=fetch, is_check=is_check)
+    resolver = _Resolver(spec, active, fetch=fetch, is_check=is_check)
     if spec.jail is not None and spec.jail.image is not None:
         spec = resolver.resolve_jail(spec.jail.image)
     else:
@@ -78,8 +78,10 @@ def resolve_images(
 
 
 class _Resolver:
-    def __init__(self, spec: MasterSpec, *, fetch: bool, is_check: bool) -> None:
-        self._spec, self._fetch, self._is_check = spec, fetch, is_check
+    def __init__(
+        self, spec: MasterSpec, active: Sequence[DaemonSpec], *, fetch: bool, is_check: bool
+    ) -> None:
+        self._spec, self._active, self._fetch, self._is_check = spec, active, fetch, is_check
         self._cache = ImageCache(spec.image_dir)
         self._images: dict[str, tuple[str, ImageSettings] | None] = {}
         self.problems: list[ConfigProblem] = []
@@ -136,7 +138,8 @@ class _Resolver:
         from lowsuper.image.pull import print_progress, pull, require_tools  # slow to import
 
         if self._fetch:
-            return pull(self._cache, normalize(reference), print_progress)
+            exposed = exposure.pack_for_import(self._spec, self._active)
+            return pull(self._cache, normalize(reference), exposed, print_progress)
         require_tools()
         transport, path, _ = split_file_reference(normalize(reference))
         if transport.endswith("-archive") and not os.path.exists(path):

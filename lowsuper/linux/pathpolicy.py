@@ -212,10 +212,10 @@ class ResolvedPath:
         return _check(fd, self._path, refusal)
 
 
-def pin(call: str, path: str, use: PathUse) -> ResolvedPath:
+def pin(call: str, path: str, use: PathUse, *, exposed: bytes | None = None) -> ResolvedPath:
     """Resolve the path of a file that must exist, or raise a KernelError that names `call`."""
     try:
-        resolved = ResolvedPath(path, use)
+        resolved = ResolvedPath(path, use, exposed=exposed)
     except OSError as error:
         raise wrap(call, path, error) from None
     if resolved.fd < 0:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.image_host import LAYOUTS, Host, in_both_layouts
+from tests.support.image_host import IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -129,4 +129,42 @@ def test_link_that_stays_inside_is_mounted(host, layout):
     host.start(f"logto = /run/out/d/log\n{keys}command = sh -c 'touch /d/new; exec sleep 1000'")
     host.wait("test -e /run/out/old/new")
     host.output("lowsuper check app.ini")
+    host.stop()
+
+
+SOURCES = {  # the reference, and a command that redirects it
+    "archive": ("oci-archive:/run/out/d/app.tar", "ln -s $PWD/app.tar /run/out/d"),
+    "blobs": (
+        "oci:/run/out/d",
+        "tar -C /run/out/d -xf app.tar; mv /run/out/d/blobs /run; ln -s /run/blobs /run/out/d",
+    ),
+}
+
+
+@in_both_layouts
+@pytest.mark.parametrize(("reference", "command"), SOURCES.values(), ids=SOURCES)
+def test_image_is_not_imported_through_a_link(host, layout, reference, command):
+    host.output(command)
+    host.write(f"{layout.replace(IMAGE, reference)}command = true\ncontrol = true")
+    assert "a link leads out" in host.output("lowsuper image pull app.ini", 1)
+    assert "a link leads out" in host.output("lowsuper app.ini", 78)
+    assert host.images() == []
+
+
+def test_image_is_not_imported_through_a_link_of_the_container_that_it_replaces(host):
+    host.start(DAEMON)
+    reference, command = SOURCES["archive"]
+    host.output(command)
+    host.write(f"[daemon:app]\nimage = {reference}")
+    assert "a link leads out" in host.output("lowsuper apply", 1)
+    assert host.images() == [(1, True)]
+    host.stop()
+
+
+@pytest.mark.parametrize("reference", ["oci-archive:/run/out/d/app.tar", "oci:/run/out/d"])
+def test_image_is_imported_through_a_link_that_stays_inside(host, reference):
+    host.output("cp app.tar /run/out/d; tar -C /run/out/d -xf app.tar")
+    redirect(host, "old")
+    host.start(DAEMON.replace(IMAGE, reference))
+    assert host.images() == [(1, True)]
     host.stop()
