@@ -1,8 +1,8 @@
 """The test suite's leak detection."""
 
-import contextlib
 import os
 import subprocess
+import uuid
 from zlib import crc32
 
 import pytest
@@ -18,9 +18,24 @@ from tests.support.masters import (
     need,
     needs_root,
     own_cgroup,
+    remove_cgroup,
     wait_gone,
 )
-from tests.support.polling import wait_until
+from tests.support.polling import DEADLINE
+
+
+@pytest.fixture(autouse=True)
+def private_cgroup():
+    """Keep the cgroups of concurrent tests out of the results, and their masters out of ours."""
+    if not has_cgroups():
+        yield
+        return
+    path = own_cgroup() / f"leftovers-{uuid.uuid4().hex}"
+    path.mkdir()
+    (path / "cgroup.procs").write_text("0")
+    yield
+    (path.parent / "cgroup.procs").write_text("0")
+    remove_cgroup(path, DEADLINE)
 
 
 @pytest.fixture
@@ -79,25 +94,15 @@ def test_namespace_is_found(snapshot):
 def test_cgroup_is_found(snapshot):
     need(has_cgroups(), "cgroup v2 that can be written")
     path = own_cgroup() / f"lowsuper-left-{os.getpid()}"
+    path.mkdir()
     process = subprocess.Popen(["sleep", "1000"])
-
-    def populate():
-        # A master of a concurrent test may remove the cgroup while it is empty.
-        path.mkdir(exist_ok=True)
-        with contextlib.suppress(OSError):
-            return (path / "cgroup.procs").write_text(str(process.pid))
-
     try:
-        wait_until(populate, f"cannot populate {path}")
-        wait_until(lambda: is_abandoned(path) or process.poll() is not None, "still locked")
-        found = snapshot.compare(timeout=0.1)
-        # Another test's master may already have removed the cgroup and killed its processes.
-        assert f"cgroup {path}" in found or process.poll() is not None
+        (path / "cgroup.procs").write_text(str(process.pid))
+        assert f"cgroup {path}" in snapshot.compare(timeout=0.1)
     finally:
         process.kill()
         process.wait()
-        with contextlib.suppress(FileNotFoundError):
-            path.rmdir()
+        remove_cgroup(path, DEADLINE)
     assert not is_abandoned(path)
 
 
@@ -112,8 +117,7 @@ def survived(tmp_path):
 
     def start(leaf):
         path = own_cgroup() / f"lowsuper-test-{crc32(os.fsencode(config)):08x}" / leaf
-        # Retry, because any starting master removes the cgroup while it is empty.
-        enter = 'until mkdir -p "$0" && echo 0 >"$0"/cgroup.procs; do :; done 2>/dev/null'
+        enter = 'mkdir -p "$0" && echo 0 >"$0"/cgroup.procs'
         script = f"{enter}; env -i setsid sleep 1000 >/dev/null 2>&1 & echo $!"
         shell = subprocess.run(
             ["sh", "-c", script, path], capture_output=True, check=True, text=True
