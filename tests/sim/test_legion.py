@@ -863,6 +863,13 @@ def test_node_that_cannot_reach_its_quorum_lets_another_lead(quorums, lord):
     assert [number for _, number in world.starts] == list(world.running) == [lord]
 
 
+@pytest.mark.parametrize("quorums", [(2, 3, 3), (2, 2, 3)])
+def test_lord_retransmits_until_the_votes_that_count_are_renewed(quorums):
+    world = LegionSimulation(Plan(quorums=quorums, stop_timeout=8 * SECOND, modern=True), 0)
+    world.start_all(SECOND).run(120 * SECOND)
+    assert [number for _, number in world.starts] == list(world.running) == [0]
+
+
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (1, 3), (2, 3), (3, 2)])
 def test_rolling_quorum_change_has_a_lord_after_each_step(old, new, order):

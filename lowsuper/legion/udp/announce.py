@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.legion.states import LORD
 from lowsuper.legion.udp.packet import Packet
 from lowsuper.legion.udp.receive import PacketHandler, has_uwsgi_member
-from lowsuper.legion.udp.states import NodeState, RejoinGroup, SendPacket, SentPacket
+from lowsuper.legion.udp.states import Member, NodeState, RejoinGroup, SendPacket, SentPacket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,6 +21,26 @@ class AnnounceStep(PacketHandler):
         """Return whether no member can still be counting on a vote sent in uWSGI mode."""
         loose = self.node.shared_promise_at
         return loose < 0 or self.now > loose + self.config.tolerance
+
+    def list_voters(self, members: list[Member]) -> list[Member]:
+        """Return the members that have voted for this node during its current candidacy.
+
+        Votes for an earlier candidacy were released when this node withdrew.
+        """
+        node = self.node
+        if node.vote[1] != self.config.uuid:
+            return []
+        return [m for m in members if m.vote == node.vote and m.acked_at >= node.candidate_since]
+
+    def find_quorum(self, voters: list[Member]) -> int:
+        """Return the smallest quorum that the votes reach, or 0 if they reach none.
+
+        A vote counts only towards a quorum at least as large as the voter's configured quorum.
+        """
+        for needed in range(self.config.quorum, len(voters) + 2):
+            if 1 + sum(m.quorum <= needed for m in voters) >= needed:
+                return needed
+        return 0
 
     def announce(self) -> None:
         """Send a packet if one is due, subject to a rate limit."""
@@ -44,9 +64,12 @@ class AnnounceStep(PacketHandler):
         interval = config.freq
         if config.quorum > 1 and node.best == (config.valor, config.uuid):
             # A lord or candidate retransmits sooner, because its lease depends on acknowledgments.
-            reached = sorted(
-                (m.acked_at for m in node.members if m.is_confirmed and m.seq), reverse=True
-            )[: config.quorum - 1]
+            needed, peers = config.quorum, [m for m in node.members if m.is_confirmed and m.seq]
+            if node.is_vote_binding and any(m.quorum > needed for m in peers):
+                # Only the votes that count towards the quorum renew the lease.
+                needed = self.find_quorum(self.list_voters(peers)) or len(peers) + 1
+                peers = [m for m in peers if m.quorum <= needed]
+            reached = sorted((m.acked_at for m in peers), reverse=True)[: needed - 1]
             if reached and reached[-1] < last and (node.votes or node.state == LORD):
                 interval = config.freq * 2 // 3 if has_uwsgi_member(node) else config.freq // 3
         earliest = max(node.due, last + config.freq // 30)

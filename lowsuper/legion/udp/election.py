@@ -350,7 +350,7 @@ class _UdpElectionStep(AnnounceStep):
             or node.state == LORD
             or (
                 self.now >= node.withdrawn_until
-                and self._find_quorum(voters) > 0
+                and self.find_quorum(voters) > 0
                 and not (config.nopreempt and self._may_have_lord(members))
             )
         )
@@ -426,8 +426,8 @@ class _UdpElectionStep(AnnounceStep):
         config = self.config
         needed = config.quorum
         if binding:
-            members = self._list_voters(members)
-            needed = self._find_quorum(members)
+            members = self.list_voters(members)
+            needed = self.find_quorum(members)
             members = [m for m in members if m.quorum <= needed]
         if needed < config.quorum:
             return -1
@@ -471,31 +471,11 @@ class _UdpElectionStep(AnnounceStep):
             ReportStatus(),
         )
 
-    def _list_voters(self, members: list[Member]) -> list[Member]:
-        """Return the members that have voted for this node during its current candidacy.
-
-        Votes for an earlier candidacy were released when this node withdrew.
-        """
-        node = self.node
-        if node.vote[1] != self.config.uuid:
-            return []
-        return [m for m in members if m.vote == node.vote and m.acked_at >= node.candidate_since]
-
-    def _find_quorum(self, voters: list[Member]) -> int:
-        """Return the smallest quorum that the votes reach, or 0 if they reach none.
-
-        A vote counts only towards a quorum at least as large as the voter's configured quorum.
-        """
-        for needed in range(self.config.quorum, len(voters) + 2):
-            if 1 + sum(m.quorum <= needed for m in voters) >= needed:
-                return needed
-        return 0
-
     def _has_votes(self, members: list[Member]) -> bool:
         """Return whether a quorum has promised to vote only for this node."""
         is_free = self.node.is_vote_binding and self.shared_promises_expired()
-        voters = [m for m in self._list_voters(members) if m.is_firm]
-        return is_free and self._find_quorum(voters) > 0
+        voters = [m for m in self.list_voters(members) if m.is_firm]
+        return is_free and self.find_quorum(voters) > 0
 
     def _has_agreement(self, members: list[Member]) -> bool:
         """Return whether all members vote for this node, as uWSGI's election rules require."""
