@@ -15,7 +15,7 @@ from itertools import count
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.legion.etcd import election
+from lowsuper.legion.etcd import election, responses
 from lowsuper.legion.etcd.election import step
 from lowsuper.legion.etcd.states import (
     ClaimLordKey,
@@ -681,6 +681,33 @@ def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_vanishes(fault, re
         assert [*world.running] == [1], f"seed {seed}"
 
 
+@pytest.mark.parametrize("last_seen", ["own key", "no key"])
+def test_node_that_missed_the_election_awaits_the_lease_after_a_wipe(last_seen):
+    for seed in range(3):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=SECOND)
+        absent = 0 if last_seen == "own key" else 2
+        if last_seen == "no key":
+            world.cut.add(1)
+            Chaos(world).quit(world.lows[0])
+            assert world.run(5 * SECOND, lambda low=world.lows[absent]: low.node.holder is None)
+        world.cut = {0, 2}
+        assert world.run(60 * SECOND, lambda running=world.running: 1 in running), f"seed {seed}"
+        world.cut = {0, 1, 2} - {absent}
+        world.etcd.wipe()
+        world.run(2 * world.plan.ttl)
+        assert not world.overlaps, f"seed {seed}"
+        assert [*world.running] == [absent], f"seed {seed}"
+
+
+def test_connected_lord_claims_its_key_again_immediately_after_a_wipe():
+    for seed in range(3):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=SECOND)
+        starts = world.starts
+        world.etcd.wipe()
+        world.run(3 * SECOND)
+        assert (world.starts - starts, [*world.running]) == (1, [0]), f"seed {seed}"
+
+
 @pytest.mark.parametrize("records_release", [True, False])
 def test_released_key_is_claimed_immediately(records_release):
     for seed in range(10):
@@ -721,7 +748,8 @@ def overlaps(seeds):
 
 
 def test_simulation_detects_a_lease_that_lasts_too_long(monkeypatch):
-    monkeypatch.setattr(election, "safety_margin", lambda rules: -rules.ttl // 2)
+    for module in (election, responses):
+        monkeypatch.setattr(module, "safety_margin", lambda rules: -rules.ttl // 2)
     assert overlaps(range(100)) > 3
 
 

@@ -12,7 +12,9 @@ These rules prevent two lords even if requests are delayed or lost:
   its own clock, and therefore after the lease has expired.
 - A lord deletes its key, allowing an immediate takeover, only after the master confirms that all
   its daemons have exited. The same transaction writes the release key. A node that sees the lord
-  key vanish without that record, as when etcd loses its data, waits for the lord's `ttl`.
+  key vanish without that record, as when etcd loses its data, waits for the lord's `ttl`. A node
+  that has lost its member key may have missed a lord, and waits for its own `ttl`. A new node does
+  not wait, because it cannot distinguish lost data from a new legion.
 - Every claim has a new term number and every request names its term, so a request that arrives
   after its term has no effect.
 
@@ -184,6 +186,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
         )
         # If daemons may still be running, keep the key so that other nodes wait for the TTL.
         dropped = 0 if node.busy else node.term
+        if dropped:
+            node = node.replace(last_write=-1)  # the release ends the lease
         lapsed = node.term or node.lapsed
         self.node = node.replace(
             state=FOLLOWER, until=0, dropped=dropped, lapsed=lapsed, term=0, title=None, work=None
@@ -216,16 +220,10 @@ class _EtcdElectionStep(EtcdResponseHandler):
         self.node = self.node.replace(state=ENDED)
         self.emit(ReportStatus(), StopDriver())
 
-    def _lease_expiry(self) -> Ns:
-        """Return the time until which this node can rely on holding the lord key, or -1."""
-        if self.node.last_write < 0:
-            return -1
-        return self.node.last_write + self.config.ttl - safety_margin(self.config)
-
     def _try_become_lord(self) -> None:
         """Become lord if this node holds the lord key and enough of its TTL remains."""
         node, config = self.node, self.config
-        until = self._lease_expiry()
+        until = self.lease_expiry()
         if node.state != FOLLOWER or not node.term or until - config.stop_timeout <= self.now:
             return
         self.node = node.replace(
@@ -245,7 +243,7 @@ class _EtcdElectionStep(EtcdResponseHandler):
         if better is not None:
             self.resign(f"{better.name} has a higher valor")
             return
-        until = self._lease_expiry()
+        until = self.lease_expiry()
         if until > node.until and not self.is_master_overdue():
             asked = node.asked or self.now
             self.node = node.replace(until=until, leased=until, busy=True, asked=asked)

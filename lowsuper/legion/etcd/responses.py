@@ -91,6 +91,12 @@ class EtcdResponseHandler(ElectionStep):
         super().__init__(now)
         self.config, self.node = config, node
 
+    def lease_expiry(self) -> Ns:
+        """Return the time until which this node can rely on holding the lord key, or -1."""
+        if self.node.last_write < 0:
+            return -1
+        return self.node.last_write + self.config.ttl - safety_margin(self.config)
+
     def on_key_written(self, event: LordKeyWritten) -> None:
         """Handle a successful write of the lord key, even if the request has timed out."""
         lane = self._lane_of(event.serial)
@@ -209,6 +215,7 @@ class EtcdResponseHandler(ElectionStep):
             is_present=is_present,
         )
         self._update_holder(event.holder)
+        self._await_unseen_lord(event, 0 if own is None else own.lease)
         if self.node.unreleased is not None and _has_released(self.node.unreleased, event):
             self.node = self.node.replace(unreleased=None, unreleased_until=0)
         self._update_members([m for m in event.members if m.uuid != self.config.uuid])
@@ -246,6 +253,15 @@ class EtcdResponseHandler(ElectionStep):
             self.node = node.replace(unreleased=former, unreleased_until=until)
         elif node.unreleased is not None and node.unreleased.uuid == holder_uuid(holder):
             self.node = node.replace(unreleased=None, unreleased_until=0)
+
+    def _await_unseen_lord(self, keys: KeysRead, member_lease: int) -> None:
+        """Wait for one TTL if a lord key may have been lost along with this node's member key."""
+        node, until = self.node, self.node.unreleased_until
+        if keys.holder is not None or keys.released:
+            until = 0 if node.unreleased is None else until
+        elif node.joined and member_lease != node.member_lease and self.now >= self.lease_expiry():
+            until = max(until, self.now + self.config.ttl)
+        self.node = node.replace(member_lease=member_lease, unreleased_until=until)
 
     def _update_members(self, current: list[Member]) -> None:
         """Replace the member list and report the nodes that joined or left."""

@@ -171,6 +171,7 @@ class NodeState(Record):
     alive: Ns = 0  # send time of the latest request that confirmed the etcd lease
     renew: Ns = 0  # time of the next keep-alive
     is_present: bool = False  # this node's member key is attached to the lease
+    member_lease: int = 0  # etcd lease of that key at the last read, or 0 if it was missing
     revoke: int = 0  # etcd lease to revoke
     leave_by: Ns = 0  # deadline for removing this node's keys at shutdown
     next_read: Ns = 0  # time of the next read of all keys
@@ -179,7 +180,7 @@ class NodeState(Record):
     holder: LordKeyHolder | None = None
     changed: Ns = 0  # when the last change of the lord key was observed
     unreleased: LordKeyHolder | None = None  # a holder whose key vanished without a release
-    unreleased_until: Ns = 0  # when its lease has certainly expired
+    unreleased_until: Ns = 0  # when its lease, or that of an unseen lord, has expired
     members: tuple[Member, ...] = ()  # excludes this node
     ignored: frozenset[str] = frozenset()  # candidates that failed to claim the lord key
     ignored_until: Ns = 0
