@@ -3,7 +3,8 @@
 Its process group contains its workers and, after an in-place upgrade, its predecessor. The group
 can also contain a shell, the rest of a pipeline or other programs of the script that started it.
 It is therefore used only if all its members descend from the daemon. Otherwise, only the processes
-that were verified as the main process and their descendants count as the daemon's.
+that were verified as the main process and their descendants count as the daemon's. An orphan's
+ancestry cannot be traced, so descendants are remembered whenever they are seen.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from lowsuper.linux import procfs
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import has_exited, is_running
 from lowsuper.pidfile.domain import open_exact_process
-from lowsuper.process.signals import find_group_peers, list_descendants, signal_members
+from lowsuper.process.signals import list_descendants, signal_members
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,6 +63,15 @@ def _may_signal(pid: int) -> bool:
     return True
 
 
+def _is_member(process: ProcessId, group: Group) -> bool:
+    """Return whether exactly this process is running in a group and may be signalled."""
+    pidfd = open_exact_process(process)
+    if pidfd < 0:
+        return False
+    os.close(pidfd)
+    return _group_of(process.pid) == group and _may_signal(process.pid)
+
+
 class GroupKillDomain:
     """The processes of a daemon that was started outside lowsuper.
 
@@ -69,13 +79,14 @@ class GroupKillDomain:
     can be reused once it is empty, and is never looked up again.
     """
 
-    __slots__ = ("_exited", "_is_killed", "_loop", "_on_change", "_watched", "domain_type")
+    __slots__ = ("_exited", "_is_killed", "_loop", "_on_change", "_seen", "_watched", "domain_type")
 
     def __init__(self, loop: EventLoop, on_change: Callable[[], None]) -> None:
         """Create an empty domain. `on_change` is called when it may have become empty again."""
         self._loop, self._on_change, self.domain_type = loop, on_change, "process"
         self._watched: dict[int, tuple[ProcessId, Group]] = {}  # by pidfd; NO_GROUP: it is shared
         self._exited: list[int] = []  # pidfds that stay in the loop until the exit is reported
+        self._seen: dict[ProcessId, Group] = {}  # descendants in shared groups
         self._is_killed = False
 
     def add(self, main: ProcessId, own_group: int = 0) -> None:
@@ -87,6 +98,8 @@ class GroupKillDomain:
         pidfd = open_exact_process(main)  # also proves that the pid has not been reused
         if pidfd >= 0:
             self._watch(pidfd, main, group if is_own else NO_GROUP)
+            if not is_own:
+                self.members()  # remembers the workers
 
     def own_group(self, pid: int) -> int:
         """Return the ID of a process's group if it is the daemon's alone, otherwise 0."""
@@ -118,11 +131,31 @@ class GroupKillDomain:
             if is_reused:  # a leader is older than the other members
                 return
 
+    def _remember_descendants(self, parent: ProcessId) -> None:
+        """Remember the descendants of a process that are in its group."""
+        group, found = _group_of(parent.pid), []
+        for pid in list_descendants(parent.pid):
+            if _group_of(pid) == group and (opened := procfs.open_process(pid)):
+                os.close(opened[0])
+                if procfs.is_descendant(pid, parent.pid):  # the listed pid may have been reused
+                    found.append(opened[1].id)
+        if found and _is_member(parent, group):  # and so may the parent's
+            self._seen |= dict.fromkeys(found, group)
+
+    def _watch_orphan(self) -> None:
+        """Watch a remembered descendant, if one is still running."""
+        for process, group in self._seen.items():
+            if _is_member(process, group) and (pidfd := open_exact_process(process)) >= 0:
+                self._watch(pidfd, process, NO_GROUP)
+                return
+
     def _update(self) -> None:
         for pidfd, (process, group) in tuple(self._watched.items()):
             if has_exited(pidfd):
                 if group != NO_GROUP:
                     self._watch_another(process, group)
+                if len(self._watched) == 1:
+                    self._watch_orphan()
                 del self._watched[pidfd]
                 self._exited.append(pidfd)
 
@@ -148,7 +181,12 @@ class GroupKillDomain:
                 pids.update(_list_group(group))
             else:
                 pids.add(process.pid)
-                pids.update(find_group_peers(process.pid, list_descendants(process.pid)))
+                self._remember_descendants(process)
+        known = pids | {each.pid for each in self._seen}
+        for orphan in [each for each in self._seen if procfs.parent_of(each.pid) not in known]:
+            self._remember_descendants(orphan)
+        self._seen = {each: group for each, group in self._seen.items() if _is_member(each, group)}
+        pids.update(each.pid for each in self._seen)
         return list(filter(_may_signal, pids))
 
     def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
@@ -164,4 +202,5 @@ class GroupKillDomain:
         """Stop watching the processes and leave them running."""
         self._exited += self._watched
         self._watched.clear()
+        self._seen.clear()
         self._close_exited()

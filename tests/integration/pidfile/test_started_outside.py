@@ -122,6 +122,7 @@ def test_other_programs_in_the_group_are_left_alone(scene, script, crashes):
     if crashes:
         send(scene.pid, signal.SIGKILL)
         scene.wait_state("failed")
+        assert not is_alive(scene.worker)
     else:
         scene.ask("stop", "d")
         scene.wait_state("stopped")
