@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Down
 from lowsuper.core.master import is_inactive
-from lowsuper.core.spec.model import differs_only_in_health, generation_of
+from lowsuper.core.spec.model import Generation, differs_only_in_health, generation_of
 from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.values import Command, EnvChange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-_LAUNCH_FIELDS = ("command", "env", "envfile", "user", "group", "chdir", "limits")
+LAUNCH_FIELDS = ("command", "env", "envfile", "user", "group", "chdir", "limits")
+_UNKNOWN = "(unknown)"
 _SHARED_RESOURCES = ("listen", "root")
 _NAMED_RESOURCES = (
     *_SHARED_RESOURCES,
@@ -82,10 +84,25 @@ class DaemonTable:
             generation=spec.generation or generation_of(self.master_spec)
         )
         if configured is not None:
-            fields = {each: getattr(launched, each) for each in _LAUNCH_FIELDS}
+            fields = {each: getattr(launched, each) for each in LAUNCH_FIELDS}
             is_same = configured.replace(**fields) == configured
             is_same &= launched.generation == generation_of(self.master_spec)
             self.specs[name] = spec.replace(original=None if is_same else launched)
+
+    def mark_changed(self, name: str, fields: tuple[str, ...]) -> None:
+        """Like `keep_launch`, for an earlier master's launch. Placeholders stand for its values."""
+        spec = self.specs[name]
+        if spec.original is not None and spec.original.stem != _UNKNOWN:
+            return  # the actual values are known
+        placeholders = {
+            "command": Command(_UNKNOWN, (_UNKNOWN,)),
+            "env": (*spec.env, EnvChange(_UNKNOWN, None)),
+            "generation": Generation(chdir=_UNKNOWN),
+        }
+        values = {each: placeholders.get(each, _UNKNOWN) for each in fields}
+        launched = spec.replace(stem=_UNKNOWN, original=None, **values) if fields else None
+        if launched != spec.original:
+            self.specs[name] = spec.replace(original=launched)
 
     def forget_launch(self, name: str) -> None:
         """Undo `keep_launch`, because the process has ended."""

@@ -190,6 +190,7 @@ class ProcessFound(Record):
     domain_type: str  # "pidns", "cgroup", "shim" or "process"
     started_at: Ns  # CLOCK_MONOTONIC
     reason: str  # the evidence that this process is the daemon
+    changed: tuple[str, ...] = ()  # the fields of `DaemonSpec` known to differ from its launch
 
 
 class ProcessNotFound(Record):

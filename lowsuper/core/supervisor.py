@@ -46,6 +46,7 @@ from lowsuper.core.events import (
     LookupFailed,
     LordChanged,
     PidfileWriteFailed,
+    ProcessFound,
     ReleaseDaemon,
     Reload,
     RemoveDaemon,
@@ -296,6 +297,8 @@ class Supervisor:
             self._refresh((spec.name,))
         elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
             self.table.forget_launch(spec.name)
+        elif type(event) is ProcessFound and type(before) is not machine.Up:
+            self.table.mark_changed(spec.name, event.changed)
 
     def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
+from lowsuper.control.discovery import RUN_MASTER_VARIABLE, SOCKET_VARIABLE
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.daemon import Up
-from lowsuper.core.events import (
-    LookupFailed,
-)
-from lowsuper.core.spec.model import needs_monitoring
+from lowsuper.core.base.serialize import to_plain
+from lowsuper.core.daemon import AwaitingPidfile, Up
+from lowsuper.core.daemon_table import LAUNCH_FIELDS
+from lowsuper.core.events import LookupFailed, ProcessFound, ProcessNotFound
+from lowsuper.core.spec.model import generation_of, needs_monitoring
 from lowsuper.master.successors import Successors
 from lowsuper.pidfile.adopt import SmartDaemonManager
 from lowsuper.process.daemon_run import DaemonRun
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import RunId
-    from lowsuper.core.events import PidfileLocked, ProcessFound, ProcessNotFound
+    from lowsuper.core.events import PidfileLocked
     from lowsuper.core.reexec import ReexecSnapshot
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
@@ -47,15 +50,58 @@ class SmartDaemons:
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
-        if not self.manager.holds_lock(spec.name):
+        if self.manager.lock_of(spec.name) is None:
             try:
                 self._table.reserve_fds(spec.name)
             except KernelError as error:
                 return LookupFailed(run, f"cannot check whether {spec.name} is running: {error}")
-        return self.manager.find_running(spec, run)
+        result = self.manager.find_running(spec, run)
+        state = self._context.supervisor.states.get(spec.name)
+        is_lost = isinstance(state, AwaitingPidfile) and state.main_lost
+        if is_lost and isinstance(result, ProcessNotFound):
+            # Race: the exit was that of the start command, queued before the daemon was found.
+            result = self.manager.confirm_main(spec.name) or result
+        if isinstance(state, Up) or not isinstance(result, ProcessFound):
+            return result
+        changed = self._find_changed(spec.name)
+        if changed and spec.original is None:
+            self._context.log_line(
+                f"{spec.name}: settings have changed since the daemon was started; "
+                "run lowsuper apply to restart it"
+            )
+        return result.replace(changed=changed)
+
+    def _checksums(self, name: str) -> dict[str, str]:
+        """Return a checksum of each setting that only a launch applies. Values may be secret.
+
+        Later releases compare the result with their own, so it must not change.
+        """
+        spec = self._context.supervisor.specs[name]
+        inherited = spec.generation or generation_of(self._context.spec)
+        per_master = (RUN_MASTER_VARIABLE, SOCKET_VARIABLE)  # set by `lowsuper run`
+        env = tuple(each for each in inherited.env if each.name not in per_master)
+        values = {field: getattr(spec, field) for field in LAUNCH_FIELDS}
+        values |= {"command": spec.command.text, "generation": inherited.replace(env=env)}
+        return {key: f"{crc32(ascii(to_plain(each)).encode()):08x}" for key, each in values.items()}
+
+    def _record_settings(self, name: str) -> None:
+        if (lock := self.manager.lock_of(name)) is not None:
+            lock.write_settings(" ".join(map("=".join, self._checksums(name).items())))
+
+    def _find_changed(self, name: str) -> tuple[str, ...]:
+        """Return the fields that have changed since the launch, as far as they were recorded."""
+        lock = self.manager.lock_of(name)
+        words = [] if lock is None else lock.read_settings().split()
+        stored = dict(word.split("=", 1) for word in words if "=" in word)
+        return tuple(
+            field
+            for field, checksum in self._checksums(name).items()
+            if len(stored.get(field, "")) == len(checksum) and stored[field] != checksum
+        )
 
     def record_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
         """Record the cgroup in which a daemon is about to be launched."""
+        self._record_settings(spec.name)
         self.manager.before_launch(spec, leaf, self._ready_file(spec))
 
     def track(
@@ -82,6 +128,8 @@ class SmartDaemons:
         ready_file = self._ready_file(spec)
         if self._context.monitor is not None:
             self._context.monitor.track_run(spec, run, smart, adopted=False)
+        if start.domain_type != "cgroup":  # otherwise `record_launch` has done so
+            self._record_settings(spec.name)
         self.manager.after_launch(spec, run, smart, launch, ready_file)
 
     def _ready_file(self, spec: DaemonSpec) -> FileSignature:

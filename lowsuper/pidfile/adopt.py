@@ -36,6 +36,8 @@ from lowsuper.pidfile.process_group import GroupKillDomain
 from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
 from lowsuper.pidfile.smart_run import SmartDaemonRun
 from lowsuper.pidfile.verify import (
+    IN_DOMAIN,
+    RECORDED,
     AdoptionDecision,
     DaemonRecord,
     PidfileClaim,
@@ -224,10 +226,10 @@ class SmartDaemonManager:
         """The number of managed smart daemons."""
         return len(self._entries)
 
-    def holds_lock(self, name: str) -> bool:
-        """Return whether this master holds the lock on a daemon's pidfile."""
+    def lock_of(self, name: str) -> records.PidfileLock | None:
+        """Return the lock on a daemon's pidfile, if this master holds it."""
         entry = self._entries.get(name)
-        return entry is not None and entry.lock is not None
+        return None if entry is None else entry.lock
 
     def stale_ready_file(self, name: str) -> FileSignature:
         """Return the recorded state of a daemon's readiness file before its launch."""
@@ -250,6 +252,13 @@ class SmartDaemonManager:
                 self.release(spec)
                 return self._look_up(spec, run)
         return result
+
+    def confirm_main(self, name: str) -> ProcessFound | None:
+        """Return the watched main process if it is running, whatever the pidfile contains."""
+        entry = self._entries[name]
+        if entry.daemon_run is None or (opened := self._open_recorded(entry)) is None:
+            return None
+        return self._watch(entry.daemon_run, opened, RECORDED)
 
     def _look_up(
         self, spec: DaemonSpec, run: RunId
@@ -576,6 +585,8 @@ class SmartDaemonManager:
     ) -> ProcessFound:
         """Adopt a verified process and its kill domain, taking ownership of the pidfd."""
         process = opened[1]
+        if entry.lock is not None and decision.reason not in (RECORDED, IN_DOMAIN):
+            entry.lock.write_settings("")  # the process may not stem from the last launch
         if entry.daemon_run is None:
             leaves = self._drop_foreign(
                 entry, self._domain_finder.leaves_of(entry.spec.name, entry.record, process)

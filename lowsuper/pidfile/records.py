@@ -6,6 +6,10 @@ power failure, because its boot ID would no longer match. A malformed record is 
 The master that holds the flock on `NAME-HASH.lock` manages the pidfile and is the only writer of
 the record. Lock files are never removed, because that would require a second lock.
 
+A lock file's first line describes its holder. The second has checksums of the settings of the last
+launch. Earlier releases would reject a record with that line, and lose the daemon in a downgrade.
+Here they erase it, as they must, because they launch daemons without updating it.
+
 All operations use one directory descriptor, so renaming the directory is harmless. If it is
 removed, `save` and `lock` fail. It is not recreated, because another master might already hold the
 same locks in a new directory.
@@ -214,13 +218,23 @@ class PidfileLock:
         """Return the descriptors, so that the lock is held throughout a re-exec."""
         return InheritedFd(self._lock_fd), InheritedFd(self._text_fd)
 
+    def read_settings(self) -> str:
+        """Return the line that any holder last passed to `write_settings`, or ""."""
+        return _read_lines(self._text_fd)[1].decode("utf-8", "replace")
+
+    def write_settings(self, line: str) -> None:
+        """Store a line that outlasts the lock, if the file system allows it."""
+        holder, stored = _read_lines(self._text_fd)
+        if stored != line.encode():
+            _write_text(self._text_fd, holder, line.encode())
+
     def release(self) -> None:
         """Unlock the file, then close it, which wakes waiters with IN_CLOSE_WRITE."""
         if self._lock_fd < 0:
             return
         lock_fd, text_fd = self._lock_fd, self._text_fd
         self._lock_fd = self._text_fd = -1
-        _write_text(text_fd, b"")
+        _write_text(text_fd, b"", _read_lines(text_fd)[1])
         try:
             flock(lock_fd, LOCK_UN)
         finally:
@@ -338,7 +352,7 @@ class RecordStore:
             flock(lock_fd, LOCK_EX | LOCK_NB)
             text_fd = move_high(os.open(name, READ_WRITE, FILE_MODE, dir_fd=self._fd))
             fds.append(text_fd)
-            _write_text(text_fd, _format_holder(holder))
+            _write_text(text_fd, _format_holder(holder), _read_lines(text_fd)[1])
             # Race: the close event precedes the release of that file's lock. A killed process's
             # descriptors are closed in descending order, so give the lock the higher number.
             fds[0] = fcntl(lock_fd, F_DUPFD_CLOEXEC, text_fd + 1)
@@ -424,11 +438,21 @@ def open_store(directory: str) -> RecordStore:
     return RecordStore(path, move_high(fd))
 
 
-def _write_text(fd: int, text: bytes) -> None:
-    """Write the holder's description to a lock file. The lock works even if this fails."""
+def _read_lines(fd: int) -> tuple[bytes, bytes]:
+    """Return a lock file's holder line, with its newline, and its settings."""
+    try:
+        holder, newline, settings = os.pread(fd, MAX_BYTES, 0).partition(b"\n")
+    except OSError:
+        return b"", b""
+    return holder + newline, settings
+
+
+def _write_text(fd: int, holder: bytes, settings: bytes) -> None:
+    """Replace the contents of a lock file. The lock works even if this fails."""
+    text = (holder or b"\n") + settings if settings else holder
     try:
         os.ftruncate(fd, 0)
-        os.write(fd, text)
+        os.pwrite(fd, text, 0)
     except OSError:
         return
 

@@ -181,7 +181,7 @@ class DaemonSpec(Record):
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
     # Set only in the specification that a daemon was started with; see `core.daemon_table`.
     generation: Generation | None = None  # None: the master's current settings
-    original: DaemonSpec | None = None  # as launched, if since renamed, or adopted by a reload
+    original: DaemonSpec | None = None  # as launched, if since renamed, or adopted after a change
 
 
 class ControlRule(Record):
