@@ -136,7 +136,8 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
         case CgroupSetting(file=name, value=text):
             return f"{name}={text}"
         case BindMount(source=source, target=target):
-            return f"{source}:{target}"
+            suffix = ",".join(["ro"] * value.read_only + ["copy"] * value.is_volume)
+            return f"{source}:{target}:{suffix}".removesuffix(":")
         case EnvChange(name=name):
             return name
         case Credential(name=name, path=path):

@@ -15,7 +15,7 @@ from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, ImageError, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
-from lowsuper.image.volumes import fill_volume
+from lowsuper.image.volumes import fill_volume, is_below, list_volumes
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.saved_state import SavedImages
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import BindMount
 
 _ADVICE = "image-dir needs free space on a file system that supports overlayfs; see lowsuper doctor"
 
@@ -46,6 +47,9 @@ class OverlayManager:
 
     def __init__(self) -> None:
         self._pins: dict[str, int] = {}  # by root
+        self._roots: set[str] = set()  # of the configuration
+        self._daemons: tuple[DaemonSpec, ...] = ()
+        self.may_revert: Callable[[], bool] = lambda: False  # a reload can still be undone
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self.exposed = b""  # for the host paths of daemons; see `control.exposure`
@@ -53,20 +57,24 @@ class OverlayManager:
         self._has_hooks = False  # they may mount or create a volume's directory
 
     def configure(self, spec: MasterSpec) -> None:
-        """Pin the images of a configuration, and unpin all others."""
+        """Pin the images of a configuration, and unpin the others unless it may be undone."""
         self.exposed, self._has_hooks = exposure.pack(spec), bool(spec.hooks)
         exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
+        self._roots, self._daemons = roots, spec.daemons
         previous = dict(self._pins)
         for root in roots:  # also those with a pin: a pull may have recreated the directory
             cache, digest = ImageCache.containing(root)
             with suppress(OSError):  # reported by the next start that needs the image
                 if (fd := cache.pin(digest)) >= 0:
                     self._pins[root] = move_high(fd)
-        for root in previous.keys() - roots:
-            del self._pins[root]
-        close_all([fd for root, fd in previous.items() if self._pins.get(root) != fd])
+        close_all([fd for root, fd in previous.items() if self._pins[root] != fd])
+        self._unpin_unused()
+
+    def _unpin_unused(self) -> None:
+        if (unused := self._pins.keys() - self._roots) and not self.may_revert():
+            close_all([self._pins.pop(root) for root in unused])
 
     def create_scratch(self, name: str, root: str) -> str:
         """Return a new scratch directory for an image, or raise KernelError."""
@@ -95,7 +103,7 @@ class OverlayManager:
                     _write_hosts(f"{each.path}/hosts", daemon)
                 return f"{each.path}/merged"
         exposure.require_image(daemon, self.exposed)
-        self._fill_late_volumes(daemon, root)
+        self._fill_late_volumes(daemon)
         path = self.create_scratch(name, root)
         try:
             _write_hosts(f"{path}/hosts", daemon)
@@ -106,22 +114,30 @@ class OverlayManager:
             raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None
         return f"{path}/merged"
 
-    def _fill_late_volumes(self, daemon: DaemonSpec, root: str) -> None:
+    def _fill_late_volumes(self, daemon: DaemonSpec) -> None:
         """Create the volumes on file systems that were mounted after the configuration was read.
 
         Only the first start does this, so a restart does not replace a lost volume with a new one.
         """
-        for volume in daemon.mounts:
-            if not volume.is_volume or volume.source in self._volumes:
+        for source, volume, _ in list_volumes((daemon,)):
+            if source in self._volumes:
                 continue
-            try:
-                if daemon.devices or self._has_hooks or not os.path.lexists(volume.source):
-                    fill_volume(volume, root, self.exposed)
-            except (ImageError, OSError) as error:
-                raise KernelError(
-                    "mounts", 0, volume.source, f"cannot create the volume: {error}"
-                ) from None
-            self._volumes.add(volume.source)
+            if daemon.devices or self._has_hooks or not os.path.lexists(source):
+                for outer, outer_volume, owner in list_volumes(self._daemons):
+                    if outer != source and is_below(source, (outer,)):
+                        self._fill_once(outer, outer_volume, owner)
+                self._fill_once(source, volume, daemon)
+            self._volumes.add(source)
+
+    def _fill_once(self, source: str, volume: BindMount, daemon: DaemonSpec) -> None:
+        assert daemon.root is not None
+        try:
+            if source in self._volumes:
+                os.lstat(source)  # if it is lost, a volume inside it must not recreate it
+            else:
+                fill_volume(volume, daemon.root, self.exposed)
+        except (ImageError, OSError) as error:
+            raise KernelError("mounts", 0, source, f"cannot create the volume: {error}") from None
 
     def retire(self, name: str) -> None:
         """Make the next `mount` for a daemon create a new overlay."""
@@ -136,7 +152,8 @@ class OverlayManager:
                 each.name = new_name
 
     def collect(self, is_needed: Callable[[Overlay], bool]) -> None:
-        """Delete the overlays that are no longer needed, in the background."""
+        """Unpin the images and delete, in the background, the overlays that nothing needs."""
+        self._unpin_unused()
         self._discard([each for each in self._overlays if not is_needed(each)])
 
     def _discard(self, overlays: list[Overlay]) -> None:
@@ -167,13 +184,14 @@ class OverlayManager:
 
     def save_state(self) -> SavedImages:
         """Return the state for `resume`. The locks stay held across the re-exec."""
-        return {
+        return {  # type: ignore[typeddict-unknown-key]
             "pins": {root: InheritedFd(fd) for root, fd in self._pins.items()},
             "overlays": [
                 (each.name, each.root, each.path, InheritedFd(each.fd), each.is_current)
                 for each in self._overlays
             ],
             "discarded": self._discarded,
+            "volumes": sorted(self._volumes),
         }
 
     def resume(self, saved: SavedImages) -> None:
@@ -182,6 +200,7 @@ class OverlayManager:
         self._pins = dict(saved["pins"])
         self._overlays = [Overlay(*each) for each in saved["overlays"]]
         self._discarded = list(saved["discarded"])
+        self._volumes = set(saved.get("volumes", ()))  # type: ignore[call-overload]
 
 
 def _remove_all(paths: list[str], *, wait: bool) -> None:

@@ -18,6 +18,7 @@ from lowsuper.config.daemon.images import (
 from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
+from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.jail import SECCOMP_STRICT
@@ -26,7 +27,7 @@ from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
-from lowsuper.image.volumes import fill_volume
+from lowsuper.image.volumes import fill_volume, is_below, list_volumes, targets_file
 from lowsuper.linux import passwd
 from lowsuper.linux.pathpolicy import find_left
 from lowsuper.process.container import find_linked_mount_point
@@ -165,6 +166,7 @@ class _Resolver:
         for volume in _unmounted(settings, [each.target for each in daemon.mounts]):
             reason = f"data in the image's volume {volume} is lost at every restart"
             self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}", daemon.name)
+        self.problems += _check_volumes(daemon, root)
         if daemon.entrypoint is not None:
             settings = settings.replace(entrypoint=daemon.entrypoint, cmd=())
         if daemon.command != IMAGE_COMMAND:
@@ -221,7 +223,7 @@ class _Resolver:
         kept = [*(each.target for each in jail.keeps), *jail.tmpfs]
         # The source of a daemon's mount is a path in the jail, which may itself be in the overlay.
         mounts = (each for daemon in spec.daemons for each in daemon.mounts)
-        indirect = [each.target for each in mounts if _is_below(each.source, kept)]
+        indirect = [each.target for each in mounts if is_below(each.source, kept)]
         for volume in _unmounted(settings, (*kept, *indirect)):
             reason = f"data in the image's volume {volume} is lost when the jail stops or reloads"
             self._warn(reference, reason, f"add namespace-keep-mount = DIRECTORY:{volume}")
@@ -281,23 +283,45 @@ class _Resolver:
         return daemon.replace(bounding_caps=CONTAINER_CAPS)
 
 
+def _check_volumes(daemon: DaemonSpec, root: str) -> Iterator[ConfigProblem]:
+    """Report the volumes whose mount point is a file of the image that no other mount hides."""
+    for volume in (each for each in daemon.mounts if each.is_volume):
+        others = (each.target for each in daemon.mounts if each != volume)
+        if targets_file(volume, root) and not is_below(volume.target, others):
+            origin = daemon.origin.of_key("mounts", volume.source)
+            reason = f"{volume.target} is not a directory in the image"
+            advice = "to mount a file, create it and remove the copy option"
+            yield ConfigProblem(origin, reason, daemon.name, advice)
+
+
 def _fill_volumes(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
     """Prepare the mounts that have the `copy` option; yield an error for each failure."""
-    in_use = {(daemon.root, each) for daemon in active for each in daemon.mounts}
+    in_use = {(daemon.root, volume) for _, volume, daemon in list_volumes(active)}
+    lost = [volume.source for _, volume in in_use if not os.path.lexists(volume.source)]
     exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active)))
-    for daemon in spec.daemons:
+    for source, volume, daemon in list_volumes(_in_start_order(spec)):
+        if (daemon.root, volume) in in_use:
+            continue  # its daemon may have emptied it
         disks = (x.removeprefix(MOUNT) for x in daemon.devices if x.startswith(MOUNT))
         unmounted = [each for each in disks if not os.path.ismount(each)]
-        for volume in (each for each in daemon.mounts if each.is_volume):
-            if (daemon.root, volume) in in_use and os.path.lexists(volume.source):
-                continue  # its daemon may have emptied it
-            if _is_below(volume.source, unmounted) or find_left(volume.source, "own", exposed):
-                continue  # the daemon's start fills or refuses it
-            try:
-                fill_volume(volume, daemon.root or IMAGE_ROOT, exposed)
-            except (ImageError, OSError) as error:
-                origin = daemon.origin.of_key("mounts", volume.source)
-                yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)
+        if is_below(source, (*lost, *unmounted)) or find_left(volume.source, "own", exposed):
+            continue  # the daemon's start fills or refuses it
+        try:
+            fill_volume(volume, daemon.root or IMAGE_ROOT, exposed)
+        except (ImageError, OSError) as error:
+            origin = daemon.origin.of_key("mounts", volume.source)
+            yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)
+
+
+def _in_start_order(spec: MasterSpec) -> Iterator[DaemonSpec]:
+    """Yield each daemon after its dependencies, and otherwise in file order."""
+    index = index_of(spec)
+    pending = dict(index.by_name)
+    while pending:
+        nodes = {node for name in pending for node in index.nodes_of(name)}
+        free = [x for x in pending.values() if nodes.isdisjoint((*x.requires, *x.wants, *x.after))]
+        assert free, "a valid configuration has no dependency cycle"
+        yield from (pending.pop(each.name) for each in free)
 
 
 def _join(words: Iterable[str]) -> str:
@@ -310,13 +334,7 @@ def _join(words: Iterable[str]) -> str:
 
 def _unmounted(settings: ImageSettings, targets: Sequence[str]) -> list[str]:
     """Return the volumes that no mount covers."""
-    return [each for each in settings.volumes if not _is_below(each, targets)]
-
-
-def _is_below(path: str, directories: Iterable[str]) -> bool:
-    """Return whether a path is one of the directories, or inside one."""
-    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in directories)
-    return f"{os.path.normpath(path)}/".startswith(prefixes)
+    return [each for each in settings.volumes if not is_below(each, targets)]
 
 
 def _choose_user(

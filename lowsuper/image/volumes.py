@@ -17,11 +17,43 @@ from lowsuper.linux.statedir import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import BindMount
 
 _STAGING = ".lowsuper-copy"  # in the volume, so that an interrupted copy is recognized
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
+
+
+def list_volumes(daemons: Iterable[DaemonSpec]) -> list[tuple[str, BindMount, DaemonSpec]]:
+    """Return the normalized source, mount and daemon of each volume.
+
+    A volume precedes those inside it, because it is no longer empty once they exist.
+    """
+    volumes = (
+        (os.path.normpath(each.source), each, daemon)
+        for daemon in daemons
+        for each in daemon.mounts
+        if each.is_volume
+    )
+    return sorted(volumes, key=lambda each: each[0])
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is one of the directories, or inside one."""
+    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in directories)
+    return f"{os.path.normpath(path)}/".startswith(prefixes)
+
+
+def targets_file(volume: BindMount, root: str) -> bool:
+    """Return whether an image has a file where a volume needs a directory."""
+    try:
+        os.close(_open_target(volume, root))
+    except OSError as error:
+        return error.errno == ENOTDIR
+    return False
 
 
 def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
@@ -42,22 +74,29 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
         fcntl.flock(fds[1], fcntl.LOCK_EX)
         if not _is_new(fds[0]):
             return
-        fds.append(os.open(root, _DIRECTORY))
         try:
-            fds.append(openat2(fds[2], f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT))
+            fds.append(_open_target(volume, root))
         except OSError as error:
             if error.errno in (ENOENT, ENOTDIR):
                 return
             raise
-        status, has_files = os.fstat(fds[3]), bool(os.listdir(fds[3]))
+        status, has_files = os.fstat(fds[2]), bool(os.listdir(fds[2]))
         if has_files:
-            _copy_files(fds[3], fds[0])
+            _copy_files(fds[2], fds[0])
         # An empty volume can stay root's. A reload must not undo what its daemon has set up since.
         if has_files or is_missing or status.st_uid or status.st_gid:
             os.fchmod(fds[0], stat.S_IMODE(status.st_mode))
             os.fchown(fds[0], status.st_uid, status.st_gid)
     finally:
         close_all(fds)
+
+
+def _open_target(volume: BindMount, root: str) -> int:
+    root_fd = os.open(root, _DIRECTORY)
+    try:
+        return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT)
+    finally:
+        os.close(root_fd)
 
 
 def _is_new(fd: int) -> bool:

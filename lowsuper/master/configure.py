@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from time import time_ns
 
+from lowsuper.core.master import may_revert
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
 from lowsuper.master.runtime import set_title
@@ -63,6 +64,8 @@ class ConfigApplier:
             make_private(self._context.null_fd)
             self._has_private_null = True
         self._context.users.configure(spec, in_effect)
+        if (overlays := self._runs.preparer.overlays) is not None:
+            overlays.may_revert = lambda: may_revert(self._context.supervisor.master)
         self._runs.configure(spec, in_effect)
 
     def watch_files(

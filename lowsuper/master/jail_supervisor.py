@@ -608,6 +608,7 @@ class JailSupervisor:
             from lowsuper.image.overlays import OverlayManager
 
             self._overlays = OverlayManager()
+            self._overlays.may_revert = lambda: self._is_loading or self._state.may_revert
         if self._overlays is not None:
             self._overlays.configure(spec)
         exposure.guard(spec)

@@ -95,6 +95,26 @@ def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
     assert host.images() == []
 
 
+@in_both_layouts
+@pytest.mark.parametrize(("status", "runs"), [(0, "1 2"), (1, "1 1")])
+def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, status, runs):
+    host.build_service("1")
+    host.start(layout)
+    host.wait("cat /run/out/runs", "1")
+    host.build_service("2")
+    out, overlays = ("/out", 1) if layout == LAYOUTS["jail"] else ("/run/out", 0)
+    hook = f"touch {out}/waiting; until test -e {out}/go; do sleep 0.05; done; exit {status}"
+    host.write(f"exec-as-root = {hook}\n{layout}")
+    host.output("lowsuper image pull app.ini && kill -HUP $master")
+    host.wait(f"test -e /run/out/waiting && test $(ls {CACHE}/scratch | wc -l) = {overlays}")
+    host.output("lowsuper image prune")
+    assert host.images() == [(0, True), (1, True)]
+    host.output("touch /run/out/go")
+    host.wait("cat /run/out/runs", runs)
+    host.wait("lowsuper image list --json | grep -q '\"used\": *false'")
+    host.stop()
+
+
 def test_prune_keeps_only_the_latest_pending_update(host):
     host.build_service("1")
     host.start(LAYOUTS["daemon"])

@@ -6,6 +6,8 @@ import tarfile
 
 import pytest
 
+from lowsuper.config.daemon.isolation import parse_mounts
+from lowsuper.control.describe_changes import format_value
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
 
@@ -127,3 +129,50 @@ def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
     keys = "mounts = /run/disk:/data:copy\ncommand = sh -c 'cat /data/seed >/out/result'"
     text = f"mount-as-root = tmpfs none /run/disk\n{LAYOUTS['daemon']}{keys}"
     assert host.run_once(text) == "seed"
+
+
+def test_lost_volume_is_not_replaced(host):
+    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.start(VOLUME)
+    host.output("mv /run/volumes /run/lost && lowsuper apply && test ! -e /run/volumes")
+    host.write(VOLUME.replace("data:/data", "data/:/other") + ";/run/volumes/data/a:/a:copy")
+    host.output("! lowsuper reload && lowsuper is-ready app && test ! -e /run/volumes")
+    host.stop()
+
+
+def test_lost_volume_is_not_replaced_after_reexec(host):
+    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.start(f"{VOLUME}\nrestart = never")
+    host.output("mv /run/volumes /run/lost && lowsuper reexec")
+    host.output("! lowsuper restart app && test ! -e /run/volumes")
+    host.stop()
+
+
+@pytest.mark.parametrize("hook", ["", "mount-as-root = tmpfs none /run/volumes\n"])
+def test_outer_volume_is_filled_first(host, hook):
+    host.build(files={"/data/seed": ""}, Cmd=["sh", "-c", "ls /data >/out/result"])
+    inner = f"[daemon:inner]\nimage = {IMAGE}\ntype = oneshot\ncommand = id\n"
+    inner += "mounts = /run/volumes/data/sub:/sub:copy\n"
+    assert host.run_once(f"{hook}{inner}{VOLUME}\nrequires = inner") == "seed sub"
+
+
+def test_shared_volume_is_filled_in_dependency_order(host):
+    host.build(files={"/data/late": "", "/seed/early": ""}, Cmd=["sleep", "1000"])
+    middle = "[daemon:middle]\ncommand = sleep 1000\nafter = first\n"
+    first = f"[daemon:first]\nimage = {IMAGE}\nmounts = /run/volumes/data:/seed:copy"
+    host.start(f"{VOLUME}\nrequires = middle\n{middle}{first}")
+    assert host.output("ls /run/volumes/data") == "early\n"
+    host.stop()
+
+
+def test_volume_on_a_file_is_refused(host):
+    host.build(files={"/data": "text"}, Cmd=["id"])
+    host.write(f"{VOLUME}\ncontrol = true")
+    host.output(f"lowsuper image pull {IMAGE} && ! lowsuper check app.ini")
+    host.output("lowsuper app.ini", 78)
+    host.output("test ! -e /run/volumes")
+
+
+@pytest.mark.parametrize("options", ["", ":ro", ":copy", ":ro,copy"])
+def test_changed_mount_is_shown_with_its_options(options):
+    assert format_value("mounts", "", parse_mounts(f"/a:/b{options}")) == f"/a:/b{options}"
