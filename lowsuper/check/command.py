@@ -114,6 +114,7 @@ def read_and_check(
         problems += image_problems
     if spec is not None:
         problems += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
+        problems += exposure.check_files(spec)
         facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
         reported = {(problem.origin, problem.reason) for problem in problems}
         invalid_origins = {problem.origin for problem in problems if problem.is_error}

@@ -16,6 +16,7 @@ from lowsuper.config.paths import (
     list_master_paths,
     with_chdir_use,
 )
+from lowsuper.control import exposure
 from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
@@ -144,6 +145,7 @@ class _ConfigChecker:
     def __init__(self, spec: MasterSpec, facts: SystemFacts) -> None:
         self._spec = spec
         self._facts = facts
+        self._exposed = exposure.pack_for_daemons(spec)
         self._problems: list[ConfigProblem] = []
         has_hooks = any(hook.origin.key not in LOG_FILE_HOOKS for hook in spec.hooks)
         # What might create a missing path before it is used. Without one, that is an error.
@@ -405,8 +407,10 @@ class _ConfigChecker:
                 self._report_missing(origin, problem[0], daemon.name, problem[1])
 
     def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
-        if uid not in (0, self._master_uid):
-            self._problems += find_exposed_envfiles(daemon, self._spec.chdir or "")
+        is_other_user = uid not in (0, self._master_uid)
+        self._problems += find_exposed_envfiles(
+            daemon, self._spec.chdir or "", self._exposed, is_other_user=is_other_user
+        )
         for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
             if each.use != "input":  # `_check_environment` reads these
                 self._check_policy(each, uid)

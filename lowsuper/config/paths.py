@@ -75,6 +75,15 @@ def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
                 yield ConfiguredPath(find_origin(spec, (key,), file), file, "read")
 
 
+def list_private_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
+    """Yield the directories that `linux.safepath` protects instead of the path policy."""
+    for option in OPTIONS:
+        if option.path == "private" and (path := getattr(spec, option.field)):
+            directory = path.rpartition("/")[0] if option.field == "control_socket" else path
+            if directory:
+                yield ConfiguredPath(find_origin(spec, option.names, path), directory, "stat")
+
+
 def list_jail_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
     """Yield the paths from which a jail is built."""
     jail = spec.jail

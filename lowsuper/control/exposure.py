@@ -9,11 +9,19 @@ from __future__ import annotations
 import os
 from errno import EPERM
 
-from lowsuper.config.paths import list_daemon_paths, list_jail_paths, list_master_paths
+from lowsuper.config.paths import (
+    list_daemon_paths,
+    list_jail_paths,
+    list_master_paths,
+    list_private_paths,
+)
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
+from lowsuper.process.envfile import is_in_container
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,11 +30,13 @@ if TYPE_CHECKING:
     from lowsuper.config.paths import ConfiguredPath
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+_WRITE_CAPS = lib.LOWSUPER_FILE_CAPS & ~(1 << CAPABILITIES.index("dac_read_search"))
+
 
 def list_exposed(spec: MasterSpec) -> set[str]:
     """Return the host directories in which a confined root can create links that belong to root."""
     if (jail := spec.jail) is None:
-        mounts = [x for each in spec.daemons if each.image_ids[:1] == (0,) for x in each.mounts]
+        mounts = [x for each in spec.daemons if _is_root_container(each) for x in each.mounts]
     elif jail.users is None:
         mounts = list(jail.keeps) if jail.image else []
     else:
@@ -37,9 +47,20 @@ def list_exposed(spec: MasterSpec) -> set[str]:
     return exposed
 
 
+def _is_root_container(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon runs in an image, and can create or modify the files of root."""
+    caps = (daemon.caps or ()) if daemon.image else ()
+    return daemon.image_ids[:1] == (0,) or any(_WRITE_CAPS >> cap & 1 for cap in caps)
+
+
 def pack(spec: MasterSpec) -> bytes:
     """Return the exposed directories in the form that `pathpolicy` and the helper take."""
     return pathpolicy.pack_exposed(list_exposed(spec))
+
+
+def pack_for_daemons(spec: MasterSpec) -> bytes:
+    """Like `pack`, for the paths of daemons. In a jail, these are not paths of the host."""
+    return pack(spec) if spec.jail is None else b""
 
 
 def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> bytes:
@@ -48,9 +69,9 @@ def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> byte
     An image's User is unknown before the import, so a daemon without a user counts as root.
     """
     assumed = (
-        each.replace(image_ids=(0, 0))
+        each.replace(image_ids=(0, 0)) if each.user in (None, "0", "root") else each
         for each in spec.daemons
-        if each.image and each.user in (None, "0", "root")
+        if each.image
     )
     return pack(spec.replace(daemons=(*assumed, *active)))
 
@@ -59,12 +80,32 @@ def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     """Return an error for each path of the master or its jail that leaves an exposed directory."""
     if not (exposed := pack(spec)):
         return []
-    return list(_check((*list_master_paths(spec), *list_jail_paths(spec)), exposed))
+    private = (each.replace(path=_find_existing(each.path)) for each in list_private_paths(spec))
+    return list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
+
+
+def _find_existing(path: str) -> str:
+    """Return the part of a path that exists, below which the rest would be created."""
+    while path and not os.path.lexists(path):
+        path = path.rpartition("/")[0]
+    return path
+
+
+def check_files(spec: MasterSpec) -> list[ConfigProblem]:
+    """Return a warning for each configuration file that root in a container can modify."""
+    exposed = pack(spec)
+    reason = "root in a container can modify this file, and so run commands on the host"
+    advice = "move it out of the container's writable mounts"
+    return [
+        ConfigProblem(ConfigOrigin(path, 0, "", ""), reason, advice=advice, is_error=False)
+        for path in spec.files
+        if is_in_container(path, exposed)
+    ]
 
 
 def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[ConfigProblem]:
     """Return an error for each path of one of `daemons` that leaves an exposed directory."""
-    if spec.jail is not None or not (exposed := pack(spec)):
+    if not (exposed := pack_for_daemons(spec)):
         return []
     paths = (x for each in daemons if each.image for x in list_daemon_paths(each, is_root=True))
     return list(_check((each for each in paths if each.path.startswith("/")), exposed))

@@ -24,7 +24,7 @@ from lowsuper.linux import pathpolicy
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
 from lowsuper.process import envfile
-from lowsuper.process.envfile import EXPOSED, require_protected
+from lowsuper.process.envfile import EXPOSED, IN_CONTAINER, require_protected
 from lowsuper.process.user import reload_phases
 
 TYPE_CHECKING = False
@@ -62,21 +62,26 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
     return "", False
 
 
-def find_exposed_envfiles(daemon: DaemonSpec, directory: str) -> Iterator[ConfigProblem]:
-    """Yield the environment files that an unprivileged daemon's "+" commands would refuse."""
+def find_exposed_envfiles(
+    daemon: DaemonSpec, directory: str, exposed: bytes, *, is_other_user: bool
+) -> Iterator[ConfigProblem]:
+    """Yield the environment files that a daemon's "+" commands would refuse."""
     commands = (*daemon.pre_start, *daemon.reload_command, *daemon.stop_command, *daemon.post_stop)
     if not any(parse_lifecycle_command(x).privileged for x in (*commands, *daemon.on_failure)):
         return
-    for key in ("envfile", "expand_file"):
-        for path in getattr(daemon, key):
+    for key, paths in (("envfile", daemon.envfile), ("expand_file", envfile.list_expanded(daemon))):
+        for path in paths:
+            located = os.path.join(directory, path.removeprefix("-"))
             try:
-                require_protected(os.path.join(directory, path.removeprefix("-")))
+                require_protected(located, exposed, is_other_user=is_other_user)
             except KernelError as error:
-                if error.advice == EXPOSED:
-                    yield ConfigProblem(daemon.origin.of_key(key, path), EXPOSED, daemon.name)
+                if error.advice in (EXPOSED, IN_CONTAINER):
+                    yield ConfigProblem(daemon.origin.of_key(key, path), error.advice, daemon.name)
 
 
-def find_refused_paths(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
+def find_refused_paths(
+    daemon: DaemonSpec, uid: int, directory: str, exposed: bytes = b""
+) -> Iterator[ConfigProblem]:
     """Yield the paths for which the policy would refuse the next start of a daemon.
 
     `uid` is the daemon's user, and `directory` the base of relative paths, or "" if unknown.
@@ -88,8 +93,9 @@ def find_refused_paths(daemon: DaemonSpec, uid: int, directory: str) -> Iterator
         reason, is_link = find_refusal(each.replace(path=path), uid, 0)
         if is_link:
             yield ConfigProblem(each.origin, reason, daemon.name)
-    if directory and uid != os.geteuid():
-        yield from find_exposed_envfiles(daemon, directory)
+    if directory:
+        is_other_user = uid != os.geteuid()
+        yield from find_exposed_envfiles(daemon, directory, exposed, is_other_user=is_other_user)
 
 
 def find_unusable_files(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
@@ -144,7 +150,8 @@ def validate_upgrade(
     Raises:
         LowsuperError: A restart, a reload or the reopening of the log would fail.
     """
-    problems = [x for daemon, uid in daemons for x in find_refused_paths(daemon, uid, ".")]
+    exposed = exposure.pack_for_daemons(spec)
+    problems = [x for each, uid in daemons for x in find_refused_paths(each, uid, ".", exposed)]
     problems += exposure.check_daemons(spec, spec.daemons)
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
     for each in list_master_paths(spec):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
 
 from lowsuper.config.paths import find_origin
 from lowsuper.control import exposure
@@ -28,7 +28,7 @@ from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
-from lowsuper.process.namespaces import host_path
+from lowsuper.process.image_tree import ImageTree
 from lowsuper.process.plan import build_environment, change_environment
 from lowsuper.process.user import reload_phases, resolve, resolve_master
 
@@ -83,6 +83,10 @@ class Preflight:
         problems += _check_legion_ports(active, spec)
         if self._applies and changes_legions(active, spec):
             problems += self._check_legion_releases(spec, differences)
+        # The links and files of a container remain when its mount is removed or becomes read-only.
+        union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
+        exposed = exposure.pack(union)
+        problems += exposure.check_master(union)
         for daemon in spec.daemons:
             may_appear = runs_hooks or daemon.name in prepared
             reasons = []
@@ -98,14 +102,14 @@ class Preflight:
             if self._is_stopped_first(spec, daemon, changed):
                 identity = identities.get(daemon.name)
                 uid = os.geteuid() if identity is None else identity.uid
-                problems += find_refused_paths(daemon, uid, directory)  # errors, as in `check`
+                problems += find_refused_paths(daemon, uid, directory, exposed)  # as in `check`
                 problems += () if may_appear else find_unusable_files(daemon, uid, directory)
                 reasons += () if may_appear else _find_missing_files(spec, daemon, directory)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         stopped = (x for x in spec.daemons if self._is_stopped_first(spec, x, changed))
         reported = {(x.daemon, x.origin) for x in problems}
-        redirected = exposure.check_daemons(spec, stopped)
+        redirected = exposure.check_daemons(union, stopped)
         problems += [x for x in redirected if (x.daemon, x.origin) not in reported]
         if problems:
             raise ConfigError(problems)
@@ -319,18 +323,25 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
 
 
 def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) -> Iterator[str]:
-    """Describe the missing files without which a daemon cannot start."""
+    """Describe the missing or unsuitable files with which a daemon cannot start."""
     paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
     paths += [("mount source", each.source) for each in daemon.mounts]
+    paths += [("netns", daemon.netns)] if daemon.netns else []
     for log in (daemon.log, daemon.log_stderr):
         if log is not None and log.kind == "file":
             paths.append(("log directory", os.path.dirname(os.path.join(directory, log.path))))
     if daemon.image is not None:
-        directory = daemon.chdir or "/"
-        if not (path := host_path(daemon, directory)).startswith(f"{daemon.root}/"):
+        directory, tree = daemon.chdir or "/", ImageTree(daemon, spec.daemons)
+        yield from (f"cannot mount {x}: {os.strerror(errno)}" for x, errno in tree.errors.items())
+        if os.path.isfile(path := tree.host_path(directory)):
+            yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
+        elif not path.startswith(f"{daemon.root}/"):
             paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
         candidates = list_programs(daemon, build_environment({}, daemon.image_env), directory)
-        programs = [host_path(daemon, each) for each in candidates]
+        programs = [tree.host_path(each) for each in candidates]
+        found = [each for each in programs if not _is_missing(each)]
+        if found and not any(map(_may_execute, found)):
+            yield f"program {daemon.command.argv[0]}: {os.strerror(EACCES)}"
     elif daemon.root or daemon.mounts or has_private_mounts(daemon):
         programs = []
     else:
@@ -353,6 +364,15 @@ def list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) ->
         return []
     candidates = change_environment(inherited, daemon.env).locate(program)
     return [os.path.join(directory, os.fsdecode(each)) for each in candidates]
+
+
+def _may_execute(path: str) -> bool:
+    """Return False if no user can execute a file."""
+    try:
+        mode = os.stat(path).st_mode
+    except OSError:
+        return True
+    return stat.S_ISREG(mode) and bool(mode & 0o111)
 
 
 def _is_missing(path: str) -> bool:

@@ -255,15 +255,17 @@ class StartPreparer:
         return self._context.legions.daemon_environment(spec, environment)
 
     def find_env_changes(self, spec: DaemonSpec, uid: int | None = None) -> tuple[EnvChange, ...]:
-        """Return a daemon's environment changes, trusting files of `uid` (default: its user)."""
+        """Return a daemon's environment changes, or those of its privileged command as `uid`."""
         if not (spec.envfile or spec.env_default or spec.env_expand):
             return spec.env
         from lowsuper.process.envfile import for_privileged_command, read_envfiles
 
         if uid is None:
             uid = self._users.uid_of(spec)
-        elif uid != self._users.uid_of(spec):
-            spec = for_privileged_command(spec)
+        else:
+            exposed = b"" if self.overlays is None else self.overlays.exposed
+            is_other_user = uid != self._users.uid_of(spec)
+            spec = for_privileged_command(spec, exposed, is_other_user=is_other_user)
         if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables

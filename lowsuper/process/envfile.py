@@ -10,7 +10,7 @@ import os
 from errno import EFBIG, EINVAL, ENOENT, EPERM
 from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import absolute_path, locate_file
@@ -27,6 +27,10 @@ MAX_BYTES = 256 * 1024
 EXPOSED = (
     "other users can replace the file, which sets the environment of a command with the prefix +; "
     "give it to root, in a directory that only root can modify"
+)
+IN_CONTAINER = (
+    "root in a container can modify the file, which sets the environment of a command with the "
+    "prefix +; move it out of the container's writable mounts"
 )
 
 
@@ -65,28 +69,57 @@ def read_bytes(path: str, uid: int) -> bytes:
         os.close(fd)
 
 
-def for_privileged_command(spec: DaemonSpec) -> DaemonSpec:
+def for_privileged_command(spec: DaemonSpec, exposed: bytes, *, is_other_user: bool) -> DaemonSpec:
     """Return `spec` for a command that has more privileges than the daemon.
 
+    `is_other_user` says whether the daemon's user differs from the command's.
+
     Raises:
-        KernelError: Another user can replace one of the environment files.
+        KernelError: Another user or a container can replace one of the environment files.
     """
     return spec.replace(
-        envfile=tuple(filter(require_protected, spec.envfile)),
-        expand_file=tuple(filter(require_protected, spec.expand_file)),
+        envfile=tuple(
+            x for x in spec.envfile if require_protected(x, exposed, is_other_user=is_other_user)
+        ),
+        expand_file=tuple(
+            x
+            for x in list_expanded(spec)
+            if require_protected(x, exposed, is_other_user=is_other_user)
+        ),
     )
 
 
-def require_protected(path: str) -> bool:
+def list_expanded(spec: DaemonSpec) -> tuple[str, ...]:
+    """Return the paths in `expand_file` if their variables can reach the environment."""
+    expands = spec.env_default or spec.env_expand or (spec.envfile and spec.envfile_syntax != "sh")
+    return spec.expand_file if expands else ()
+
+
+def is_in_container(path: str, exposed: bytes) -> bool:
+    """Return whether a path passes through an exposed directory, or is itself such a mount."""
+    for source in filter(None, exposed.split(b"\0")):
+        with suppress(OSError):
+            if os.path.samefile(source, path) and os.path.isfile(path):
+                return True
+    return pathpolicy.is_exposed(path, exposed)
+
+
+def require_protected(path: str, exposed: bytes, *, is_other_user: bool) -> bool:
     """Raise KernelError if another user owns the file or can rename one to `path`, as in /tmp.
 
-    A renamed log belongs to root, although its daemon has chosen the contents.
+    A renamed log belongs to root, although its daemon has chosen the contents. So does a file
+    that root in a container has written, which is refused even without `is_other_user`.
     Return False for a missing optional file, which the caller must skip because it could appear.
     """
     is_optional, path = path.startswith("-"), _locate(path)
+    is_mounted = is_in_container(path, exposed)
+    if not (is_mounted or is_other_user):
+        return True
     try:
         with pathpolicy.ResolvedPath(path, "input") as file:
             exists, is_shared = file.fd >= 0, file.trust != lib.LOWSUPER_PATH_TRUSTED
+            if exists and is_mounted:
+                raise pathpolicy.PathRefusedError(EPERM, IN_CONTAINER)
             if exists and (is_shared or os.fstat(file.fd).st_uid not in (0, os.geteuid())):
                 raise pathpolicy.PathRefusedError(EPERM, EXPOSED)
     except FileNotFoundError:

@@ -260,7 +260,12 @@ def _map_path(spec: DaemonSpec, path: str) -> str:
 
 
 def _follow_links(path: str, locate: Callable[[str], str]) -> str:
-    """Resolve an absolute path, which need not exist, in another root; return the master's name.
+    """Like `resolve_links`, but return the master's name for the result."""
+    return locate(resolve_links(path, locate))
+
+
+def resolve_links(path: str, locate: Callable[[str], str]) -> str:
+    """Return the canonical form of an absolute path, which need not exist, in another root.
 
     `locate` gives the master's name for a path that contains no links.
 
@@ -283,4 +288,4 @@ def _follow_links(path: str, locate: Callable[[str], str]) -> str:
                 raise OSError(ELOOP, os.strerror(ELOOP), path)
             resolved = "" if target.startswith("/") else resolved
             rest += target.split("/")[::-1]
-    return locate(resolved or "/")
+    return resolved or "/"

@@ -96,6 +96,13 @@ def _read_policy(
                 problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
             problem_count = len(problems)
             cache[name] = parse_calls(response.text, response.path or name, problems)
+            if response.is_linked:  # a container's link is only detected in a valid configuration
+                problems[problem_count:] = [
+                    each.replace(origin=each.origin.replace(key=""), advice="")
+                    if each.is_error
+                    else each
+                    for each in problems[problem_count:]
+                ]
             if not cache[name] and len(problems) == problem_count:
                 problems.append(
                     ConfigProblem(origin, "the policy file lists no system calls", daemon)

@@ -231,7 +231,9 @@ def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) ->
         raise _UnreadableError("missing path")
     if "\0" in path:
         raise _UnreadableError("path must not contain a NUL byte")
+    known = len(inputs)
     file_fd = _open(path, inputs, is_trusted=is_trusted)
+    is_linked = any(name != target for name, target in inputs[known:])
     try:
         mode = os.fstat(file_fd).st_mode
         if stat.S_ISDIR(mode):
@@ -240,7 +242,7 @@ def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) ->
     finally:
         os.close(file_fd)
     full_path = os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
-    return FileContents(text, full_path, os.lstat(full_path).st_ino)
+    return FileContents(text, full_path, os.lstat(full_path).st_ino, is_linked)
 
 
 def _read_all(file_fd: int) -> bytes:

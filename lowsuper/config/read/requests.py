@@ -74,6 +74,7 @@ class FileContents(Record):
     text: str
     path: str = ""  # absolute; a symbolic link is not followed
     inode: int = 0
+    is_linked: bool = False  # the path policy has followed a symbolic link to the file
 
 
 class RequestFailure(Record):

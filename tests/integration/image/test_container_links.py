@@ -10,6 +10,7 @@ from tests.support.masters import needs_root
 pytestmark = needs_root
 
 DAEMON = LAYOUTS["daemon"]
+PIDS = """lowsuper status --json app | grep -o '"pid": *[0-9][0-9]*' """
 SNAPSHOT = "stat -c '%n %u %s' /run/private /run/empty /run/private/*"
 
 
@@ -167,4 +168,79 @@ def test_image_is_imported_through_a_link_that_stays_inside(host, reference):
     redirect(host, "old")
     host.start(DAEMON.replace(IMAGE, reference))
     assert host.images() == [(1, True)]
+    host.stop()
+
+
+def assert_refused(host, text, request="apply"):
+    """Verify that a request fails with `text`, and leaves the daemon's process running."""
+    before = host.output(PIDS)
+    assert text in host.output(f"lowsuper {request}", 1)
+    assert host.output(PIDS) == before
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "envfile = /run/out/env",
+        "expand_file = /run/out/env\nenv_expand = A",
+        "envfile = /run/env\nmounts = /run/env:/env",
+    ],
+)
+def test_privileged_command_gets_no_variables_from_a_container(host, keys):
+    host.output("echo A=1 | tee /run/env >/run/out/env")
+    host.start(f"{DAEMON}{keys}\npost_stop = +touch /run/private/new")
+    assert "a container can modify" in host.output("lowsuper check app.ini", 78)
+    assert_refused(host, "a container can modify", "reload")
+    host.stop()
+
+
+def test_privileged_command_gets_variables_that_a_container_can_only_read(host):
+    host.output("echo A=1 | tee /run/env >/run/out/unused")
+    keys = "envfile = /run/env\nenvfile = -/run/out/missing\nexpand_file = /run/out/unused"
+    host.start(f"{DAEMON}{keys}\nmounts = /run/env:/env:ro\npre_start = +printenv A")
+    host.output("lowsuper check app.ini")
+    host.stop()
+
+
+def test_check_warns_about_a_configuration_file_that_a_container_can_modify(host):
+    host.write(DAEMON)
+    host.output("lowsuper image pull app.ini; cp app.ini /run/out")
+    assert "a container can modify" not in host.output("lowsuper check app.ini")
+    assert "a container can modify" in host.output("lowsuper check /run/out/app.ini")
+
+
+def test_container_that_can_modify_the_files_of_root_counts_as_root(host):
+    redirect(host)
+    host.output(f"lowsuper image pull {IMAGE}; ln -s $PWD/app.tar /run/out")
+    for caps, status in (("chown", 78), ("setuid", 78), ("net_bind_service,dac_read_search", 0)):
+        host.write(f"{DAEMON}uid = 4321\ncaps = {caps}\nmounts = /run/out/d:/d")
+        host.output("lowsuper check app.ini", status)
+    host.write(f"{DAEMON.replace('app.tar', '/run/out/app.tar')}uid = 4321\ncaps = chown")
+    assert "a link leads out" in host.output("lowsuper image pull app.ini", 1)
+
+
+@pytest.mark.parametrize(
+    "option", ["control-socket = /run/out/d/new", "runtime-dir = /run/out/d/new/nested"]
+)
+def test_private_path_is_not_created_through_a_link(host, option):
+    redirect(host)
+    host.write(f"{option}\n{DAEMON}command = true\ncontrol = true")
+    assert "a link leads out" in host.output("lowsuper app.ini", 78)
+
+
+def test_filter_behind_a_link_is_not_quoted(host):
+    redirect(host)
+    host.write(f"{DAEMON}seccomp = /run/out/d/file")
+    text = host.output("lowsuper app.ini", 78)
+    assert "file:1:" in text
+    assert "secret" not in text
+
+
+def test_link_is_still_refused_when_its_mount_becomes_read_only(host):
+    text = f"{DAEMON}mounts = /run/out/d:/d"
+    host.start(text)
+    redirect(host)
+    host.write(text.replace(":/out", ":/out:ro"))
+    for request in ("apply", "apply", "reload"):
+        assert_refused(host, "a link leads out", request)
     host.stop()

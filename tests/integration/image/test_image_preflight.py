@@ -1,0 +1,57 @@
+"""A ready container is not stopped for a start that is certain to fail."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.image_host import LAYOUTS, Host
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+DAEMON = f"{LAYOUTS['daemon']}mounts = /run/fixed:/fixed:ro\n"
+PIDS = """lowsuper status --json app | grep -o '"pid": *[0-9][0-9]*' """
+REFUSED = (
+    "mounts = /run/empty:/data/file",
+    "mounts = /run/empty:/data/file/below",
+    "mounts = /run/script:/data",
+    "mounts = /run/empty:/fixed/new",
+    "mounts = /run/script:/fixed/log",
+    "entrypoint = /fixed/text",
+    "chdir = /data/file",
+    "netns = /run/missing",
+)
+ACCEPTED = (
+    "mounts = /run/script:/fixed/data/file\nentrypoint = /data/file",
+    "mounts = /run/script:/fixed/dangling",
+    "mounts = /run/other:/data/file\nmounts = /run/empty:/data",
+    "mounts = /run/empty:/tmp/file\nprivate_tmp = true",
+    "mounts = /run/fixed:/rw\nmounts = /run/empty:/rw/new\nmounts = /run/empty:/fixed/new",
+)
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Host(tmp_path) as shell:
+        shell.build(files={"/data/file": "x", "/tmp/file": "x"}, Cmd=["sleep", "1000"])
+        shell.output("mkdir /run/empty /run/other /run/fixed; ln -s /data /dangling /run/fixed")
+        shell.output("ln -s /dev/stdout /run/fixed/log; touch /run/fixed/text")
+        shell.output(r"printf '#!/bin/sh\nexec sleep 1000\n' >/run/script; chmod +x /run/script")
+        shell.start(DAEMON)
+        yield shell
+        shell.stop()
+
+
+def test_apply_keeps_the_daemon_if_its_start_cannot_succeed(host):
+    before = host.output(PIDS)
+    for keys in REFUSED:
+        host.write(DAEMON + keys)
+        host.output("lowsuper apply", 1)
+        assert host.output(PIDS) == before, keys
+
+
+def test_apply_accepts_paths_that_other_mounts_make_usable(host):
+    for keys in ACCEPTED:
+        host.write(DAEMON + keys)
+        host.output("lowsuper apply")
+        host.wait("lowsuper is-ready app")
