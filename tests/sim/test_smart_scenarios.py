@@ -461,3 +461,34 @@ def test_backgrounded_plain_daemon_is_watched_and_unblocks_others(host):
     world.terminate()
     host.run(20 * SECOND)
     assert world.code == 0
+
+
+POLICIES = pytest.mark.parametrize("policy", [{"control": True}, {"restart": "never"}], ids=str)
+
+
+def reload_notified(host, program, policy):
+    """Reload a daemon whose notification is its stop signal."""
+    spec = smart(notify_pid=True, reload_signal=15, stop_timeout=2 * SECOND, **policy)
+    world = master(host, spec, program=program)
+    world.reload(world.spec)
+    host.run(20 * SECOND)
+    return world
+
+
+@POLICIES
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("delay", [0, SECOND])
+def test_daemon_that_exits_when_notified_is_started_again(host, delay, workers, policy):
+    program = Program(
+        stops_after=delay, workers=workers, workers_stay=True, workers_stop_after=None
+    )
+    world = reload_notified(host, program, policy)
+    assert is_up(world)
+    assert host.launches == {PATH: 2}
+
+
+@POLICIES
+def test_exit_long_after_a_notification_follows_the_policy(host, policy):
+    reload_notified(host, Program(stops_after=3 * SECOND), policy)
+    assert not host.living(PATH)
+    assert host.launches == {PATH: 1}

@@ -53,6 +53,7 @@ from lowsuper.core.daemon.transitions import (
     stop_for_reload,
     stop_remaining,
     stop_run,
+    stop_timeout,
 )
 from lowsuper.core.events import (
     CancelTimer,
@@ -82,6 +83,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.report.log_events import (
     DaemonAdopted,
+    DaemonDied,
     DaemonLeftRunning,
     DaemonStarted,
     MainPidChanged,
@@ -147,6 +149,9 @@ def step_shared(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> 
     """Handle an event in a state that plain daemons share; return None if `plain` must do so."""
     if isinstance(state, Down | Finished) and isinstance(event, StopIfRunning):
         checking = CheckingPidfile(state.run + 1, 0, stop_reason=event.reason)
+        return checking, (CancelTimer(), FindRunning(checking.run))
+    if isinstance(state, Down) and isinstance(event, Start):
+        checking = CheckingPidfile(state.run + 1, 0, True, notified_until=state.notified_until)
         return checking, (CancelTimer(), FindRunning(checking.run))
     if isinstance(state, Starting) and isinstance(event, ExecOk):
         return _on_exec_ok(spec, state, event.pid, now)
@@ -230,6 +235,7 @@ def _adopt(
         event.reason,
     )
     up = Up(state.run, started_at, state.spawns, event.pid, restart_times=state.restart_times)
+    up = up.replace(notified_until=state.notified_until)
     up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=True, now=now)
     return up, (Log(log_event), *actions)
 
@@ -442,6 +448,8 @@ def _on_invalid_pidfile(
         return _await_unseen_successor(spec, state, now, lookup_ok=lookup_ok)
     has_failed = state.main_lost and bool(state.status) and lookup_ok
     owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
+    if state.since < state.notified_until and (state.empty or owns_pidfile or state.expired):
+        return _restart_notified(spec, state, now)
     if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
         # No CancelTimer is needed: every following state sets or cancels the timer itself.
         exited = Exited(state.run, state.status, not state.empty, state.oom)
@@ -460,6 +468,21 @@ def _on_invalid_pidfile(
     log = () if state.logged else (Log(log_event),)
     waiting = state.replace(logged=True, deadline=deadline)
     return waiting, (SetTimer(state.run, deadline), *log)
+
+
+def _restart_notified(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
+    """Start a daemon that has exited in response to a reload, regardless of its restart policy."""
+    ended = ended_run(state, RESTART, now).replace(pid=state.pid, status=state.status)
+    age = max(0, state.since - state.started_at)
+    died = DaemonDied(spec.name, state.pid, state.status, age, not state.empty, 0, False, state.oom)
+    if state.empty:
+        new_state, actions = (enter_post_stop if spec.post_stop else complete_stop)(
+            spec, ended, now
+        )
+        actions = (*remove_own_pidfile(spec, state.run), *actions)
+    else:
+        new_state, actions = stop_remaining(spec, ended)
+    return new_state, (Log(died), *actions, *report_failed_start(spec, state.first_attempt))
 
 
 def _await_unseen_successor(
@@ -581,8 +604,7 @@ def _step_up(  # noqa: C901
         case Reload(pidfile_changed=True):
             return stop_for_reload(spec, state, now)  # the next run would check a different pidfile
         case Reload():
-            reload_signal = SIGHUP if spec.reload_signal is None else spec.reload_signal
-            return _release(spec, state, "reload", reload_signal if spec.notify_pid else None)
+            return _release_for_reload(spec, state, now)
         case _:
             return state, ()
 
@@ -598,6 +620,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
         state.pid,
         main_lost=True,
         was_ready=state.ready,
+        notified_until=state.notified_until,
         exited=True,
         status=event.status,
         oom=event.oom,
@@ -662,6 +685,15 @@ def _clear_mismatch(state: Up) -> tuple[Up, tuple[DaemonAction, ...]]:
         return state, ()
     cancel = (CancelTimer(),) if state.pidfile_state == PIDFILE_SUSPECT else ()
     return state.replace(pidfile_state=PIDFILE_OK), cancel
+
+
+def _release_for_reload(spec: DaemonSpec, state: Up, now: Ns) -> Result:
+    """Leave the daemon running for the new configuration, and notify it if it has `notifypid`."""
+    if not spec.notify_pid:
+        return _release(spec, state, "reload", None)
+    signal = SIGHUP if spec.reload_signal is None else spec.reload_signal
+    _, actions = _release(spec, state, "reload", signal)
+    return Down(state.run, notified_until=now + stop_timeout(spec)), actions
 
 
 def _release(

@@ -81,6 +81,7 @@ class Down(Record):
     wire_name = "Down"
 
     run: RunId = 0  # the most recent run
+    notified_until: Ns = 0  # an earlier exit is due to the reload signal of `notifypid`
 
 
 class CheckingPidfile(Record):
@@ -103,6 +104,7 @@ class CheckingPidfile(Record):
     locked: bool = False
     restart_times: tuple[Ns, ...] = ()  # within the `max_restarts` window
     stop_reason: str = ""  # if set, stop the daemon if it is running, and do not start it
+    notified_until: Ns = 0  # as in Down
 
 
 class Starting(Record):
@@ -175,6 +177,7 @@ class AwaitingPidfile(Record):
     restart_times: tuple[Ns, ...] = ()
     overdue: bool = False  # `freq` has passed, and the warning was logged
     was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
+    notified_until: Ns = 0  # as in Down
 
 
 class Up(Record):
@@ -202,6 +205,7 @@ class Up(Record):
     failed_checks: int = 0  # consecutive failed health checks
     confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
     checked_from: Ns = 0  # until a requested health check passes: when its failures begin to count
+    notified_until: Ns = 0  # as in Down
 
 
 class Stopping(Record):

@@ -124,8 +124,6 @@ def reload(bed, checker, targets):
             [subject], overlap=not is_ordered or recognize(subject) == "covering"
         )
     checker.permit_start(each for each in bed.subjects if each.state == "failed")
-    for subject in bed.subjects:  # the signal of notifypid makes the test daemon exit
-        subject.may_be_down |= subject.has("notifypid") and subject.has("on-failure", *GIVES_UP)
     _load(bed, "reload", [each for each in bed.subjects if not each.has(*SMART)])
 
 

@@ -1262,7 +1262,8 @@ def test_stop_leaves_the_daemon_running_and_at_most_notifies_it(event, why, sign
     play = up(NOTIFIED if notified else SPEC)(event)
     told = signal if notified else None
     tell = () if told is None else (SendSignal(RUN, told),)
-    assert play.state == Down(RUN)
+    assert (play.kind, play.state.run) == (Down, RUN)
+    assert bool(play.state.notified_until) == (notified and why == "reload")
     assert play.done == (
         *tell,
         Log(DaemonLeftRunning("db", 77, why, told)),
