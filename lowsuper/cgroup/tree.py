@@ -18,7 +18,14 @@ import time
 from errno import EEXIST
 from time import monotonic
 
-from lowsuper.cgroup.leaf import MAX_DEPTH, LeafCgroup, read_at, remove_cgroup, write_at
+from lowsuper.cgroup.leaf import (
+    MAX_DEPTH,
+    LeafCgroup,
+    is_populated,
+    read_at,
+    remove_cgroup,
+    write_at,
+)
 from lowsuper.cgroup.paths import (
     DIRECTORY,
     MASTER,
@@ -263,6 +270,8 @@ def _remove_abandoned(parent: str, name: str) -> None:
     try:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
+        if is_populated(fds[1]):
+            return  # its next master may be starting
         # A starting master tolerates this brief lock; see `_lock_directory`.
         locks.try_lock_idle(fds[1])
         remove_cgroup(name, fds[0], MAX_DEPTH)

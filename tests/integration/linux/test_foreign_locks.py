@@ -11,10 +11,11 @@ from contextlib import contextmanager
 import pytest
 
 from lowsuper.cgroup.paths import own_directory
-from lowsuper.cgroup.tree import InstanceLockedError, open_tree
+from lowsuper.cgroup.tree import InstanceLockedError, open_tree, sweep_unlocked
 from lowsuper.network import resolv_conf
 from tests.support.jails import make_root
 from tests.support.masters import has_cgroups, need, needs_root
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -110,3 +111,17 @@ def test_name_servers_are_updated_while_their_directory_is_locked(tmp_path, monk
     with locked_by(STRANGER, sources):
         resolv_conf.update_name_servers("lo", ["192.0.2.1"])
     assert (tmp_path / "resolv.conf").read_text() == "nameserver 192.0.2.1\n"
+
+
+def test_sweep_does_not_lock_an_instance_with_processes(instance, monkeypatch):
+    """A sweep that is suspended while it holds the lock would make the next master fail."""
+    path, locked = instance[1], []
+    monkeypatch.setattr("lowsuper.cgroup.tree.own_directory", lambda: os.path.dirname(path))
+    monkeypatch.setattr("lowsuper.linux.locks.try_lock_idle", locked.append)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        with open(f"{path}/smart/cgroup.procs", "w") as file:
+            file.write(str(process.pid))
+        sweep_unlocked("transient-")
+    assert not locked
+    wait_until(lambda: sweep_unlocked("transient-") or not os.path.exists(path))
+    assert locked
