@@ -184,7 +184,7 @@ class OverlayManager:
 
     def save_state(self) -> SavedImages:
         """Return the state for `resume`. The locks stay held across the re-exec."""
-        return {  # type: ignore[typeddict-unknown-key]
+        return {
             "pins": {root: InheritedFd(fd) for root, fd in self._pins.items()},
             "overlays": [
                 (each.name, each.root, each.path, InheritedFd(each.fd), each.is_current)
@@ -200,7 +200,7 @@ class OverlayManager:
         self._pins = dict(saved["pins"])
         self._overlays = [Overlay(*each) for each in saved["overlays"]]
         self._discarded = list(saved["discarded"])
-        self._volumes = set(saved.get("volumes", ()))  # type: ignore[call-overload]
+        self._volumes = set(saved.get("volumes", ()))
 
 
 def _remove_all(paths: list[str], *, wait: bool) -> None:

@@ -296,6 +296,8 @@ def _check_volumes(daemon: DaemonSpec, root: str) -> Iterator[ConfigProblem]:
 
 def _fill_volumes(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
     """Prepare the mounts that have the `copy` option; yield an error for each failure."""
+    if not list_volumes(spec.daemons):
+        return
     in_use = {(daemon.root, volume) for _, volume, daemon in list_volumes(active)}
     lost = [volume.source for _, volume in in_use if not os.path.lexists(volume.source)]
     exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active)))
