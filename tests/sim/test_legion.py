@@ -933,3 +933,41 @@ def test_preparing_node_does_not_block_an_election_by_valor(plan):
     if not plan.quorums:  # a node cannot reach its quorum with the votes of nodes that have none
         world.run(90 * SECOND)
         assert list(world.running) == [0]
+
+
+# An arbiter without a quorum.
+
+
+@pytest.mark.parametrize("quorums", [(2, 0), (2, 3, 0), (3, 3, 1), (3, 3, 0, 0)])
+def test_arbiter_without_a_quorum_helps_to_elect_a_lord(quorums):
+    valors = tuple(9 - number if quorum > 1 else 0 for number, quorum in enumerate(quorums))
+    world = LegionSimulation(Plan("l" * len(quorums), valors, quorums=quorums), 0)
+    world.start_all(SECOND).run(120 * SECOND)
+    assert list(world.running) == [0], world.format_trace()
+    assert world.running[0] < 45 * SECOND
+    check_safety(world)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_arbiter_without_a_quorum_allows_a_failover(fault):
+    takeover, world = take_over(Plan(valors=(2, 1, 0), quorums=(2, 2, 0)), 0, fault)
+    assert list(world.running) == [1], world.format_trace()
+    assert takeover.began < 20 * SECOND
+    check_safety(world)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_restarted_arbiter_without_a_quorum_keeps_its_promise(seed):
+    world = LegionSimulation(Plan(valors=(2, 1, 0), quorums=(2, 2, 0), stubborn=1), seed)
+    world.start_all(SECOND).run(60 * SECOND)
+    world.cut(0, 1)
+    world.cut(1, 0)
+    world.run(60 * SECOND)
+    world.split({0})
+    arbiter = world.nodes[2]
+    arbiter.crash()
+    arbiter.memory = None
+    arbiter.start()
+    world.run(60 * SECOND)
+    assert list(world.running) == [1], world.format_trace()
+    check_safety(world)

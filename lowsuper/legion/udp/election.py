@@ -115,6 +115,17 @@ def uses_binding_votes(config: ElectionConfig, members: list[Member]) -> bool:
     return config.quorum > 1 and all(m.wish for m in members)
 
 
+def _adopt_quorum(config: ElectionConfig, node: NodeState) -> ElectionConfig:
+    """Give an arbiter without a quorum the smallest quorum of the nodes that can be elected.
+
+    Its vote would otherwise count for none of them, and it cannot lead in their place.
+    """
+    if config.valor or config.quorum > 1:
+        return config
+    quorum = min((m.quorum for m in node.members if m.is_confirmed and m.valor), default=0)
+    return config.replace(quorum=quorum) if quorum > 1 else config
+
+
 def last_confirmed_time(members: list[Member], count: int) -> Ns:
     """Return the latest time at which `count` members were provably alive, or -1.
 
@@ -227,6 +238,7 @@ class _UdpElectionStep(AnnounceStep):
     def decide(self) -> None:
         """Apply pending state transitions, run the election and send a packet if one is due."""
         self._expire()
+        self.config = _adopt_quorum(self.config, self.node)
         if self.node.state == RESIGNING and (
             not self.node.busy or self.now >= self.resign_deadline(safety_margin(self.config))
         ):
