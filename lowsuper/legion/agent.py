@@ -25,10 +25,10 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, decode_config
 from lowsuper.legion.driver import ElectionDriver, now_boot
+from lowsuper.legion.promises import PromiseFile
 from lowsuper.legion.sandbox import confine
 from lowsuper.legion.udp.cipher import disable_unused_legacy_provider
 from lowsuper.legion.udp.driver import UdpDriver
-from lowsuper.legion.udp.promises import PromiseFile
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
@@ -208,7 +208,7 @@ def create_driver(
     if legion.etcd is not None:
         from lowsuper.legion.etcd.driver import EtcdDriver  # slow to import
 
-        return EtcdDriver(legion, config.name, timeout, channel.send)
+        return EtcdDriver(legion, config.name, timeout, channel.send, store)
     return UdpDriver(legion, config.name, config.pid, timeout, send=channel.send, store=store)
 
 

@@ -40,6 +40,7 @@ from lowsuper.legion.etcd.states import (
     RequestDone,
     RequestFailed,
     RevokeLease,
+    SaveHolder,
     SendRequest,
     TriggerHooks,
     WatchEnded,
@@ -209,6 +210,7 @@ class Low:
         self.zero = world.random.randrange(10**6) * SECOND
         self.birth = 0
         self.node = NodeState()
+        self.saved = None  # the content of the promise file
         self.alive = False
         self.stopped = self.master_stopped = False
         self.missed, self.unread = [], []
@@ -237,7 +239,7 @@ class Low:
         self.node, self.alive = NodeState(), True
         self.missed, self.occurred, self.term = [], [], 0
         self.read = 0
-        self.feed(ElectionStarted())
+        self.feed(ElectionStarted(self.saved))
         self.report_busy()
 
     def crash(self):
@@ -263,6 +265,8 @@ class Low:
         match action:
             case SendRequest():
                 world.carry(self, action)
+            case SaveHolder(holder=holder):
+                self.saved = holder
             case SetTimer(at=at):
                 assert at > now, "it does not spin"
                 serial = self.wake_serial = next(self.wakes)
@@ -697,6 +701,42 @@ def test_node_that_missed_the_election_awaits_the_lease_after_a_wipe(last_seen):
         world.run(2 * world.plan.ttl)
         assert not world.overlaps, f"seed {seed}"
         assert [*world.running] == [absent], f"seed {seed}"
+
+
+@pytest.mark.parametrize("fault", ["crash", "quit"])
+@pytest.mark.parametrize("absent", [0, 2], ids=["former lord", "follower"])
+def test_node_that_restarts_after_a_wipe_awaits_the_lease(absent, fault):
+    for seed in range(3):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=SECOND)
+        chaos, lord = Chaos(world), 1 if absent == 0 else 0
+        chaos.later = lambda *_: None  # the node stays down
+        getattr(chaos, fault)(world.lows[absent])
+        world.run(3 * world.plan.ttl)
+        assert [*world.running] == [lord], f"seed {seed}"
+        world.cut = {0, 1, 2} - {absent}
+        world.etcd.wipe()
+        world.lows[absent].start()
+        world.run(2 * world.plan.ttl)
+        assert not world.overlaps, f"seed {seed}"
+        assert [*world.running] == [absent], f"seed {seed}"
+
+
+@pytest.mark.parametrize("records_release", [True, False])
+@pytest.mark.parametrize("first", [0, 2], ids=["former lord", "follower"])
+def test_node_that_restarts_after_a_shutdown_claims_immediately(first, records_release):
+    world = settle_three(0, ttl=15 * SECOND, stop_timeout=SECOND)
+    world.etcd.records_release = records_release
+    world.run(world.plan.ttl)
+    for low in world.lows:
+        low.saved = low.saved.replace(records_release=records_release)
+    chaos = Chaos(world)
+    chaos.later = lambda *_: None  # the nodes stay down
+    for low in reversed(world.lows):
+        chaos.quit(low)
+    world.run(2 * world.plan.ttl)
+    assert not world.running
+    world.lows[first].start()
+    assert world.run(SECOND, lambda: first in world.running)
 
 
 def test_connected_lord_claims_its_key_again_immediately_after_a_wipe():

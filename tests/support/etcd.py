@@ -468,6 +468,7 @@ def contend(orders: dict) -> None:
     from lowsuper.core.spec.values import ConfigOrigin, Secret
     from lowsuper.legion import messages
     from lowsuper.legion.etcd.driver import EtcdDriver
+    from lowsuper.legion.promises import PromiseFile
 
     etcd = EtcdSpec(
         tuple(orders["servers"]),
@@ -486,16 +487,18 @@ def contend(orders: dict) -> None:
         scroll=orders.get("scroll", ""),
         etcd=etcd,
     )
-    MinimalMaster(orders, legion, messages, EtcdDriver).run()
+    path = orders.get("promise_file")
+    store = PromiseFile(-1 if path is None else os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+    MinimalMaster(orders, legion, messages, EtcdDriver, store).run()
 
 
 class MinimalMaster:
     """A minimal master that starts and stops a contender's daemon."""
 
-    def __init__(self, orders: dict, legion, words, engine) -> None:
+    def __init__(self, orders: dict, legion, words, engine, store) -> None:
         self.orders, self.words = orders, words
         self.timeout = int(orders["patience"] * SECOND)
-        self.legion = engine(legion, orders["node"], self.timeout, self.take)
+        self.legion = engine(legion, orders["node"], self.timeout, self.take, store)
         self.poll = select.poll()
         self.daemon: subprocess.Popen | None = None
         self.pidfd = -1

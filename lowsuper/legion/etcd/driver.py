@@ -20,17 +20,19 @@ from lowsuper.legion import messages, states
 from lowsuper.legion.driver import ElectionDriver, limit_scroll, make_uuid, now_boot
 from lowsuper.legion.etcd import election, responses, status
 from lowsuper.legion.etcd import states as etcd_states
-from lowsuper.legion.etcd.states import WATCH_LANE
+from lowsuper.legion.etcd.states import WATCH_LANE, LordKeyHolder
 from lowsuper.legion.no_lord_warning import NoLordWarning
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Any
 
     from lowsuper.core.base.record import Record
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.legion.etcd.client import EtcdClient
     from lowsuper.legion.etcd.states import ElectionConfig, PendingRequest, Response, SendRequest
+    from lowsuper.legion.promises import PromiseFile
 
 MAX_THREADS = 12
 """Maximum threads per legion, including those blocked in abandoned requests."""
@@ -53,6 +55,12 @@ def build_config(legion: LegionSpec, name: str, timeout: Ns) -> ElectionConfig:
         scroll=limit_scroll(legion.scroll),
         nopreempt=legion.nopreempt,
     )
+
+
+def _parse_holder(entry: Any) -> LordKeyHolder:  # noqa: ANN401  # JSON
+    """Parse a legion's entry in the promise file; see `PromiseFile.read_entry`."""
+    uuid, term, ttl, revision, records_release = entry["lord"]
+    return LordKeyHolder(str(uuid), int(term), Ns(int(ttl)), int(revision), records_release is True)
 
 
 class RequestThread:
@@ -115,7 +123,12 @@ class EtcdDriver(ElectionDriver):
     """Runs one legion's election through etcd."""
 
     def __init__(
-        self, legion: LegionSpec, node: str, timeout: Ns, send: Callable[[Record], None]
+        self,
+        legion: LegionSpec,
+        node: str,
+        timeout: Ns,
+        send: Callable[[Record], None],
+        store: PromiseFile,
     ) -> None:
         """Load the certificates and resolve the server names, which may block.
 
@@ -126,6 +139,7 @@ class EtcdDriver(ElectionDriver):
             node: Name of this node.
             timeout: Longest stop timeout of the legion's daemons.
             send: Sends a message to the master.
+            store: Holds the last lord that this node has seen.
 
         Raises:
             KernelError: A certificate cannot be read.
@@ -139,6 +153,8 @@ class EtcdDriver(ElectionDriver):
         no_lord_warning = NoLordWarning(Ns(2 * self._config.ttl), status.NOT_RESPONDING, now_boot())
         super().__init__(legion.name, send, no_lord_warning, responses.poll_interval(self._config))
         self._node = etcd_states.NodeState()
+        self._store = store
+        self._last_holder: LordKeyHolder | None = None  # as last saved
         self._shared = etcd_client.SharedClientState(legion.etcd)
         self._create_client: Callable[[], EtcdClient] = lambda: etcd_client.EtcdClient(
             self._shared, self._config, legion.scroll_max_size, self._queue_response
@@ -171,7 +187,10 @@ class EtcdDriver(ElectionDriver):
         if not self._is_started:
             self._is_started = True
             self._log_line(f"using etcd at {', '.join(self._config.servers)}")
-            self._step(etcd_states.ElectionStarted())
+            holder = self._last_holder or self._store.read_entry(self.name, _parse_holder)
+            if holder is not None:
+                self._save_holder(holder)  # the file keeps only the entries of the current agent
+            self._step(etcd_states.ElectionStarted(holder))
         elif now >= self._wake_at:
             self._step(states.TimerExpired())
         if now >= self._status_due:
@@ -210,6 +229,8 @@ class EtcdDriver(ElectionDriver):
         match action:
             case etcd_states.SendRequest():
                 self._submit(action)
+            case etcd_states.SaveHolder(holder=holder):
+                self._save_holder(holder)
             case etcd_states.ExtendLease(until=until, token=token):
                 self._send_lease(messages.Lease(self.name, until, str(token)))
             case etcd_states.TriggerHooks(event=event, member=member):
@@ -219,6 +240,11 @@ class EtcdDriver(ElectionDriver):
                 self.close()
             case _:
                 self._execute_common(action)
+
+    def _save_holder(self, holder: LordKeyHolder) -> None:
+        self._last_holder = holder
+        lord = [holder.uuid, holder.term, holder.ttl, holder.revision, holder.records_release]
+        self._store.write_entry(self.name, {"lord": lord})
 
     def _submit(self, action: SendRequest) -> None:
         """Submit a request to its lane's thread, replacing the thread if it is still busy."""

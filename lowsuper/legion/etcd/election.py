@@ -13,8 +13,9 @@ These rules prevent two lords even if requests are delayed or lost:
 - A lord deletes its key, allowing an immediate takeover, only after the master confirms that all
   its daemons have exited. The same transaction writes the release key. A node that sees the lord
   key vanish without that record, as when etcd loses its data, waits for the lord's `ttl`. A node
-  that has lost its member key may have missed a lord, and waits for its own `ttl`. A new node does
-  not wait, because it cannot distinguish lost data from a new legion.
+  that has lost its member key may have missed a lord, and waits for its own `ttl`. A restarted node
+  remembers the last lord that it saw. A new node does not wait, because it cannot distinguish lost
+  data from a new legion.
 - Every claim has a new term number and every request names its term, so a request that arrives
   after its term has no effect.
 
@@ -117,8 +118,9 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns) -> Resu
     transition = _EtcdElectionStep(config, node, now)
     transition.check_lease("etcd did not respond in time")
     match event:
-        case ElectionStarted():
-            transition.node = transition.node.replace(server_errors=(None,) * len(config.servers))
+        case ElectionStarted(holder=holder):
+            errors = (None,) * len(config.servers)
+            transition.node = transition.node.replace(server_errors=errors, holder=holder)
             transition.emit(TriggerHooks("setup"))
         case BusyReported() | HookFailed() | QuitRequested():
             transition.on_master_event(event)

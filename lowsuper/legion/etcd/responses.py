@@ -23,6 +23,7 @@ from lowsuper.legion.etcd.states import (
     RequestDone,
     RequestFailed,
     RevokeLease,
+    SaveHolder,
     ServerFailure,
     TriggerHooks,
     WatchEnded,
@@ -70,6 +71,10 @@ def renewal_timing(config: ElectionConfig) -> tuple[Ns, Ns]:
 def holder_uuid(holder: LordKeyHolder | None) -> str:
     """Return the lord's UUID, or "" if the lord key is missing or invalid."""
     return "" if holder is None else holder.uuid
+
+
+def _is_same_term(holder: LordKeyHolder, other: LordKeyHolder | None) -> bool:
+    return other is not None and (holder.uuid, holder.term) == (other.uuid, other.term)
 
 
 def _has_released(holder: LordKeyHolder, keys: KeysRead) -> bool:
@@ -230,6 +235,8 @@ class EtcdResponseHandler(ElectionStep):
         node, config = self.node, self.config
         if node.last_read < 0 or holder_uuid(node.holder) != holder_uuid(holder):
             self.emit(ReportStatus())
+        if holder is not None and holder.uuid and not _is_same_term(holder, node.holder):
+            self.emit(SaveHolder(holder))
         changed = self.now if node.last_read < 0 or node.holder != holder else node.changed
         # Only a new write shows that the holder is alive.
         ignored = node.ignored if holder == node.holder else node.ignored - {holder_uuid(holder)}

@@ -207,6 +207,8 @@ class NodeState(Record):
 class ElectionStarted(Record):
     """Event: the election starts."""
 
+    holder: LordKeyHolder | None = None  # the last lord that this node saw before it restarted
+
 
 class LeaseGranted(Record):
     """Response: etcd granted a lease."""
@@ -298,6 +300,12 @@ class SendRequest(Record):
     pending: PendingRequest
 
 
+class SaveHolder(Record):
+    """Action: save the new holder of the lord key for the next `ElectionStarted`."""
+
+    holder: LordKeyHolder
+
+
 class ExtendLease(Record):
     """Action: allow the master to run the legion's daemons until the given time."""
 
@@ -314,6 +322,7 @@ class TriggerHooks(Record):
 
 Action = (
     SendRequest
+    | SaveHolder
     | ExtendLease
     | Resign
     | TriggerHooks

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.record import Record
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.values import Endpoint
-    from lowsuper.legion.udp.promises import PromiseFile
+    from lowsuper.legion.promises import PromiseFile
 
 PACKET_BATCH = 64
 """Maximum packets read per loop iteration, so that other legions are not starved."""

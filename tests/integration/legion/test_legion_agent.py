@@ -20,10 +20,10 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
 from lowsuper.core.spec.values import ConfigOrigin, Secret
 from lowsuper.legion import messages
+from lowsuper.legion.promises import PromiseFile
 from lowsuper.legion.udp.cipher import create_cipher
 from lowsuper.legion.udp.driver import PACKET_BATCH, UdpDriver
 from lowsuper.legion.udp.packet import Packet, encode
-from lowsuper.legion.udp.promises import PromiseFile
 from tests.support.legion_agents import (
     FREQ,
     SECRET,

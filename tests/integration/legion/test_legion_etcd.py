@@ -281,6 +281,27 @@ def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_is_deleted(cluster
         proxy.close()
 
 
+def test_restarted_node_awaits_the_lease_when_the_key_is_deleted(cluster, arena, tmp_path):
+    promise_file = str(tmp_path / "second.legion")
+    first = arena.enter(node="first")
+    arena.wait(1)
+    second = arena.enter(node="second", promise_file=promise_file)
+    second.wait("Occurred", event="join")
+    second.send("quit")
+    second.wait("Over")
+    first.send("quit")
+    first.wait("Over")
+    prefix = f"/lowsuper/legion/{quote(arena.legion, safe='')}"
+    deleted_at = now_boot()
+    cluster.members[0].ask(
+        "kv/deleterange", key=encode(f"{prefix}/"), range_end=encode(f"{prefix}0")
+    )
+    second = arena.enter(node="second", promise_file=promise_file)
+    second.wait("Occurred", event="setup")
+    assert arena.wait(2)["node"] == "second"
+    assert arena.of("up")[1]["at"] > deleted_at + TTL * SECOND
+
+
 # Passwords and certificates.
 
 

@@ -8,7 +8,7 @@ from zlib import crc32
 
 import pytest
 
-from lowsuper.legion.udp.promises import PromiseFile
+from lowsuper.legion.promises import PromiseFile
 from lowsuper.legion.udp.states import Member, SavedPromises
 from lowsuper.linux import native
 

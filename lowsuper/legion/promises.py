@@ -1,8 +1,9 @@
 """The promise file, which preserves a node's binding votes across agent restarts.
 
-With this file, a restarted agent need not wait for its earlier promises to expire. The master opens
-it in the runtime directory and passes the descriptor to the agent. It contains one line: a CRC
-followed by JSON. Content that is corrupt or from an earlier boot is ignored.
+With this file, a restarted agent need not wait for its earlier promises to expire. A legion that
+uses etcd saves its last lord instead, to detect a loss of etcd's data. The master opens the file in
+the runtime directory and passes the descriptor to the agent. It contains one line: a CRC followed
+by JSON. Content that is corrupt or from an earlier boot is ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from lowsuper.legion.udp.states import Member, SavedPromises
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
+    from collections.abc import Callable
+    from typing import Any, TypeVar
+
+    T = TypeVar("T")
 
 MAX_SIZE = 65536
 _CANDIDATE_FIELDS = ("valor", "name", "uuid", "seen", "unix", "seq")
@@ -38,7 +42,11 @@ class PromiseFile:
             self._fd = -1
 
     def load(self, legion: str) -> SavedPromises | None:
-        """Return the promises that the previous agent saved for a legion, or None.
+        """Return the promises that the previous agent saved for a legion, or None."""
+        return self.read_entry(legion, _parse_entry)
+
+    def read_entry(self, legion: str, parse: Callable[[Any], T]) -> T | None:
+        """Return the previous agent's entry for a legion, or None if it is missing or invalid.
 
         An unprivileged process wrote the file, so call this only after dropping privileges.
         """
@@ -47,11 +55,7 @@ class PromiseFile:
             return None
         try:
             document = jsonline.decode(line.decode("ascii"))
-            return (
-                _parse_entry(document["legions"][legion])
-                if document["boot"] == self._boot
-                else None
-            )
+            return parse(document["legions"][legion]) if document["boot"] == self._boot else None
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
             return None
         except RecursionError:
@@ -60,7 +64,7 @@ class PromiseFile:
     def save(self, legion: str, promises: SavedPromises | None) -> None:
         """Save the current promises for a legion; None marks them as unknown."""
         # The first call always writes, to replace the previous agent's data.
-        if self._fd < 0 or (promises is None and self._entries.get(legion, "") is None):
+        if promises is None and self._entries.get(legion, "") is None:
             return
         entry = None
         if promises is not None:
@@ -71,6 +75,12 @@ class PromiseFile:
             entry = {"at": promises.at, "loose": promises.shared_promise_at, "chosen": chosen}
             if member is not None:
                 entry["until"] = member.promised_until
+        self.write_entry(legion, entry)
+
+    def write_entry(self, legion: str, entry: object) -> None:
+        """Replace a legion's entry with a JSON value."""
+        if self._fd < 0:
+            return
         self._entries[legion] = entry
         line = jsonline.encode({"boot": self._boot, "legions": self._entries}).encode().strip()
         os.lseek(self._fd, 0, os.SEEK_SET)
