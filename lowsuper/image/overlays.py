@@ -49,7 +49,7 @@ class OverlayManager:
         self._pins: dict[str, int] = {}  # by root
         self._roots: set[str] = set()  # of the configuration
         self._daemons: tuple[DaemonSpec, ...] = ()
-        self.may_revert: Callable[[], bool] = lambda: False  # a reload can still be undone
+        self.may_revert: Callable[[], bool] = lambda: False  # a change can still be undone
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self.exposed = b""  # for the host paths of daemons; see `control.exposure`

@@ -65,8 +65,16 @@ class ConfigApplier:
             self._has_private_null = True
         self._context.users.configure(spec, in_effect)
         if (overlays := self._runs.preparer.overlays) is not None:
-            overlays.may_revert = lambda: may_revert(self._context.supervisor.master)
+            overlays.may_revert = lambda: self._may_revert(spec)
         self._runs.configure(spec, in_effect)
+
+    def _may_revert(self, spec: MasterSpec) -> bool:
+        """Return whether a hook, or an address that displaces a socket, can still undo a change."""
+        return may_revert(self._context.supervisor.master) or any(
+            self._runs.preparer.listen_sockets.find_conflicting(each)
+            for each in spec.daemons
+            if each.listen
+        )
 
     def watch_files(
         self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath, since: Ns = 0

@@ -428,3 +428,27 @@ def test_check_reports_capabilities_that_the_user_of_a_jails_image_needs(host):
         host.write(f"cap = {caps}\n{LAYOUTS['jail']}")
         host.output("lowsuper image pull app.ini")
         assert ("setuid, setgid" in host.output("lowsuper check app.ini")) == is_reported
+
+
+@pytest.mark.parametrize(("is_taken", "runs"), [(False, "1 2"), (True, "1 2 1")])
+def test_prune_keeps_an_image_while_an_apply_may_return_to_it(host, is_taken, runs):
+    web = "[daemon:web]\ncommand = sleep 1000\nstop_timeout = 600\n"
+    web += "post_stop = sh -c 'until test -e go; do sleep 0.05; done'\n"
+    host.build_service("1")
+    host.start(f"{LAYOUTS['daemon']}{web}listen = 127.0.0.1:80")  # in a private network namespace
+    host.wait("lowsuper is-ready web >/dev/null && cat /run/out/runs", "1")
+    host.build_service("2")
+    host.write(f"{LAYOUTS['daemon']}{web}listen = 0.0.0.0:80")
+    host.output("lowsuper image pull app.ini && { lowsuper apply >>log 2>&1 & }")
+    host.wait(f"test $(ls {CACHE}/scratch | wc -l) = 1 && cat /run/out/runs", "1 2")
+    host.output("lowsuper image prune")
+    if is_taken:
+        text = "[uwsgi]\nkill-domain = shim\n[daemon:other]\ncommand = sleep 1000\n"
+        (host.directory / "other.ini").write_text(f"{text}listen = 127.0.0.2:80")
+        host.output("lowsuper other.ini >>log 2>&1 & other=$!")
+        host.wait("ss -Hltn src 127.0.0.2 | grep LISTEN")
+    host.output("touch go")
+    host.wait("cat /run/out/runs", runs)
+    host.wait("lowsuper image list --json | grep -q '\"used\": *false'")
+    host.output('test -z "$other" || { kill $other; wait $other; }')
+    host.stop()
