@@ -5,6 +5,9 @@ This module is only imported when a daemon uses one of them.
 
 from __future__ import annotations
 
+import os
+
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import Backoff, Finished, Starting, Stopping
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.probes.manager import ProbeManager
@@ -106,6 +109,9 @@ class ReadinessMonitor:
         """
         assert spec.ready is not None, "a readiness pipe requires ready = fd:N"
         write_fd = self.probes.open_pipe(spec.name, run)
+        if plan.uid is not None:
+            with suppress(OSError):
+                os.fchown(write_fd, plan.uid, -1)  # lets the daemon open /dev/fd/N
         number = int(spec.ready.target)
         fds = tuple(source for source in plan.fds if source.target != number)
         return write_fd, pack(plan.replace(fds=(*fds, FdSource(number, write_fd))))

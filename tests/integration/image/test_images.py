@@ -452,3 +452,9 @@ def test_prune_keeps_an_image_while_an_apply_may_return_to_it(host, is_taken, ru
     host.wait("lowsuper image list --json | grep -q '\"used\": *false'")
     host.output('test -z "$other" || { kill $other; wait $other; }')
     host.stop()
+
+
+def test_image_user_can_open_the_readiness_pipe_by_name(host):
+    host.build(Cmd=["sh", "-c", "echo >/dev/fd/5 && exec sleep 1000"], User="app")
+    host.start(LAYOUTS["daemon"] + "ready = fd:5")
+    host.stop()
