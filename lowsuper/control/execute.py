@@ -18,6 +18,7 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import PARK, SEND_FLAGS
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import AwaitingPidfile, Up
+from lowsuper.core.master.pending import find_serving_old_instances
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.linux import unix
 
@@ -62,6 +63,10 @@ def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpe
     for name in names:
         if isinstance(states[name], Up | AwaitingPidfile):
             return specs[name]
+    old_instances = find_serving_old_instances(supervisor.master, states)
+    for name in names:
+        if name in old_instances:  # it serves in place of a new instance that has failed
+            return specs[old_instances[name]]
     state = describe.describe(states[names[0]])
     raise RequestError(NOT_POSSIBLE, f"{pattern} is not running: {state}")
 

@@ -458,3 +458,11 @@ def test_image_user_can_open_the_readiness_pipe_by_name(host):
     host.build(Cmd=["sh", "-c", "echo >/dev/fd/5 && exec sleep 1000"], User="app")
     host.start(LAYOUTS["daemon"] + "ready = fd:5")
     host.stop()
+
+
+def test_exec_enters_the_instance_that_serves_after_a_failed_restart(host):
+    host.build(Cmd=["sh", "-c", "mkdir /out/once && touch /first && exec sleep 1000"])
+    host.start(LAYOUTS["daemon"] + "overlap = true\nready = exec:test -e /first\nrestart = never")
+    host.output("! lowsuper restart app")
+    host.output("lowsuper exec app -- test -e /first </dev/null")
+    host.stop()
