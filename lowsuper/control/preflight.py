@@ -23,6 +23,7 @@ from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
@@ -34,7 +35,7 @@ from lowsuper.process.user import reload_phases, resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from lowsuper.core.daemon import State
     from lowsuper.core.reload.changes import ConfigDiff
@@ -87,6 +88,7 @@ class Preflight:
         union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
         exposed = exposure.pack(union)
         problems += exposure.check_master(union)
+        unfilled = self._find_unfilled(spec)
         for daemon in spec.daemons:
             may_appear = runs_hooks or daemon.name in prepared
             reasons = []
@@ -104,7 +106,9 @@ class Preflight:
                 uid = os.geteuid() if identity is None else identity.uid
                 problems += find_refused_paths(daemon, uid, directory, exposed)  # as in `check`
                 problems += () if may_appear else find_unusable_files(daemon, uid, directory)
-                reasons += () if may_appear else _find_missing_files(spec, daemon, directory)
+                reasons += (
+                    () if may_appear else _find_missing_files(spec, daemon, directory, unfilled)
+                )
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         stopped = (x for x in spec.daemons if self._is_stopped_first(spec, x, changed))
@@ -149,6 +153,12 @@ class Preflight:
                 prepared.update(dependents)
                 todo += dependents
         return prepared
+
+    def _find_unfilled(self, spec: MasterSpec) -> list[str]:
+        """Return the volumes that a start may create or fill; see `image.filler`."""
+        used = (x for x in self._started.values() if self._states[x.name].run)
+        lost = [each for each in _list_volumes(used) if _is_missing(each)]
+        return [x for x in _list_volumes(spec.daemons) if not is_below(x, lost) and _may_fill(x)]
 
     def _has_had_its_effect(self, daemon: DaemonSpec) -> bool:
         """Return whether a daemon is unchanged, and has done whatever it does before readiness."""
@@ -322,8 +332,30 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
     return found
 
 
-def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) -> Iterator[str]:
+def _list_volumes(daemons: Iterable[DaemonSpec]) -> set[str]:
+    return {os.path.normpath(x.source) for each in daemons for x in each.mounts if x.is_volume}
+
+
+def _may_fill(source: str) -> bool:
+    """Return whether a volume is new, as `image.volumes` defines it, and can be written."""
+    path = source
+    while _is_missing(path):
+        path = os.path.dirname(path)
+    try:
+        is_new = path != source or (
+            os.stat(path).st_uid == 0 and {*os.listdir(path)} <= {".lowsuper-copy", "lost+found"}
+        )
+    except OSError:
+        return False
+    return is_new and os.access(path, os.W_OK)
+
+
+def _find_missing_files(
+    spec: MasterSpec, daemon: DaemonSpec, directory: str, unfilled: list[str]
+) -> Iterator[str]:
     """Describe the missing or unsuitable files with which a daemon cannot start."""
+    own = [each for each in unfilled if any(is_below(x, [each]) for x in _list_volumes([daemon]))]
+    own += [*map(os.path.realpath, own)]
     paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
     paths += [("mount source", each.source) for each in daemon.mounts]
     paths += [("netns", daemon.netns)] if daemon.netns else []
@@ -350,8 +382,8 @@ def _find_missing_files(spec: MasterSpec, daemon: DaemonSpec, directory: str) ->
         programs = list_programs(daemon, build_environment(os.environ, spec.env), directory)
         if spec.hooks and "/" not in daemon.command.argv[0]:
             programs = []  # a hook may have changed PATH
-    yield from (f"{key} {path}: {os.strerror(ENOENT)}" for key, path in paths if _is_missing(path))
-    if programs and all(map(_is_missing, programs)):
+    yield from (f"{key} {x}: {os.strerror(ENOENT)}" for key, x in paths if _stays_missing(x, own))
+    if programs and all(_stays_missing(each, own) for each in programs):
         name = programs[0] if len(programs) == 1 else daemon.command.argv[0]
         yield f"program {name}: {os.strerror(ENOENT)}"
 
@@ -373,6 +405,10 @@ def _may_execute(path: str) -> bool:
     except OSError:
         return True
     return stat.S_ISREG(mode) and bool(mode & 0o111)
+
+
+def _stays_missing(path: str, unfilled: list[str]) -> bool:
+    return _is_missing(path) and not is_below(os.path.normpath(path), unfilled)
 
 
 def _is_missing(path: str) -> bool:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 LAUNCH_FIELDS = ("command", "env", "envfile", "user", "group", "chdir", "limits")
 _UNKNOWN = "(unknown)"
-_SHARED_RESOURCES = ("listen", "root")
+_SHARED_RESOURCES = ("listen", "root", "mounts")
 _NAMED_RESOURCES = (
     *_SHARED_RESOURCES,
     *("user", "group", "generation", "pidfile"),

@@ -172,7 +172,7 @@ if TYPE_CHECKING:
         pins: dict[str, int]
         overlays: list[tuple[str, str, str, int, bool]]  # daemon, root, path, lock, is current
         discarded: list[str]
-        volumes: NotRequired[list[str]]  # the sources that a start has needed
+        seeds: NotRequired[dict[str, list[str]]]  # see `image.filler`
 
     class SavedRuns(TypedDict):
         """The processes of all daemons."""

@@ -78,7 +78,7 @@ from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.reload import changes, succession
-from lowsuper.core.spec.model import is_scheduled, master_of
+from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -582,7 +582,7 @@ class Supervisor:
 
 def _is_basic_daemon(spec: DaemonSpec) -> bool:
     """Return whether a daemon needs none of the optional parts of the state machines."""
-    has_commands = spec.pre_start or spec.stop_command or spec.post_stop
+    has_commands = spec.pre_start or spec.stop_command or spec.post_stop or has_volumes(spec)
     return spec.pidfile is None and spec.legion is None and not has_commands
 
 

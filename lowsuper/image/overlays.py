@@ -13,9 +13,9 @@ from errno import ENOENT
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
-from lowsuper.image.cache import ImageCache, ImageError, remove_scratch, unlock
+from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
-from lowsuper.image.volumes import fill_volume, is_below, list_volumes
+from lowsuper.image.filler import VolumeFiller
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from lowsuper.core.saved_state import SavedImages
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import BindMount
 
 _ADVICE = "image-dir needs free space on a file system that supports overlayfs; see lowsuper doctor"
 
@@ -48,21 +47,20 @@ class OverlayManager:
     def __init__(self) -> None:
         self._pins: dict[str, int] = {}  # by root
         self._roots: set[str] = set()  # of the configuration
-        self._daemons: tuple[DaemonSpec, ...] = ()
         self.may_revert: Callable[[], bool] = lambda: False  # a change can still be undone
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self.exposed = b""  # for the host paths of daemons; see `control.exposure`
-        self._volumes: set[str] = set()  # the sources that a start has needed
-        self._has_hooks = False  # they may mount or create a volume's directory
+        self.volumes = VolumeFiller()
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin the others unless it may be undone."""
-        self.exposed, self._has_hooks = exposure.pack(spec), bool(spec.hooks)
+        self.exposed = exposure.pack(spec)
         exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
-        self._roots, self._daemons = roots, spec.daemons
+        self._roots = roots
+        self.volumes.configure(spec.daemons)
         previous = dict(self._pins)
         for root in roots:  # also those with a pin: a pull may have recreated the directory
             cache, digest = ImageCache.containing(root)
@@ -103,7 +101,6 @@ class OverlayManager:
                     _write_hosts(f"{each.path}/hosts", daemon)
                 return f"{each.path}/merged"
         exposure.require_image(daemon, self.exposed)
-        self._fill_late_volumes(daemon)
         path = self.create_scratch(name, root)
         try:
             _write_hosts(f"{path}/hosts", daemon)
@@ -113,31 +110,6 @@ class OverlayManager:
             self._discard(self._overlays[-1:])
             raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None
         return f"{path}/merged"
-
-    def _fill_late_volumes(self, daemon: DaemonSpec) -> None:
-        """Create the volumes on file systems that were mounted after the configuration was read.
-
-        Only the first start does this, so a restart does not replace a lost volume with a new one.
-        """
-        for source, volume, _ in list_volumes((daemon,)):
-            if source in self._volumes:
-                continue
-            if daemon.devices or self._has_hooks or not os.path.lexists(source):
-                for outer, outer_volume, owner in list_volumes(self._daemons):
-                    if outer != source and is_below(source, (outer,)):
-                        self._fill_once(outer, outer_volume, owner)
-                self._fill_once(source, volume, daemon)
-            self._volumes.add(source)
-
-    def _fill_once(self, source: str, volume: BindMount, daemon: DaemonSpec) -> None:
-        assert daemon.root is not None
-        try:
-            if source in self._volumes:
-                os.lstat(source)  # if it is lost, a volume inside it must not recreate it
-            else:
-                fill_volume(volume, daemon.root, self.exposed)
-        except (ImageError, OSError) as error:
-            raise KernelError("mounts", 0, source, f"cannot create the volume: {error}") from None
 
     def retire(self, name: str) -> None:
         """Make the next `mount` for a daemon create a new overlay."""
@@ -191,7 +163,7 @@ class OverlayManager:
                 for each in self._overlays
             ],
             "discarded": self._discarded,
-            "volumes": sorted(self._volumes),
+            "seeds": self.volumes.seeds,
         }
 
     def resume(self, saved: SavedImages) -> None:
@@ -200,7 +172,7 @@ class OverlayManager:
         self._pins = dict(saved["pins"])
         self._overlays = [Overlay(*each) for each in saved["overlays"]]
         self._discarded = list(saved["discarded"])
-        self._volumes = set(saved.get("volumes", ()))
+        self.volumes.seeds = dict(saved.get("seeds", {}))
 
 
 def _remove_all(paths: list[str], *, wait: bool) -> None:

@@ -11,23 +11,20 @@ import os
 from lowsuper.config.daemon.images import (
     DIGEST_PREFIX,
     IMAGE_COMMAND,
-    IMAGE_ROOT,
     IMAGE_SIGNAL,
     split_file_reference,
 )
 from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
-from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.container import list_host_entries
-from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
-from lowsuper.image.volumes import fill_volume, is_below, list_volumes, targets_file
+from lowsuper.image.volumes import check_source, is_below, list_volumes, targets_file
 from lowsuper.linux import passwd
 from lowsuper.linux.pathpolicy import find_left
 from lowsuper.process.container import find_linked_mount_point
@@ -56,7 +53,7 @@ def resolve_images(
     """Return the configuration with its images applied.
 
     Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
-    With `fetch`, volumes are also filled, unless the `active` daemons already use them.
+    With `fetch`, the sources of the volumes that no `active` daemon has are checked too.
     With `is_check`, the wrong architecture is an error. A master only warns, because some images
     are mislabeled. `inputs` is the list that `load_config` has filled.
 
@@ -72,7 +69,7 @@ def resolve_images(
     if spec.jail is None:  # see `check.jail_root` otherwise
         resolver.problems += exposure.check_master(spec) + exposure.check_inputs(spec, inputs)
     if fetch and not any(problem.is_error for problem in resolver.problems):
-        resolver.problems += _fill_volumes(spec, active)
+        resolver.problems += _check_sources(spec, active)
     if any(problem.is_error for problem in resolver.problems):
         raise ConfigError(resolver.problems, spec)
     return spec.replace(notices=(*spec.notices, *resolver.problems))
@@ -294,36 +291,19 @@ def _check_volumes(daemon: DaemonSpec, root: str) -> Iterator[ConfigProblem]:
             yield ConfigProblem(origin, reason, daemon.name, advice)
 
 
-def _fill_volumes(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
-    """Prepare the mounts that have the `copy` option; yield an error for each failure."""
-    if not list_volumes(spec.daemons):
-        return
-    in_use = {(daemon.root, volume) for _, volume, daemon in list_volumes(active)}
-    lost = [volume.source for _, volume in in_use if not os.path.lexists(volume.source)]
-    exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active)))
-    for source, volume, daemon in list_volumes(_in_start_order(spec)):
-        if (daemon.root, volume) in in_use:
-            continue  # its daemon may have emptied it
-        disks = (x.removeprefix(MOUNT) for x in daemon.devices if x.startswith(MOUNT))
-        unmounted = [each for each in disks if not os.path.ismount(each)]
-        if is_below(source, (*lost, *unmounted)) or find_left(volume.source, "own", exposed):
-            continue  # the daemon's start fills or refuses it
+def _check_sources(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
+    """Report the new volumes whose source is a file, or leads through another user's link."""
+    in_use = {source for source, _, _ in list_volumes(active)}
+    volumes = [each for each in list_volumes(spec.daemons) if each[0] not in in_use]
+    exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active))) if volumes else b""
+    for source, volume, daemon in volumes:
+        if find_left(source, "own", exposed):
+            continue  # a container must not be able to keep the other daemons from starting
         try:
-            fill_volume(volume, daemon.root or IMAGE_ROOT, exposed)
-        except (ImageError, OSError) as error:
+            check_source(source, exposed)
+        except OSError as error:
             origin = daemon.origin.of_key("mounts", volume.source)
             yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)
-
-
-def _in_start_order(spec: MasterSpec) -> Iterator[DaemonSpec]:
-    """Yield each daemon after its dependencies, and otherwise in file order."""
-    index = index_of(spec)
-    pending = dict(index.by_name)
-    while pending:
-        nodes = {node for name in pending for node in index.nodes_of(name)}
-        free = [x for x in pending.values() if nodes.isdisjoint((*x.requires, *x.wants, *x.after))]
-        assert free, "a valid configuration has no dependency cycle"
-        yield from (pending.pop(each.name) for each in free)
 
 
 def _join(words: Iterable[str]) -> str:

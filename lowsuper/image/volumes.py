@@ -56,6 +56,12 @@ def targets_file(volume: BindMount, root: str) -> bool:
     return False
 
 
+def check_source(source: str, exposed: bytes) -> None:
+    """Raise OSError if `fill_volume` would refuse what exists of a source's path."""
+    with suppress(FileNotFoundError):
+        os.close(pathpolicy.open_path(source, "own", _DIRECTORY, exposed=exposed))
+
+
 def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
     """Create a volume if it is missing, and fill it if it is empty and belongs to root.
 
@@ -64,15 +70,15 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
     Raises:
         ImageError, OSError: The volume cannot be created or filled.
     """
-    is_missing = not os.path.lexists(volume.source)
-    fds = [_open_volume(volume.source, exposed)]
+    if os.path.lexists(volume.source) and _is_complete(volume.source, exposed):
+        return
+    # Another worker may be filling it. Any user could hold a lock on the volume itself.
+    fds = [os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY)]
     try:
-        if not (_is_new(fds[0]) or _STAGING in os.listdir(fds[0])):
-            return
-        # Another master may be filling it. Any user could hold a lock on the volume itself.
-        fds.append(os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY))
-        fcntl.flock(fds[1], fcntl.LOCK_EX)
-        if not _is_new(fds[0]):
+        fcntl.flock(fds[0], fcntl.LOCK_EX)
+        is_missing = not os.path.lexists(volume.source)
+        fds.append(_open_volume(volume.source, exposed))
+        if not _is_new(fds[1]):
             return
         try:
             fds.append(_open_target(volume, root))
@@ -82,11 +88,13 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
             raise
         status, has_files = os.fstat(fds[2]), bool(os.listdir(fds[2]))
         if has_files:
-            _copy_files(fds[2], fds[0])
+            _copy_files(fds[2], fds[1])
         # An empty volume can stay root's. A reload must not undo what its daemon has set up since.
         if has_files or is_missing or status.st_uid or status.st_gid:
-            os.fchmod(fds[0], stat.S_IMODE(status.st_mode))
-            os.fchown(fds[0], status.st_uid, status.st_gid)
+            os.fchmod(fds[1], stat.S_IMODE(status.st_mode))
+            os.fchown(fds[1], status.st_uid, status.st_gid)
+        if has_files:
+            os.rmdir(_STAGING, dir_fd=fds[1])  # last, because `_is_complete` takes no lock
     finally:
         close_all(fds)
 
@@ -97,6 +105,14 @@ def _open_target(volume: BindMount, root: str) -> int:
         return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT)
     finally:
         os.close(root_fd)
+
+
+def _is_complete(path: str, exposed: bytes) -> bool:
+    fd = _open_volume(path, exposed)
+    try:
+        return not (_is_new(fd) or _STAGING in os.listdir(fd))
+    finally:
+        os.close(fd)
 
 
 def _is_new(fd: int) -> bool:
@@ -133,6 +149,5 @@ def _copy_files(image_fd: int, volume_fd: int) -> None:
         for name in os.listdir(files):
             os.rename(f"{files}/{name}", name, dst_dir_fd=volume_fd)
         os.rmdir(files)
-        os.rmdir(_STAGING, dir_fd=volume_fd)
     finally:
         os.close(staging_fd)

@@ -13,7 +13,7 @@ from lowsuper.control.protocol import NOT_POSSIBLE, RequestError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Up, commands
+from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Starting, Up, commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
 from lowsuper.core.events import CommandsFinished, RunCommands
 from lowsuper.core.report.log_events import DaemonCommandFailed
@@ -68,7 +68,8 @@ class CommandJob:
     def __init__(self, batch: CommandBatch) -> None:
         self.batch = batch
         self.timer = JOB_TIMER, id(self)  # set while there is no process
-        self.process: CommandRun | None = None  # None: an alert that has yet to start
+        self.process: CommandRun | None = None  # None: an alert yet to start, or volumes to fill
+        self.cancel_fill: Callable[[], None] | None = None  # set while volumes are being filled
         self.error = ""  # of the current command or, once finished, of the batch
         self.waiters: list[Callable[[str], None]] = []  # called when the batch has finished
 
@@ -141,7 +142,11 @@ class LifecycleCommands:
     def interrupt_start(self, name: str, run: RunId, signal: int) -> None:
         """Signal a daemon's `pre_start` command, if one is running, and skip the following ones."""
         job = self._jobs.get(name)
-        if job and job.process and (job.batch.key, job.batch.run) == (PRE_START, run):
+        if job is None or (job.batch.key, job.batch.run) != (PRE_START, run):
+            return
+        if job.process is None:
+            self._abort(job, "was cancelled")
+        else:
             job.batch = job.batch.replace(commands=job.batch.commands[:1])
             job.process.signal(signal)
 
@@ -270,6 +275,44 @@ class LifecycleCommands:
             self._start(job)
 
     def _start(self, job: CommandJob) -> None:
+        """Continue a batch. Volumes are filled after the leading "+" commands of `pre_start`."""
+        batch = job.batch
+        is_privileged = batch.commands and parse_lifecycle_command(batch.commands[0]).privileged
+        if not is_privileged and self._needs_volumes(batch):
+            self._fill_volumes(job)
+        elif batch.commands:
+            self._start_command(job)
+        else:
+            self._finish(job, "")
+
+    def _needs_volumes(self, batch: CommandBatch) -> bool:
+        overlays = self._preparer.overlays
+        if batch.key != PRE_START or overlays is None:
+            return False
+        is_starting = isinstance(self._context.supervisor.states.get(batch.spec.name), Starting)
+        return is_starting and overlays.volumes.is_due(batch.spec)
+
+    def _fill_volumes(self, job: CommandJob) -> None:
+        overlays, remaining = self._preparer.get_overlays(), job.batch.deadline - self._loop.now()
+        self._loop.cancel_timer(job.timer)
+
+        def on_result(error: str) -> None:
+            job.cancel_fill = None
+            if error:
+                job.batch = job.batch.replace(commands=())
+                self._finish(job, error)
+            else:
+                job.batch = job.batch.replace(deadline=self._loop.now() + remaining)
+                self._start(job)
+
+        try:
+            job.cancel_fill = overlays.volumes.start(
+                self._loop, job.batch.spec, self._context.spec, overlays.exposed, on_result
+            )
+        except OSError as error:
+            on_result(f"cannot fill the volumes: {error}")
+
+    def _start_command(self, job: CommandJob) -> None:
         fence = None
         if commands.needs_lease(job.batch):
             fence = self._remaining_lease(job.batch)
@@ -344,10 +387,10 @@ class LifecycleCommands:
             rest, error = batch.replace(is_fallback=True), ""
         if job.error and not error:
             self._log_failure(batch, f"{_describe(batch, job.error)}; continuing")
-        if rest is None:
+        if error:
             self._finish(job, error)
         else:
-            job.batch = rest
+            job.batch = batch.replace(commands=()) if rest is None else rest
             self._start(job)
 
     def _abort(self, job: CommandJob, error: str) -> None:
@@ -357,6 +400,8 @@ class LifecycleCommands:
         self._finish(job, error)
         if process is not None:
             process.cancel()
+        if job.cancel_fill is not None:
+            job.cancel_fill()
 
     def _finish(self, job: CommandJob, error: str) -> None:
         batch = job.batch
@@ -409,7 +454,9 @@ class LifecycleCommands:
         for batch, error, saved_run in saved["jobs"]:
             job = self._add(from_plain(batch, classes))
             job.error = error
-            if saved_run is None:
+            if saved_run is None and job.batch.key == PRE_START:
+                self._resume_fill(job)
+            elif saved_run is None:
                 self._schedule(job)
             else:
                 process = self._create_process(job)
@@ -417,6 +464,12 @@ class LifecycleCommands:
                 self._track(job, process)
         for name, history in saved["histories"].items():
             self._histories[name] = from_plain(history, classes)
+
+    def _resume_fill(self, job: CommandJob) -> None:
+        """Start another worker. It waits for the earlier one, whose result is lost."""
+        now = self._loop.now()
+        job.batch = job.batch.replace(deadline=now + commands.start_timeout(job.batch.spec))
+        self._loop.set_timer(job.timer, now, lambda: self._start(job))
 
 
 def _current_error(job: CommandJob) -> str:
@@ -436,6 +489,8 @@ def _current_error(job: CommandJob) -> str:
 
 def _describe(batch: CommandBatch, error: str) -> str:
     """Prefix an error with the program's name. The arguments may contain secrets."""
+    if not batch.commands:
+        return error
     command = parse_lifecycle_command(batch.commands[0]).command
     program = "" if command.compound else find_program_name(command.text)
     return f"{program or 'the command'} {error}"

@@ -3,6 +3,7 @@
 The commands add no states. `pre_start` is the first part of Starting; `stop_command` and
 `post_stop` are the first and last part of Stopping. The state's `command` field names the running
 key. Every RunCommands action is answered by CommandsFinished, at the latest at its deadline.
+`pre_start` also fills the daemon's volumes, and the deadline moves by the time that this takes.
 """
 
 from __future__ import annotations

@@ -64,7 +64,13 @@ from lowsuper.core.report.log_events import (
     DaemonStopping,
 )
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
-from lowsuper.core.spec.model import has_succeeded, is_scheduled, matches_codes, min_uptime_of
+from lowsuper.core.spec.model import (
+    has_succeeded,
+    has_volumes,
+    is_scheduled,
+    matches_codes,
+    min_uptime_of,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,8 +129,8 @@ def launch(spec: DaemonSpec, state: Backoff, now: Ns, *, first_attempt: bool = F
 
 
 def enter_starting(spec: DaemonSpec, state: Starting) -> Result:
-    """Run `pre_start` if the daemon has one, and otherwise spawn the program."""
-    if not spec.pre_start:
+    """Run `pre_start`, which includes filling the volumes, or else spawn the program."""
+    if not (spec.pre_start or has_volumes(spec)):
         return spawn(state)
     action = RunCommands(state.run, PRE_START, state.since + commands.start_timeout(spec))
     return state.replace(command=PRE_START), (CancelTimer(), action)

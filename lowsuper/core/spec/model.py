@@ -359,10 +359,14 @@ def master_log_use(spec: MasterSpec) -> PathUse:
     return "owned-log" if changes_access else "master-log"
 
 
+def has_volumes(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon has a mount with the `copy` option."""
+    return any(each.is_volume for each in daemon.mounts)
+
+
 def has_image_keys(daemon: DaemonSpec) -> bool:
     """Return whether a daemon has a setting that requires an image."""
-    has_volume = any(each.is_volume for each in daemon.mounts)
-    return daemon.entrypoint is not None or bool(daemon.hosts) or has_volume
+    return daemon.entrypoint is not None or bool(daemon.hosts) or has_volumes(daemon)
 
 
 def uses_images(spec: MasterSpec) -> bool:

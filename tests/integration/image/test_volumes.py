@@ -14,6 +14,7 @@ from tests.support.masters import needs_root
 pytestmark = needs_root
 
 VOLUME = LAYOUTS["daemon"] + "mounts = /run/volumes/data:/data:copy"
+WAITS_FOR_LOCK = "grep -v ' 77 -> ' <(ls -l /proc/*/fd 2>&1) | grep '/roots$'"  # 77 is the shell's
 
 
 @pytest.fixture
@@ -111,10 +112,10 @@ def test_master_waits_for_another_one_that_fills_the_volume(host):
     host.build(files={"/data/seed": "seed\n"}, Cmd=["sh", "-c", "ls -A /data >/out/result"])
     host.write(f"{VOLUME}\ncontrol = true")
     host.output(f"lowsuper image pull {IMAGE}; mkdir -p /run/volumes/data/.lowsuper-copy")
-    host.output(f"exec 7<{CACHE}/roots; flock 7; lowsuper app.ini >>log 2>&1 7<&- & master=$!")
-    host.wait("ls -l /proc/$master/fd | grep '/roots$'")
+    host.output(f"exec 77<{CACHE}/roots; flock 77; lowsuper app.ini >>log 2>&1 77<&- & master=$!")
+    host.wait(WAITS_FOR_LOCK)
     host.output("mv /run/volumes/data/.lowsuper-copy /run/volumes/data/other")
-    assert host.output("exec 7<&-; wait $master; cat /run/out/result") == "other\n"
+    assert host.output("exec 77<&-; wait $master; cat /run/out/result") == "other\n"
 
 
 def test_outer_mount_is_attached_first_however_it_is_spelled(host):
@@ -151,6 +152,7 @@ def test_lost_volume_is_not_replaced_after_reexec(host):
 @pytest.mark.parametrize("hook", ["", "mount-as-root = tmpfs none /run/volumes\n"])
 def test_outer_volume_is_filled_first(host, hook):
     host.build(files={"/data/seed": ""}, Cmd=["sh", "-c", "ls /data >/out/result"])
+    host.output("mkdir /run/volumes")
     inner = f"[daemon:inner]\nimage = {IMAGE}\ntype = oneshot\ncommand = id\n"
     inner += "mounts = /run/volumes/data/sub:/sub:copy\n"
     assert host.run_once(f"{hook}{inner}{VOLUME}\nrequires = inner") == "seed sub"
@@ -176,3 +178,76 @@ def test_volume_on_a_file_is_refused(host):
 @pytest.mark.parametrize("options", ["", ":ro", ":copy", ":ro,copy"])
 def test_changed_mount_is_shown_with_its_options(options):
     assert format_value("mounts", "", parse_mounts(f"/a:/b{options}")) == f"/a:/b{options}"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "requires = disk\n[daemon:disk]\ntype = oneshot\ncommand = {}",
+        "pre_start = +{}",
+        "pre_start = +{}\npre_start = test -e /data/seed",
+    ],
+    ids=["dependency", "privileged", "both"],
+)
+def test_volume_is_filled_after_its_disk_is_mounted(host, keys):
+    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.output("mkdir -p /run/volumes/data")
+    host.start(f"{VOLUME}\n{keys.format('mount -t tmpfs disk /run/volumes/data')}")
+    assert host.output("ls -A /run/volumes/data") == "seed\n"
+    host.stop()
+    assert host.output("umount /run/volumes/data; ls -A /run/volumes/data") == ""
+
+
+def test_refused_apply_creates_no_volume(host):
+    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.start(LAYOUTS["daemon"])
+    host.write(f"{VOLUME}\ncommand = /missing")
+    host.output("! lowsuper apply && test ! -e /run/volumes")
+    host.stop()
+
+
+def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
+    host.build(files={"/data/sleep": "#!/bin/sh\nexec sleep 1000\n"}, Cmd=["/data/sleep"])
+    host.start(LAYOUTS["daemon"])
+    host.write(VOLUME)
+    host.output("mkdir /run/volumes; mount -t tmpfs -o ro disk /run/volumes")
+    host.output("! lowsuper apply && lowsuper is-ready app")
+    host.output("umount /run/volumes && lowsuper apply && test -e /run/volumes/data/sleep")
+    host.write(LAYOUTS["daemon"])
+    host.output("lowsuper apply && rm -r /run/volumes")
+    host.write(VOLUME)
+    host.output("lowsuper apply && test -e /run/volumes/data/sleep")
+    host.stop()
+
+
+@pytest.mark.parametrize("action", ["true", "lowsuper stop db", "lowsuper reexec"])
+def test_master_responds_while_a_volume_is_filled(host, action):
+    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    keys = "requires = mount:/run/volumes\nmounts = /run/volumes/data:/data:copy"
+    host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
+    host.output(f"exec 77<{CACHE}/roots; flock 77; mkdir /run/volumes")
+    host.output("mount -t tmpfs disk /run/volumes")
+    host.wait(WAITS_FOR_LOCK)
+    host.output(f"lowsuper restart app && {action} && ! lowsuper is-ready db")
+    host.output("exec 77<&-; lowsuper start db && test -e /run/volumes/data/seed")
+    host.stop()
+
+
+def test_start_fails_until_the_volume_can_be_filled(host):
+    host.build(files={"/data/seed": "x" * 100_000}, Cmd=["sleep", "1000"])
+    host.output("mkdir /run/volumes; mount -t tmpfs -o size=4k disk /run/volumes")
+    keys = "restart = never\nmounts = /run/volumes/data:/data:copy"
+    host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
+    host.wait("lowsuper is-failed db")
+    host.output("mount -o remount,size=1m /run/volumes && lowsuper start db")
+    assert host.output("ls -A /run/volumes/data; wc -c </run/volumes/data/seed") == "seed\n100000\n"
+    host.stop()
+
+
+def test_replicas_wait_for_the_whole_volume(host):
+    files = {"/data": {"uid": 4321}, "/data/seed": "x" * 1_000_000}
+    script = "echo $(stat -c %u /data; wc -c </data/seed) >>/out/runs; exec sleep 1000"
+    host.build(files=files, Cmd=["sh", "-c", script])
+    host.start(f"{VOLUME}\nreplicas = 4")
+    host.wait("cat /run/out/runs", " ".join(["4321 1000000"] * 4))
+    host.stop()

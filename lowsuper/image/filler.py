@@ -1,0 +1,121 @@
+"""Decides which volumes a daemon's start fills, and fills them in a worker.
+
+`master.commands` runs this as a part of `pre_start`, so the daemon's dependencies have had the
+chance to mount a disk. A volume that a start has needed is never created again by the same master.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.control import exposure
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.master.index import index_of
+from lowsuper.image.cache import ImageError
+from lowsuper.image.volumes import fill_volume, is_below, list_volumes
+from lowsuper.linux.fork import CHANNEL_FD
+from lowsuper.linux.pidfd import send_signal
+from lowsuper.process.worker import Worker, fork
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import BindMount
+    from lowsuper.linux.loop import EventLoop
+
+_SUCCESS = b"\0"  # a worker's only message, unless that is an error
+
+
+class VolumeFiller:
+    """The volumes that a master's starts have needed."""
+
+    def __init__(self) -> None:
+        self.seeds: dict[str, list[str]] = {}  # by source: the image directories that were offered
+
+    def configure(self, daemons: Iterable[DaemonSpec]) -> None:
+        """Forget the volumes that none of these daemons has."""
+        sources = {source for source, _, _ in list_volumes(daemons)}
+        self.seeds = {source: each for source, each in self.seeds.items() if source in sources}
+
+    def is_due(self, daemon: DaemonSpec) -> bool:
+        """Return whether a daemon's start has to call `start`."""
+        return any(self._is_new(*each) for each in list_volumes((daemon,)))
+
+    def _is_new(self, source: str, volume: BindMount, owner: DaemonSpec) -> bool:
+        return _seed_of(volume, owner) not in self.seeds.get(source, ())
+
+    def start(
+        self,
+        loop: EventLoop,
+        daemon: DaemonSpec,
+        spec: MasterSpec,
+        exposed: bytes,
+        on_result: Callable[[str], None],
+    ) -> Callable[[], None]:
+        """Fill a daemon's volumes and those that contain them; return a function that cancels this.
+
+        `on_result` receives the error, or "".
+
+        Raises:
+            KernelError: The worker cannot be started.
+        """
+        sources = [source for source, _, _ in list_volumes((daemon,))]
+
+        def select(daemons: Iterable[DaemonSpec]) -> list[tuple[str, BindMount, DaemonSpec]]:
+            volumes = list_volumes((*daemons, daemon))  # which may be of an earlier generation
+            return [x for x in volumes if any(is_below(each, (x[0],)) for each in sources)]
+
+        def work() -> int:
+            error = self._fill(select(_in_start_order(spec)), exposed)
+            os.write(CHANNEL_FD, os.fsencode(error) or _SUCCESS)
+            return 0
+
+        def on_message(message: bytes) -> None:
+            if message:  # otherwise the worker is closed already
+                worker.close()
+            if message != _SUCCESS:
+                on_result(os.fsdecode(message) or "the process that fills the volumes has died")
+                return
+            for source, volume, owner in select(spec.daemons):
+                if self._is_new(source, volume, owner):
+                    self.seeds.setdefault(source, []).append(_seed_of(volume, owner))
+            on_result("")
+
+        def cancel() -> None:
+            send_signal(child.pidfd, SIGKILL, group=True)  # includes cp(1)
+            worker.close()
+
+        child = fork(work)
+        worker = Worker(loop, child, on_message=on_message)
+        return cancel
+
+    def _fill(self, volumes: Iterable[tuple[str, BindMount, DaemonSpec]], exposed: bytes) -> str:
+        """Fill volumes in turn; return the first error, or "". This runs in the worker."""
+        for source, volume, owner in volumes:
+            assert owner.root is not None
+            try:
+                if source in self.seeds:
+                    os.lstat(source)  # if it is lost, a volume inside it must not recreate it
+                if self._is_new(source, volume, owner):
+                    exposure.require_image(owner, exposed)
+                    fill_volume(volume, owner.root, exposed)
+            except (ImageError, OSError) as error:
+                return f"cannot create the volume {source}: {error}"
+        return ""
+
+
+def _seed_of(volume: BindMount, owner: DaemonSpec) -> str:
+    return f"{owner.root}{volume.target}"
+
+
+def _in_start_order(spec: MasterSpec) -> Iterator[DaemonSpec]:
+    """Yield each daemon after its dependencies, and otherwise in file order."""
+    index = index_of(spec)
+    pending = dict(index.by_name)
+    while pending:
+        nodes = {node for name in pending for node in index.nodes_of(name)}
+        free = [x for x in pending.values() if nodes.isdisjoint((*x.requires, *x.wants, *x.after))]
+        assert free, "a valid configuration has no dependency cycle"
+        yield from (pending.pop(each.name) for each in free)
