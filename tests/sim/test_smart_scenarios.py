@@ -492,3 +492,54 @@ def test_exit_long_after_a_notification_follows_the_policy(host, policy):
     reload_notified(host, Program(stops_after=3 * SECOND), policy)
     assert not host.living(PATH)
     assert host.launches == {PATH: 1}
+
+
+def reload_patiently(host, signal, stops_after, policy):
+    """Reload a daemon that has a long `stop_timeout`, and let one second pass."""
+    spec = smart(
+        notify_pid=True, reload_signal=signal, stop_signal=12, stop_timeout=300 * SECOND, **policy
+    )
+    world = master(host, spec, program=Program(stops_after=stops_after))
+    world.reload(world.spec)
+    host.run(SECOND)
+    return world
+
+
+@POLICIES
+@pytest.mark.parametrize(("signal", "delay"), [(10, 5), (3, 60), (12, 60)])
+def test_slow_response_to_a_notification_is_no_crash(host, signal, delay, policy):
+    world = reload_patiently(host, signal, delay * SECOND, policy)
+    host.run(100 * SECOND)
+    assert is_up(world)
+    assert host.launches == {PATH: 2}
+
+
+@POLICIES
+@pytest.mark.parametrize("status", [0, 1 << 8, 129 << 8])
+def test_any_exit_code_can_be_the_response_to_a_notification(host, status, policy):
+    world = reload_patiently(host, None, None, policy)
+    host.kill_main(PATH, status)
+    host.run(20 * SECOND)
+    assert is_up(world)
+
+
+@POLICIES
+@pytest.mark.parametrize(
+    ("signal", "delay", "status"), [(None, 0, 11), (15, 0, 9), (None, 10, 0), (10, 10, 1 << 8)]
+)
+def test_exit_unrelated_to_a_notification_follows_the_policy(host, signal, delay, status, policy):
+    reload_patiently(host, signal, None, policy)
+    host.run(delay * SECOND)
+    host.kill_main(PATH, status)
+    host.run(20 * SECOND)
+    assert host.launches == {PATH: 1}
+
+
+@POLICIES
+def test_exit_of_a_successor_is_no_response_to_a_notification(host, policy):
+    reload_patiently(host, None, None, policy)
+    host.upgrade(PATH)
+    host.run(2 * SECOND)
+    host.kill_main(PATH, 0)
+    host.run(20 * SECOND)
+    assert host.launches == {PATH: 1}

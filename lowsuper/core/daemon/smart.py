@@ -14,7 +14,7 @@ daemon has exited, because its remaining processes may never write the pidfile.
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.signals import SIGHUP
+from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.daemon import running
 from lowsuper.core.daemon.backoff import count_spawns, restart_delay
@@ -113,6 +113,9 @@ Many programs remove their pidfile shortly before they exit.
 WRITE_RETRY_DELAY = 10 * SECOND
 """The delay before a failed pidfile write is retried, for example on a full disk."""
 
+REACTION_TIMEOUT = 8 * SECOND
+"""How long an exit can be due to a reload signal that does not ask the daemon to stop."""
+
 SUCCESSOR_TIMEOUT = SECOND
 """How long to wait for a new pid in the pidfile after the main process has failed.
 
@@ -151,7 +154,10 @@ def step_shared(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> 
         checking = CheckingPidfile(state.run + 1, 0, stop_reason=event.reason)
         return checking, (CancelTimer(), FindRunning(checking.run))
     if isinstance(state, Down) and isinstance(event, Start):
-        checking = CheckingPidfile(state.run + 1, 0, True, notified_until=state.notified_until)
+        checking = CheckingPidfile(state.run + 1, 0, True)
+        checking = checking.replace(
+            notified_until=state.notified_until, notified_with=state.notified_with
+        )
         return checking, (CancelTimer(), FindRunning(checking.run))
     if isinstance(state, Starting) and isinstance(event, ExecOk):
         return _on_exec_ok(spec, state, event.pid, now)
@@ -235,7 +241,7 @@ def _adopt(
         event.reason,
     )
     up = Up(state.run, started_at, state.spawns, event.pid, restart_times=state.restart_times)
-    up = up.replace(notified_until=state.notified_until)
+    up = up.replace(notified_until=state.notified_until, notified_with=state.notified_with)
     up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=True, now=now)
     return up, (Log(log_event), *actions)
 
@@ -448,7 +454,7 @@ def _on_invalid_pidfile(
         return _await_unseen_successor(spec, state, now, lookup_ok=lookup_ok)
     has_failed = state.main_lost and bool(state.status) and lookup_ok
     owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
-    if state.since < state.notified_until and (state.empty or owns_pidfile or state.expired):
+    if _is_due_to_reload(state) and (state.empty or owns_pidfile or state.expired):
         return _restart_notified(spec, state, now)
     if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
         # No CancelTimer is needed: every following state sets or cancels the timer itself.
@@ -468,6 +474,12 @@ def _on_invalid_pidfile(
     log = () if state.logged else (Log(log_event),)
     waiting = state.replace(logged=True, deadline=deadline)
     return waiting, (SetTimer(state.run, deadline), *log)
+
+
+def _is_due_to_reload(state: AwaitingPidfile) -> bool:
+    """Return whether the main process has exited in response to the signal of `notifypid`."""
+    fatal_signal = (state.status or 0) & 0x7F
+    return state.since < state.notified_until and fatal_signal in (0, state.notified_with)
 
 
 def _restart_notified(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
@@ -587,7 +599,9 @@ def _step_up(  # noqa: C901
             pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
             new_state, actions = _clear_mismatch(state)
             since = min(event.started_at, now)
-            return new_state.replace(pid=event.pid, since=since), (*actions, Log(pid_changed))
+            # The reload signal of `notifypid` was meant for the predecessor.
+            moved = new_state.replace(pid=event.pid, since=since, notified_until=0, notified_with=0)
+            return moved, (*actions, Log(pid_changed))
         case ProcessFound():
             return _clear_mismatch(state)
         case PidfileChanged():
@@ -621,6 +635,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
         main_lost=True,
         was_ready=state.ready,
         notified_until=state.notified_until,
+        notified_with=state.notified_with,
         exited=True,
         status=event.status,
         oom=event.oom,
@@ -693,7 +708,10 @@ def _release_for_reload(spec: DaemonSpec, state: Up, now: Ns) -> Result:
         return _release(spec, state, "reload", None)
     signal = SIGHUP if spec.reload_signal is None else spec.reload_signal
     _, actions = _release(spec, state, "reload", signal)
-    return Down(state.run, notified_until=now + stop_timeout(spec)), actions
+    timeout = stop_timeout(spec)
+    if signal not in (spec.stop_signal, SIGTERM, SIGINT, SIGQUIT):
+        timeout = min(timeout, REACTION_TIMEOUT)
+    return Down(state.run, notified_until=now + timeout, notified_with=signal), actions
 
 
 def _release(

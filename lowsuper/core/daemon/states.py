@@ -81,7 +81,8 @@ class Down(Record):
     wire_name = "Down"
 
     run: RunId = 0  # the most recent run
-    notified_until: Ns = 0  # an earlier exit is due to the reload signal of `notifypid`
+    notified_until: Ns = 0  # an earlier exit may be due to the reload signal of `notifypid`
+    notified_with: int = 0  # that signal
 
 
 class CheckingPidfile(Record):
@@ -105,6 +106,7 @@ class CheckingPidfile(Record):
     restart_times: tuple[Ns, ...] = ()  # within the `max_restarts` window
     stop_reason: str = ""  # if set, stop the daemon if it is running, and do not start it
     notified_until: Ns = 0  # as in Down
+    notified_with: int = 0
 
 
 class Starting(Record):
@@ -178,6 +180,7 @@ class AwaitingPidfile(Record):
     overdue: bool = False  # `freq` has passed, and the warning was logged
     was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
     notified_until: Ns = 0  # as in Down
+    notified_with: int = 0
 
 
 class Up(Record):
@@ -206,6 +209,7 @@ class Up(Record):
     confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
     checked_from: Ns = 0  # until a requested health check passes: when its failures begin to count
     notified_until: Ns = 0  # as in Down
+    notified_with: int = 0
 
 
 class Stopping(Record):
