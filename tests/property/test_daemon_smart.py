@@ -26,7 +26,8 @@ from lowsuper.core.daemon import (
     Up,
     step,
 )
-from lowsuper.core.daemon.smart import SUCCESSOR_TIMEOUT, WRITE_RETRY_DELAY
+from lowsuper.core.daemon.smart_awaiting import SUCCESSOR_TIMEOUT
+from lowsuper.core.daemon.smart_up import WRITE_RETRY_DELAY
 from lowsuper.core.daemon.states import DOWN, PIDFILE_RECHECK, PIDFILE_SUSPECT, PIDFILE_UNWRITABLE
 from lowsuper.core.events import (
     CancelTimer,

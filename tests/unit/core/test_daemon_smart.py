@@ -21,7 +21,8 @@ from lowsuper.core.daemon import (
     Up,
     step,
 )
-from lowsuper.core.daemon.smart import MISMATCH_GRACE_PERIOD, SUCCESSOR_TIMEOUT, WRITE_RETRY_DELAY
+from lowsuper.core.daemon.smart_awaiting import SUCCESSOR_TIMEOUT
+from lowsuper.core.daemon.smart_up import MISMATCH_GRACE_PERIOD, WRITE_RETRY_DELAY
 from lowsuper.core.daemon.states import (
     CRASHED,
     DOWN,

@@ -1,0 +1,333 @@
+# ruff: noqa: PLR0911  # one case per event
+"""The AwaitingPidfile state: wait for a smart daemon's first main process, or for a successor.
+
+A slow start is not a failure. While a launch has live processes, `freq` only triggers a warning;
+only `start_timeout` stops them. The exception is a launch whose start command has failed or whose
+daemon has exited, because its remaining processes may never write the pidfile.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.daemon import running
+from lowsuper.core.daemon.backoff import count_spawns
+from lowsuper.core.daemon.smart_checking import adopt, next_check, start_deadline, stop_leftovers
+from lowsuper.core.daemon.smart_release import is_due_to_reload, release, restart_notified
+from lowsuper.core.daemon.states import CRASHED, UNREADY, AwaitingPidfile, Starting, Up
+from lowsuper.core.daemon.transitions import (
+    apply_decision,
+    complete_stop,
+    decide_restart,
+    ended_run,
+    enter_down,
+    enter_post_stop,
+    enter_up,
+    handle_exit,
+    remove_own_pidfile,
+    report_failed_start,
+    start_afresh,
+    stop_for_reload,
+    stop_remaining,
+)
+from lowsuper.core.events import (
+    CancelTimer,
+    Exited,
+    FindRunning,
+    KillDomainEmpty,
+    Log,
+    LookupFailed,
+    PidfileChanged,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
+    Reaped,
+    Reload,
+    Restart,
+    SetTimer,
+    Stop,
+    Terminate,
+    TimerExpired,
+    WriteDaemonPidfile,
+)
+from lowsuper.core.report.log_events import (
+    DaemonStarted,
+    MainPidChanged,
+    PidfileOverdue,
+    PidfileWaitFailed,
+    WaitingForPidfile,
+)
+from lowsuper.core.spec.model import has_succeeded
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.daemon.transitions import Result
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.spec.model import DaemonSpec
+
+
+SUCCESSOR_TIMEOUT = SECOND
+"""How long to wait for a new pid in the pidfile after the main process has failed.
+
+After a failed in-place upgrade, the old process restores its pid.
+"""
+
+
+def on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
+    """Wait for the pidfile, or write it, after the start command was executed."""
+    waiting = _awaiting_state(spec, state, pid, now)
+    action = WriteDaemonPidfile(state.run) if spec.daemonize else FindRunning(state.run)
+    return waiting, (SetTimer(state.run, waiting.deadline), action)
+
+
+def on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
+    """Handle an exit of the start command that arrives before ExecOk."""
+    waiting = _awaiting_state(spec, state, 0, now)
+    new_state, actions = step_awaiting(spec, waiting, event, now)
+    return new_state, (SetTimer(state.run, waiting.deadline), *actions)
+
+
+def _awaiting_state(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> AwaitingPidfile:
+    started_at = state.since
+    deadline = max(now, next_check(spec, started_at, now + spec.freq))
+    return AwaitingPidfile(
+        state.run,
+        started_at,
+        deadline,
+        started_at,
+        state.spawns,
+        pid,
+        first_attempt=state.first_attempt,
+        restart_times=state.restart_times,
+    )
+
+
+def step_awaiting(  # noqa: C901, PLR0912
+    spec: DaemonSpec, state: AwaitingPidfile, event: DaemonEvent, now: Ns
+) -> Result:
+    """Handle an event while waiting for a valid pidfile."""
+    if state.exited and state.empty and isinstance(event, Terminate | Restart | Reload):
+        return _cancel_wait(spec, state, event, now)
+    result = running.handle_command(spec, state, event, now)
+    if result is not None:
+        return result
+    match event:
+        case ProcessFound():
+            return _on_valid_pidfile(spec, state, event, now)
+        case ProcessNotFound():
+            state = state.replace(detail=event.detail)
+            if event.launcher_status is not None and not state.main_lost:
+                state = state.replace(status=event.launcher_status)
+            if _has_launch_failed(spec, state, event, now):
+                return _fail_run(spec, state, now)
+            return _on_invalid_pidfile(spec, state, now, lookup_ok=True)
+        case LookupFailed():
+            return _on_invalid_pidfile(
+                spec, state.replace(detail=event.detail), now, lookup_ok=False
+            )
+        case PidfileWriteFailed():
+            return _fail_run(spec, state.replace(detail=event.detail), now)
+        case Exited():
+            # Race: a new main process, found while the exit event of its predecessor was still
+            # queued, may have exited too.
+            exited = state.replace(
+                exited=True, status=event.status, oom=event.oom, empty=not event.has_processes
+            )
+            is_early = not (state.main_lost or state.overdue)
+            if event.status == 0 and is_early and not (event.has_processes or spec.control):
+                exited = exited.replace(delegated=True)
+            return exited, (FindRunning(state.run),)
+        case KillDomainEmpty() if state.exited:
+            return state.replace(empty=True), (FindRunning(state.run),)
+        case Reaped() if state.main_lost and state.exited:
+            return state.replace(status=event.status), (FindRunning(state.run),)
+        case PidfileChanged():
+            return state, (FindRunning(state.run),)
+        case TimerExpired() if now >= state.deadline:
+            # inotify may miss the change, for example on a network file system.
+            return state.replace(expired=True), (FindRunning(state.run),)
+        case Stop():
+            return release(spec, state, "stop", None)
+        case Reload(pidfile_changed=True):
+            return stop_for_reload(spec, state, now)  # the next run would check a different pidfile
+        case Reload():
+            return release(spec, state, "reload", None)
+        case _:
+            return state, ()
+
+
+def _has_launch_failed(
+    spec: DaemonSpec, state: AwaitingPidfile, event: ProcessNotFound, now: Ns
+) -> bool:
+    """Return whether a launch without a valid pidfile has failed, whatever processes remain.
+
+    A failed start command does not end the wait: pg_ctl, for example, fails if the server is slow.
+    """
+    if state.main_lost or not state.exited:
+        return False
+    if event.main_exited and state.expired:  # the process in the new pidfile has exited
+        return True
+    has_failed = state.status is not None and not has_succeeded(spec, state.status)
+    return has_failed and now >= state.since + max(spec.freq, spec.start_timeout or 0)
+
+
+def _cancel_wait(
+    spec: DaemonSpec, state: AwaitingPidfile, event: Terminate | Restart | Reload, now: Ns
+) -> Result:
+    """Stop waiting for the pidfile of a daemon that has no processes left."""
+    if isinstance(event, Restart):
+        new_state, actions = start_afresh(spec, state, now)
+        return new_state, (CancelTimer(), *report_failed_start(spec, state.first_attempt), *actions)
+    down, actions = enter_down(spec, state.run)
+    return down, (*report_failed_start(spec, state.first_attempt), *actions)
+
+
+def _on_valid_pidfile(
+    spec: DaemonSpec, state: AwaitingPidfile, event: ProcessFound, now: Ns
+) -> Result:
+    """Enter the Up state now that the pidfile identifies a verified process."""
+    first_attempt, restart_times = state.first_attempt, state.restart_times
+    if state.main_lost and event.pid == state.pid:
+        # Race: the main process was found while the start command's exit event was still queued.
+        up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
+        up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
+        return up, (CancelTimer(), *actions)
+    if state.main_lost and state.pid:
+        up = Up(
+            state.run,
+            min(event.started_at, now),
+            state.spawns,
+            event.pid,
+            restart_times=restart_times,
+        )
+        up, actions = enter_up(
+            spec, up, first_attempt=first_attempt, adopted=state.was_ready, now=now
+        )
+        pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
+        return up, (CancelTimer(), Log(pid_changed), *actions)
+    if state.logged and not state.pid:  # started by an earlier master
+        new_state, actions = adopt(spec, state, event, now)
+        return new_state, (CancelTimer(), *actions)
+    up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
+    up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
+    started = DaemonStarted(
+        spec.name, event.pid, event.uid, event.gid, event.domain_type, max(0, now - state.since)
+    )
+    return up, (CancelTimer(), Log(started), *actions)
+
+
+def _on_invalid_pidfile(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
+    """Keep waiting, or fail the run, after a pidfile check found no valid process."""
+    if state.main_lost and not state.pid:
+        return _await_unseen_successor(spec, state, now, lookup_ok=lookup_ok)
+    has_failed = state.main_lost and bool(state.status) and lookup_ok
+    owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
+    if is_due_to_reload(state) and (state.empty or owns_pidfile or state.expired):
+        return restart_notified(spec, state, now)
+    if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
+        # No CancelTimer is needed: every following state sets or cancels the timer itself.
+        exited = Exited(state.run, state.status, not state.empty, state.oom)
+        return handle_exit(spec, state, exited, now, lookup_ok=lookup_ok)
+    if not state.main_lost and not state.empty:
+        return _still_starting(spec, state, now, lookup_ok=lookup_ok)
+    if state.expired or (state.empty and not state.delegated):
+        return _fail_run(spec, state, now)
+    deadline = min(state.deadline, now + SUCCESSOR_TIMEOUT) if has_failed else state.deadline
+    if state.logged and deadline == state.deadline:
+        return state, ()
+    timeout = max(0, deadline - now)
+    log_event = WaitingForPidfile(
+        spec.name, state.pid, state.status, state.detail, timeout, has_processes=not state.delegated
+    )
+    log = () if state.logged else (Log(log_event),)
+    waiting = state.replace(logged=True, deadline=deadline)
+    return waiting, (SetTimer(state.run, deadline), *log)
+
+
+def _await_unseen_successor(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
+    """Wait for the successor of a main process that exited before the daemon could be adopted.
+
+    That exit does not count for the restart policy.
+    """
+    if state.empty:
+        return start_afresh(spec, state, now, first_attempt=state.first_attempt)
+    if not state.expired:
+        return state, ()
+    if lookup_ok:
+        return stop_leftovers(spec, state, state.detail, now)
+    deadline = now + spec.freq
+    return state.replace(deadline=deadline, expired=False), (SetTimer(state.run, deadline),)
+
+
+def _still_starting(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
+    """Keep waiting for the pidfile of a launch that has live processes."""
+    if not state.expired and (lookup_ok or not state.overdue):
+        return state, ()
+    deadline = start_deadline(spec, state.since)
+    if deadline is not None and now >= deadline and lookup_ok:
+        return _fail_run(spec, state, now)
+    waited = now - state.since
+    # inotify normally reports the file, so the fallback checks back off. A failed lookup may have
+    # used up that report, and is no evidence against the daemon: retry it after `freq`.
+    at = (
+        next_check(spec, state.since, now + max(spec.freq, waited))
+        if lookup_ok
+        else now + spec.freq
+    )
+    log_event = PidfileOverdue(spec.name, state.detail, waited)
+    warn = () if state.overdue else (Log(log_event),)
+    # An unlimited wait must not hold up the master's own start.
+    report_outcome = state.first_attempt and deadline is None
+    new_state = state.replace(
+        deadline=at,
+        expired=False,
+        overdue=True,
+        first_attempt=state.first_attempt and not report_outcome,
+    )
+    return new_state, (SetTimer(state.run, at), *warn, *report_failed_start(spec, report_outcome))
+
+
+def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
+    """Fail a run that timed out or exited without a valid pidfile.
+
+    The restart delay is that of an immediate crash, unless the daemon had a main process. In that
+    case the delay depends on the uptime of that process.
+    """
+    started_at = state.started_at if state.main_lost else now
+    spawns = max(count_spawns(state.spawns, now - started_at), 1)
+    waited = max(0, now - state.since)
+    launcher = state.status if state.exited else None
+    ended = ended_run(state, UNREADY, now).replace(spawns=spawns, status=launcher)
+    report = report_failed_start(spec, state.first_attempt)
+    if not state.empty:
+        ended = ended.replace(
+            started_at=started_at,
+            pid=state.pid,
+            main_exited=state.exited,
+            then=CRASHED if state.main_lost else UNREADY,
+        )
+        new_state, actions = stop_remaining(spec, ended)
+        log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, True, None))
+        return new_state, (log, *actions, *report)
+    decision = decide_restart(spec, ended, now)
+    delay = decision.delay
+    if spec.control and launcher is not None:
+        # The control daemon has exited completely, so the master exits with its status.
+        ended, delay = ended.replace(then=CRASHED), None
+    if spec.post_stop:
+        new_state, actions = enter_post_stop(spec, ended, now)
+        actions = (*actions, *report)
+    elif ended.then == CRASHED:
+        new_state, actions = complete_stop(spec, ended, now)
+        actions = (*report, *actions)
+    else:
+        new_state, actions = apply_decision(
+            spec, ended, decision, now, first_attempt=state.first_attempt
+        )
+    log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, delay))
+    return new_state, (log, *remove_own_pidfile(spec, state.run), *actions)
