@@ -12,7 +12,7 @@ from lowsuper.core.daemon_table import LAUNCH_FIELDS
 from lowsuper.core.events import LookupFailed, ProcessFound, ProcessNotFound
 from lowsuper.core.spec.model import generation_of, needs_monitoring
 from lowsuper.master.successors import Successors
-from lowsuper.pidfile.adopt import SmartDaemonManager
+from lowsuper.pidfile.manager import SmartDaemonManager
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import ChildProcess
 

@@ -1,7 +1,7 @@
 """Lets a daemon hand over to a successor that it names with MAINPID= or starts in a reload.
 
 `SmartDaemonRun` tracks a main process other than the launched one. The run of a plain daemon is
-therefore wrapped in one when the need arises. Successors in a pidfile are found by `pidfile.adopt`.
+therefore wrapped in one when the need arises. `pidfile.manager` finds successors in a pidfile.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_table import RunTable
-    from lowsuper.pidfile.adopt import SmartDaemonManager
+    from lowsuper.pidfile.manager import SmartDaemonManager
     from lowsuper.process.command_run import CommandRun
 
 REPORTED = "reported with MAINPID="

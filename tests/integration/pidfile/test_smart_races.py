@@ -161,7 +161,7 @@ def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, domain_
 BUSY_MASTER = """
 import os, sys
 from lowsuper.cli import main
-from lowsuper.pidfile.adopt import SmartDaemonManager
+from lowsuper.pidfile.manager import SmartDaemonManager
 
 def check_late(manager, entry, check=SmartDaemonManager._check_pidfile):
     run = entry.daemon_run

@@ -1,0 +1,170 @@
+"""Inspect the processes in a smart daemon's pidfile and record, for `pidfile.verify.decide`."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.spec.identity import is_same_process
+from lowsuper.linux import procfs
+from lowsuper.linux.inotify import locate_file
+from lowsuper.pidfile import records
+from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches
+from lowsuper.process import program
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.pidfile.domain import KillDomainFinder
+    from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
+    from lowsuper.process.context import ProcessContext
+    from lowsuper.process.plan import UserIdentity
+
+    OpenedProcess = tuple[int, ProcessInfo]
+
+
+class EvidenceCollector:
+    """Collects the facts about a process that may be a daemon's main process."""
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        entries: Mapping[str, SmartDaemonEntry],
+        registry: PidfileRegistry,
+        domain_finder: KillDomainFinder,
+    ) -> None:
+        """Create a collector. `entries` is the manager's table, which changes over time."""
+        self._children, self._entries = context.children, entries
+        self._registry, self._domain_finder = registry, domain_finder
+        self._identities: Mapping[str, UserIdentity] = {}
+        self._search_path: tuple[str, ...] = ()
+        self._smart: tuple[DaemonSpec, ...] = ()
+        self.helper = context.spawner.identify_helper()
+
+    def configure(
+        self,
+        smart: tuple[DaemonSpec, ...],
+        identities: Mapping[str, UserIdentity],
+        search_path: tuple[str, ...],
+    ) -> None:
+        """Set the configured smart daemons, their users and the directories of PATH."""
+        self._smart, self._identities, self._search_path = smart, identities, search_path
+
+    def open_recorded(self, entry: SmartDaemonEntry) -> OpenedProcess | None:
+        """Open the watched or recorded main process, if it is still running."""
+        daemon_run, record = entry.daemon_run, entry.record
+        if daemon_run is not None and daemon_run.pid and not daemon_run.has_exited:
+            opened = procfs.open_process(daemon_run.pid)
+            if opened is None or is_same_process(opened[1].id, daemon_run.identity):
+                return opened
+        elif daemon_run is None and record is not None and record.main is not None:
+            opened = procfs.open_process(record.main.pid)
+            if opened is None or matches(record, opened[1], records.boot_id()):
+                return opened
+        else:
+            return None
+        os.close(opened[0])
+        return None
+
+    def open_named(
+        self, entry: SmartDaemonEntry, reading: PidfileContents, recorded: OpenedProcess | None
+    ) -> OpenedProcess | None:
+        """Open the process in the pidfile. Return `recorded` itself if the pids are equal."""
+        number = reading.pid
+        is_inner = entry.spec.ns_pid and not entry.spec.daemonize
+        # A reload command may run outside the daemon's pid namespace.
+        is_inner = is_inner and not self._is_from_command(entry, number)
+        if number and is_inner:
+            keeper = self._domain_finder.find_keeper(entry.record)
+            number = procfs.translate_pid(number, keeper) if keeper else 0
+        if not number:
+            return None
+        if recorded is not None and recorded[1].id.pid == number:
+            return recorded
+        opened = procfs.open_process(number)
+        if opened is not None and is_inner and opened[1].inner_pid != reading.pid:
+            # Race: the pid was reused between its translation and pidfd_open(2).
+            os.close(opened[0])
+            return None
+        return opened
+
+    def _is_from_command(self, entry: SmartDaemonEntry, pid: int) -> bool:
+        """Return whether a process was started by the daemon's `reload_command`."""
+        if entry.daemon_run is None:
+            return self._domain_finder.is_from_command(entry.record, pid)
+        return any(command.contains(pid) for command in entry.daemon_run.commands)
+
+    def make_claim(
+        self,
+        entry: SmartDaemonEntry,
+        reading: PidfileContents,
+        named: OpenedProcess | None,
+        recorded: OpenedProcess | None,
+    ) -> PidfileClaim:
+        """Collect the facts that are needed to verify the process in the pidfile."""
+        if named is recorded and named is not None:
+            return PidfileClaim(reading, os.getpid())
+        if named is None:
+            is_outer = reading.pid and not entry.spec.ns_pid
+            zombie_parent = procfs.describe_zombie_parent(reading.pid) if is_outer else ""
+            return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
+        spec, daemon_run = entry.spec, entry.daemon_run
+        is_launched = daemon_run is not None and daemon_run.launched_pid == named[1].id.pid
+        is_command = not is_launched and self._is_from_command(entry, named[1].id.pid)
+        if is_launched or is_command:
+            in_domain, other = True, ""
+        else:
+            in_domain, other = self._domain_finder.classify(spec.name, entry.record, named[1])
+        if not in_domain and not other:
+            other = self.find_other_daemon(spec, named[1])
+        if not in_domain and isinstance(entry.program, bool):
+            directory = os.path.abspath(spec.chdir or ".")
+            entry.program = program.look_up_program(spec.command, self._search_path, directory)
+        identity = self._identities.get(spec.name)
+        # A pidfile owned by the daemon's user may select any process in the kill domain, but not
+        # another user's process outside it or in a privileged `reload_command`.
+        users = () if identity is None or not in_domain or is_command else (identity.uid,)
+        return PidfileClaim(
+            reading,
+            os.getpid(),
+            in_domain,
+            other,
+            program=None if isinstance(entry.program, bool) else entry.program,
+            text=spec.command.text,
+            owners=(os.geteuid(), *users),
+            helpers=(self.helper,),
+            has_init=spec.ns_pid and spec.ns_init,
+            user=0 if identity is None or identity.uid == os.geteuid() else identity.uid,
+        )
+
+    def find_other_daemon(self, spec: DaemonSpec, process: ProcessInfo) -> str:
+        """Return a description of the other daemon that a process belongs to, or "".
+
+        This is the fallback when the cgroup path is inconclusive. Keepers are recognized by the
+        daemon's record, or as children of this master.
+        """
+        pid = process.id.pid
+        for other in self._smart:
+            if other.name == spec.name:
+                continue
+            entry = self._entries.get(other.name)
+            if entry is not None and entry.lock is not None:
+                record = entry.record
+            else:  # not checked yet, or managed by another master
+                record = self._registry.store.load(locate_file(other.pidfile or ""))[0]
+            keeper = self._domain_finder.find_keeper(record)
+            if keeper and (keeper == pid or procfs.is_descendant(pid, keeper)):
+                return other.name
+            if record is not None and matches(record, process, records.boot_id()):
+                return other.name
+        ancestor = procfs.parent_of(pid)
+        while ancestor > 1 and ancestor not in self._children:
+            ancestor = procfs.parent_of(ancestor)
+        opened = procfs.open_process(ancestor) if ancestor > 1 else None
+        if opened is None:
+            return ""
+        os.close(opened[0])
+        has_keeper = opened[1].exe_id == self.helper and procfs.is_descendant(pid, ancestor)
+        return "another daemon of this master" if has_keeper else ""

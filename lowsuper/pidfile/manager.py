@@ -1,0 +1,454 @@
+"""Find, adopt and track smart daemons through their pidfiles.
+
+For each pidfile, the master holds a lock and keeps a record for the next master
+(`pidfile.records`). `find_running` reads the pidfile and the record, inspects the processes in them
+(`pidfile.evidence`), lets `pidfile.verify.decide` choose one and watches it (`pidfile.adopt`). A
+pidfd is opened before the inspection and polled after it, so the watched process is always the
+verified one.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
+from lowsuper.core.events import (
+    LookupFailed,
+    PidfileLocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
+)
+from lowsuper.linux import procfs, statedir
+from lowsuper.linux.inotify import locate_file
+from lowsuper.pidfile import records
+from lowsuper.pidfile.adopt import Adopter
+from lowsuper.pidfile.domain import KillDomainFinder
+from lowsuper.pidfile.evidence import EvidenceCollector
+from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
+from lowsuper.pidfile.launcher import LauncherTracker
+from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
+from lowsuper.pidfile.smart_run import SmartDaemonRun
+from lowsuper.pidfile.verify import (
+    RECORDED,
+    AdoptionDecision,
+    DaemonRecord,
+    PidfileContents,
+    decide,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedSmart
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.inotify import FileSignature, FileWatcher
+    from lowsuper.pidfile.evidence import OpenedProcess
+    from lowsuper.pidfile.manual_adopt import ManualAdoptions
+    from lowsuper.process.context import ProcessContext
+    from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.plan import UserIdentity
+
+
+class SmartDaemonManager:
+    """Manages the smart daemons of one master."""
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        domains: KillDomainManager,
+        watcher: FileWatcher,
+        *,
+        create_run: Callable[[DaemonSpec, RunId], SmartDaemonRun],
+        post: Callable[[str, DaemonEvent], None],
+    ) -> None:
+        """Create a manager with no daemons.
+
+        `create_run` creates an empty run and registers it with the master.
+        """
+        loop, log_line = context.loop, context.log_line
+        self._loop, self._children, self._log_line = loop, context.children, log_line
+        self._domain_finder = KillDomainFinder(domains)
+        self._entries: dict[str, SmartDaemonEntry] = {}
+        self._released: dict[tuple[str, str | None], str] = {}  # the paths of running daemons
+        self._registry = PidfileRegistry(loop, watcher, post, log_line)
+        self._launchers = LauncherTracker(loop, self._registry, post)
+        self._evidence = EvidenceCollector(
+            context, self._entries, self._registry, self._domain_finder
+        )
+        self._adopter = Adopter(
+            context,
+            self._registry,
+            self._domain_finder,
+            self._launchers,
+            create_run=create_run,
+            post=post,
+        )
+        self._stale: dict[
+            str, tuple[int, Ns]
+        ] = {}  # a pidfile's ctime, and until when to ignore it
+        self._adoptions: ManualAdoptions | None = None  # created on first use
+
+    # Configuration.
+
+    def configure(
+        self, spec: MasterSpec, identities: Mapping[str, UserIdentity], search_path: tuple[str, ...]
+    ) -> None:
+        """Apply a configuration. `search_path` lists the directories of PATH."""
+        self._registry.instance = spec.name
+        smart = tuple(daemon for daemon in spec.daemons if daemon.pidfile is not None)
+        self._evidence.configure(smart, identities, search_path)
+        configured = {(daemon.name, daemon.pidfile) for daemon in smart}
+        self._released = {key: path for key, path in self._released.items() if key in configured}
+
+    def open(self, spec: MasterSpec) -> None:
+        """Open the state directory.
+
+        Raises:
+            KernelError: The directory is unavailable or untrusted.
+        """
+        self._registry.open(spec)
+
+    def prepare_for(self, spec: MasterSpec, identity: UserIdentity) -> None:
+        """Create the state directory for the user that the master is about to switch to.
+
+        Raises:
+            KernelError: The directory cannot be created.
+        """
+        directory = spec.state_dir or statedir.default_directory(identity.uid)
+        statedir.prepare_for(directory, identity.uid, identity.gid)
+
+    def close(self) -> None:
+        """Release all locks and descriptors; the daemons keep running."""
+        for entry in self._entries.values():
+            entry.release_lock()
+        self._entries.clear()
+        self._launchers.close()
+        if self._adoptions is not None:
+            self._adoptions.close()
+        self._registry.close()
+
+    # Re-exec: see `master.restore`.
+
+    def save_state(self) -> SavedSmart:
+        """Return the locks and records for `resume` after a re-exec."""
+        pidfiles = {name: entry.save_state() for name, entry in self._entries.items()}
+        return {"store": self._registry.save_state(), "pidfiles": pidfiles}
+
+    def prepare_exec(self) -> None:
+        """Let keeper processes survive the re-exec, even if their records could not be saved."""
+        for entry in self._entries.values():
+            if entry.daemon_run is not None and not entry.daemon_run.over:
+                self._registry.detach(entry)
+
+    def resume(self, specs: Mapping[str, DaemonSpec], saved: SavedSmart) -> None:
+        """Restore the locks and records. Call `find_running` next for each running daemon."""
+        if saved["store"] is not None:
+            self._registry.resume(*saved["store"])
+        for name, pidfile in saved["pidfiles"].items():
+            self._entries[name] = SmartDaemonEntry.resume(specs[name], pidfile)
+
+    def rebuild_record(self, spec: DaemonSpec, path: str, pid: int, alive_at: Ns) -> None:
+        """Rebuild a daemon's record after a re-exec from a release that passes no records.
+
+        `path` is the pidfile. The main process `pid` was running at `alive_at`; a process that
+        started later has merely reused the pid.
+        """
+        entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
+        if self._registry.store.load(path)[0] is not None:
+            return
+        opened = procfs.open_process(pid)
+        if opened is not None:
+            pidfd, process = opened
+            os.close(pidfd)
+            if procfs.monotonic_start_time(process.id.start) <= alive_at:
+                entry.record = DaemonRecord(
+                    path, records.boot_id(), main=process.id, exe=process.exe
+                )
+
+    # Manual adoption, which overrides the pidfile.
+
+    def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+        """Register a process for manual adoption; see `ManualAdoptions`."""
+        if self._adoptions is None:
+            from lowsuper.pidfile.manual_adopt import ManualAdoptions
+
+            self._adoptions = ManualAdoptions(
+                self._registry,
+                self._domain_finder,
+                self._children,
+                self._evidence.helper,
+                self._evidence.find_other_daemon,
+            )
+        return self._adoptions.request_adoption(spec, pid, uid)
+
+    def cancel_adoption(self, name: str) -> None:
+        """Cancel a daemon's pending manual adoption."""
+        if self._adoptions is not None:
+            self._adoptions.cancel_adoption(name)
+
+    def _adopt_requested(self, entry: SmartDaemonEntry) -> ProcessFound | None:
+        """Adopt the process that the operator specified, or return None if there is none."""
+        adoption = None if self._adoptions is None else self._adoptions.find(entry.spec.name)
+        if adoption is None:
+            return None
+        reading = read_pidfile(entry.path)
+        pidfd, process, reason = adoption
+        if not procfs.is_alive(pidfd):
+            return None
+        is_inner = entry.spec.ns_pid and not entry.spec.daemonize
+        finding = ""
+        if reading.pid != (process.inner_pid if is_inner else process.id.pid):
+            detail = f"contains pid {reading.pid}" if reading.pid else reading.reason
+            finding = f"the pidfile {entry.path} {detail}"
+        return self._adopter.adopt(
+            entry, (os.dup(pidfd), process), AdoptionDecision("named", reason, finding)
+        )
+
+    # Actions requested by the state machine.
+
+    @property
+    def count(self) -> int:
+        """The number of managed smart daemons."""
+        return len(self._entries)
+
+    def lock_of(self, name: str) -> records.PidfileLock | None:
+        """Return the lock on a daemon's pidfile, if this master holds it."""
+        entry = self._entries.get(name)
+        return None if entry is None else entry.lock
+
+    def stale_ready_file(self, name: str) -> FileSignature:
+        """Return the recorded state of a daemon's readiness file before its launch."""
+        record = self._entries[name].record
+        return record.ready_file if record and record.boot_id == records.boot_id() else None
+
+    def find_running(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
+        """Check whether a smart daemon is running, and start watching it if so.
+
+        A running daemon keeps its relative pidfile when the working directory moves, also across a
+        reload. The path is resolved again before the next launch.
+        """
+        result = self._look_up(spec, run)
+        entry = self._entries[spec.name]
+        is_absent = isinstance(result, ProcessNotFound) and entry.daemon_run is None
+        with suppress(FileNotFoundError):  # the working directory was removed
+            if is_absent and entry.path != locate_file(spec.pidfile or ""):
+                self.release(spec)
+                return self._look_up(spec, run)
+        return result
+
+    def confirm_main(self, name: str) -> ProcessFound | None:
+        """Return the watched main process if it is running, whatever the pidfile contains."""
+        entry = self._entries[name]
+        if entry.daemon_run is None or (opened := self._evidence.open_recorded(entry)) is None:
+            return None
+        return self._adopter.watch(entry.daemon_run, opened, RECORDED)
+
+    def accept_reported(
+        self, daemon_run: SmartDaemonRun, opened: OpenedProcess, reason: str
+    ) -> ProcessFound:
+        """Accept one of a run's own processes as its main process, taking ownership of the pidfd.
+
+        The run may be that of a plain daemon.
+        """
+        if daemon_run.is_plain:
+            return self._adopter.watch(daemon_run, opened, reason)
+        entry = self._entries[daemon_run.name]
+        if entry.spec.daemonize:
+            entry.written_pid = opened[1].id.pid
+            self._adopter.rewrite(entry)
+        return self._adopter.accept(entry, daemon_run, opened, reason)
+
+    def _look_up(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
+        entry = self._entries.get(spec.name)
+        if entry is None:
+            path = self._released.pop((spec.name, spec.pidfile), "")
+            entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
+        if entry.run != run:
+            entry.run, entry.daemon_run = run, None
+        try:
+            if entry.lock is None:
+                held = self._registry.take_lock(entry)
+                if held is not None:
+                    return held
+            return self._adopt_requested(entry) or self._check_pidfile(entry)
+        except (LowsuperError, OSError) as error:
+            return LookupFailed(run, f"cannot check pidfile {entry.path}: {error}")
+
+    def write_daemon_pidfile(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | PidfileWriteFailed:
+        """Write the pidfile on behalf of a running daemon."""
+        entry = self._entries[spec.name]
+        daemon_run = entry.daemon_run
+        assert daemon_run is not None, "the daemon must be running"
+        assert entry.run == run, "the pidfile must be checked before the launch"
+        pid = daemon_run.pid or daemon_run.launched_pid
+        opened = procfs.open_process(pid) if pid else None
+        if opened is None:
+            return self._exited_result(run, daemon_run.known_pid, daemon_run)
+        try:
+            write_pidfile(entry.path, pid)
+        except KernelError as error:
+            os.close(opened[0])
+            return PidfileWriteFailed(run, f"cannot write pidfile {entry.path}: {error}")
+        entry.written_pid = pid
+        return self._adopter.accept(
+            entry, daemon_run, opened, "the pidfile was written by lowsuper"
+        )
+
+    def remove_daemon_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
+        """Remove a pidfile that lowsuper wrote, unless it now contains another pid."""
+        entry = self._entries.get(spec.name)
+        if entry is None or not entry.written_pid or entry.run != run:
+            return
+        pid, entry.written_pid = entry.written_pid, 0
+        try:
+            remove_pidfile(entry.path, pid)
+        except KernelError as error:
+            self._log_line(f"{spec.name}: {error}")
+
+    def release(self, spec: DaemonSpec) -> None:
+        """Stop managing a daemon and unlock its pidfile. The caller releases the run."""
+        entry = self._entries.pop(spec.name, None)
+        if entry is None:
+            return
+        is_over = entry.daemon_run is None or entry.daemon_run.over
+        if entry.record is not None and is_over:
+            try:
+                self._registry.store.remove(entry.path)
+            except (LowsuperError, OSError) as error:
+                self._log_line(f"{spec.name}: {error}")
+        elif not is_over:
+            self._released[spec.name, spec.pidfile] = entry.path
+            try:
+                self._launchers.update(entry, is_released=True)
+            except (LowsuperError, OSError) as error:
+                self._log_line(f"{spec.name}: {error}")
+            self._registry.detach(entry)
+        entry.release_lock()
+
+    def before_launch(self, spec: DaemonSpec, leaf: LeafCgroup, ready_file: FileSignature) -> None:
+        """Record the cgroup in which a daemon is about to be launched.
+
+        If this master is killed from here on, the next one can wait for the pidfile or stop the
+        launch.
+        """
+        entry = self._entries[spec.name]
+        entry.daemon_run, entry.survives = None, True
+        self._registry.save(entry, _launch_record(entry, ready_file).replace(leaf=leaf.path))
+
+    def after_launch(
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        daemon_run: SmartDaemonRun,
+        launch: DaemonRun,
+        ready_file: FileSignature,
+    ) -> None:
+        """Track a launched daemon, and record its shim or namespace init if it has one.
+
+        If the master is killed before this, that keeper kills its domain, because it has not been
+        allowed to survive.
+        """
+        entry = self._entries[spec.name]
+        entry.run, entry.daemon_run = run, daemon_run
+        if launch.domain_type == "cgroup":
+            return
+        entry.survives = launch.channel_fd < 0
+        kind, keeper = "", None
+        try:
+            opened = procfs.open_process(launch.pid)
+        except OSError as error:
+            # Without a record, the keeper dies with the master.
+            self._log_line(
+                f"{spec.name}: {error}; the next master will restart the "
+                "daemon instead of adopting it"
+            )
+            return
+        if opened is not None:
+            os.close(opened[0])
+            kind, keeper = launch.domain_type, opened[1].id
+        record = _launch_record(entry, ready_file).replace(keeper_kind=kind, keeper=keeper)
+        self._registry.save(entry, record)
+
+    # Process lookup.
+
+    def _exited_result(self, run: RunId, pid: int, daemon_run: SmartDaemonRun) -> ProcessFound:
+        """Return a placeholder result for a daemon whose exit is about to be reported."""
+        return ProcessFound(run, pid, 0, 0, daemon_run.domain_type, self._loop.now(), "")
+
+    def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
+        reading = read_pidfile(entry.path)
+        changed, until = self._stale.get(entry.path, (0, 0))
+        if reading.pid and reading.changed == changed and self._loop.now() < until:
+            reading = reading.replace(pid=0, reason="was left by the previous run")
+        recorded = self._evidence.open_recorded(entry)
+        daemon_run = entry.daemon_run
+        if (
+            recorded is None
+            and daemon_run is not None
+            and daemon_run.pid
+            and not daemon_run.has_exited
+        ):
+            return self._exited_result(entry.run, daemon_run.pid, daemon_run)
+        named: OpenedProcess | None = None
+        try:
+            named = self._evidence.open_named(entry, reading, recorded)
+            claim = self._evidence.make_claim(entry, reading, named, recorded)
+            decision = decide(entry.path, claim, named and named[1], recorded and recorded[1])
+            chosen = named if decision.which == "named" else recorded
+            if not decision.which or chosen is None:
+                result = self._adopter.handle_absent(entry, decision)
+                if isinstance(result, ProcessNotFound) and daemon_run is not None and named is None:
+                    return result.replace(main_exited=_was_rewritten(entry, reading))
+                if entry.daemon_run is None:
+                    entry.stale_pid = reading.pid
+                    self._mark_stale(entry, reading)
+                return result
+            if not procfs.is_alive(chosen[0]):
+                gone = (
+                    f"the pidfile {entry.path} refers to pid {reading.pid}, which has just exited"
+                )
+                return self._adopter.handle_absent(
+                    entry, decision.replace(finding=gone, noteworthy=True)
+                )
+            watched = entry.daemon_run is not None and entry.daemon_run.is_watching(chosen[1].id)
+            if watched and decision.finding:
+                return ProcessNotFound(entry.run, decision.finding, True, True)
+            return self._adopter.adopt(entry, (os.dup(chosen[0]), chosen[1]), decision)
+        finally:
+            for pidfd in {opened[0] for opened in (named, recorded) if opened is not None}:
+                os.close(pidfd)
+
+    def _mark_stale(self, entry: SmartDaemonEntry, reading: PidfileContents) -> None:
+        """Ignore the current pidfile during the next launch if a new pid namespace reuses its pid.
+
+        The time is limited, because some programs do not rewrite a file that has their own pid.
+        """
+        spec = entry.spec
+        if spec.ns_pid and not spec.daemonize:
+            timeout = min(spec.freq, spec.start_timeout or spec.freq)
+            self._stale[entry.path] = reading.changed, self._loop.now() + timeout
+
+
+def _launch_record(entry: SmartDaemonEntry, ready_file: FileSignature) -> DaemonRecord:
+    """Return the record of a new launch, without its kill domain."""
+    # In a pid namespace, every launch may write the same pid.
+    stale_pid = None if entry.spec.ns_pid or entry.spec.daemonize else entry.stale_pid
+    return DaemonRecord(entry.path, records.boot_id(), ready_file=ready_file, stale_pid=stale_pid)
+
+
+def _was_rewritten(entry: SmartDaemonEntry, reading: PidfileContents) -> bool:
+    """Return whether a launch that has no verified main process has written a new pid."""
+    stale_pid = None if entry.record is None else entry.record.stale_pid
+    return stale_pid is not None and reading.pid not in (0, stale_pid)
