@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.config.paths import list_daemon_paths, list_master_paths
 from lowsuper.control import exposure
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.master.index import index_of
@@ -68,7 +69,7 @@ class VolumeFiller:
             return [x for x in volumes if any(is_below(each, (x[0],)) for each in sources)]
 
         def work() -> int:
-            error = self._fill(select(_in_start_order(spec)), exposed)
+            error = self._fill(select(_in_start_order(spec)), exposed, _list_outputs(spec))
             os.write(CHANNEL_FD, os.fsencode(error) or _SUCCESS)
             return 0
 
@@ -91,7 +92,12 @@ class VolumeFiller:
         worker = Worker(loop, child, on_message=on_message)
         return cancel
 
-    def _fill(self, volumes: Iterable[tuple[str, BindMount, DaemonSpec]], exposed: bytes) -> str:
+    def _fill(
+        self,
+        volumes: Iterable[tuple[str, BindMount, DaemonSpec]],
+        exposed: bytes,
+        outputs: list[str],
+    ) -> str:
         """Fill volumes in turn; return the first error, or "". This runs in the worker."""
         for source, volume, owner in volumes:
             assert owner.root is not None
@@ -100,10 +106,18 @@ class VolumeFiller:
                     os.lstat(source)  # if it is lost, a volume inside it must not recreate it
                 if self._is_new(source, volume, owner):
                     exposure.require_image(owner, exposed)
-                    fill_volume(volume, owner.root, exposed)
+                    names = [name for at, name in map(os.path.split, outputs) if at == source]
+                    fill_volume(volume, owner.root, exposed, names)
             except (ImageError, OSError) as error:
                 return f"cannot create the volume {source}: {error}"
         return ""
+
+
+def _list_outputs(spec: MasterSpec) -> list[str]:
+    """Return the logs, sockets and other files that the master may create before a start."""
+    paths = [*list_master_paths(spec.replace(hooks=()))]  # their files may be data
+    paths += (x for each in spec.daemons for x in list_daemon_paths(each, is_root=False))
+    return [os.path.normpath(x.path) for x in paths if x.use == "entry" or x.use.endswith("log")]
 
 
 def _seed_of(volume: BindMount, owner: DaemonSpec) -> str:

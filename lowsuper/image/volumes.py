@@ -17,7 +17,7 @@ from lowsuper.linux.statedir import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import BindMount
@@ -62,15 +62,16 @@ def check_source(source: str, exposed: bytes) -> None:
         os.close(pathpolicy.open_path(source, "own", _DIRECTORY, exposed=exposed))
 
 
-def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
+def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collection[str]) -> None:
     """Create a volume if it is missing, and fill it if it is empty and belongs to root.
 
-    `exposed` is a result of `pathpolicy.pack_exposed`.
+    `exposed` is a result of `pathpolicy.pack_exposed`. Files whose names are in `outputs` do
+    not count as contents, and are not replaced.
 
     Raises:
         ImageError, OSError: The volume cannot be created or filled.
     """
-    if os.path.lexists(volume.source) and _is_complete(volume.source, exposed):
+    if os.path.lexists(volume.source) and _is_complete(volume.source, exposed, outputs):
         return
     # Another worker may be filling it. Any user could hold a lock on the volume itself.
     fds = [os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY)]
@@ -78,7 +79,7 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes) -> None:
         fcntl.flock(fds[0], fcntl.LOCK_EX)
         is_missing = not os.path.lexists(volume.source)
         fds.append(_open_volume(volume.source, exposed))
-        if not _is_new(fds[1]):
+        if not _is_new(fds[1], outputs):
             return
         try:
             fds.append(_open_target(volume, root))
@@ -107,16 +108,16 @@ def _open_target(volume: BindMount, root: str) -> int:
         os.close(root_fd)
 
 
-def _is_complete(path: str, exposed: bytes) -> bool:
+def _is_complete(path: str, exposed: bytes, outputs: Collection[str]) -> bool:
     fd = _open_volume(path, exposed)
     try:
-        return not (_is_new(fd) or _STAGING in os.listdir(fd))
+        return not (_is_new(fd, outputs) or _STAGING in os.listdir(fd))
     finally:
         os.close(fd)
 
 
-def _is_new(fd: int) -> bool:
-    return os.fstat(fd).st_uid == 0 and {*os.listdir(fd)} <= {_STAGING, "lost+found"}
+def _is_new(fd: int, outputs: Collection[str]) -> bool:
+    return os.fstat(fd).st_uid == 0 and {*os.listdir(fd)} <= {_STAGING, "lost+found", *outputs}
 
 
 def _open_volume(path: str, exposed: bytes) -> int:
@@ -146,8 +147,8 @@ def _copy_files(image_fd: int, volume_fd: int) -> None:
             and run_utility("sync", "-f", files)
         ):
             raise ImageError("copying the image's files failed; check the free space")
-        for name in os.listdir(files):
+        for name in {*os.listdir(files)}.difference(os.listdir(volume_fd)):
             os.rename(f"{files}/{name}", name, dst_dir_fd=volume_fd)
-        os.rmdir(files)
+        run_utility("rm", "-rf", files)
     finally:
         os.close(staging_fd)

@@ -251,3 +251,12 @@ def test_replicas_wait_for_the_whole_volume(host):
     host.start(f"{VOLUME}\nreplicas = 4")
     host.wait("cat /run/out/runs", " ".join(["4321 1000000"] * 4))
     host.stop()
+
+
+@pytest.mark.parametrize("keys", ["listen = {}", "log = {}\nlog_maxsize = 1m"])
+def test_file_that_the_master_opens_in_a_volume_does_not_prevent_the_copy(host, keys):
+    host.build(files={"/data/seed": "", "/data/own": "image"}, Cmd=["sleep", "1000"])
+    host.output("mkdir -p /run/volumes/data")
+    host.start(f"{VOLUME}\n{keys.format('/run/volumes/data/own')}")
+    assert host.output("ls -A /run/volumes/data; test ! -s /run/volumes/data/own") == "own\nseed\n"
+    host.stop()
