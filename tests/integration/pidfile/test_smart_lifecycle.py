@@ -382,6 +382,8 @@ def test_attempts_do_not_overlap(masters, domain_type):
     master = masters.begin(case.config())
     for _ in range(3):
         master.wait_event("PidfileWaitFailed", name="web")
+    # Under load, an attempt can be stopped before it has recorded its start.
+    wait_until(lambda: case.ups() >= 2, "there is no second start", master=master)
     master.stop()
     assert case.ups() >= 2
 
