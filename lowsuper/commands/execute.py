@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import termios
+from errno import EBADF, ECONNRESET, EPIPE
 from fcntl import ioctl
 from select import POLLIN, POLLOUT, poll
 from time import monotonic
@@ -14,9 +15,9 @@ from time import monotonic
 from lowsuper.client.connection import ClientError, ControlConnection
 from lowsuper.commands.errors import report_error
 from lowsuper.commands.subcommands import TIMED_OUT, print_error
-from lowsuper.core.base.errors import EXIT_INTERNAL_ERROR, suppress
+from lowsuper.core.base.errors import EXIT_INTERNAL_ERROR, KernelError, suppress
 from lowsuper.core.base.signals import exit_code
-from lowsuper.linux import native
+from lowsuper.linux import native, stdio
 from lowsuper.linux.primitives import _signal
 from lowsuper.process import spawn
 from lowsuper.process.terminal import FORWARDED_SIGNALS
@@ -31,6 +32,7 @@ DEFAULT_COMMAND = ("/bin/sh",)
 CHUNK_SIZE = 64 * 1024
 MAX_FINAL_READS = 256  # empties any pipe, but ends even if a leftover process keeps writing
 END_OF_FILE = b"\x04"
+STREAM_NAMES = ("standard input", "standard output", "standard error")
 
 
 def execute(call: Invocation) -> int:
@@ -57,6 +59,11 @@ def execute(call: Invocation) -> int:
     relay = StreamRelay(channel_fd, streams, fds)
     try:
         return relay.run(deadline)
+    except KernelError as error:  # the shim kills the command when the channel is closed
+        relay.restore_terminal()
+        with suppress(OSError):  # standard error may be the stream that has failed
+            print_error(f"exec: {error}")
+        return EXIT_INTERNAL_ERROR
     finally:
         relay.restore_terminal()
 
@@ -143,10 +150,14 @@ class StreamRelay:
         """Copy one chunk of output; return whether there was any."""
         try:
             data = os.read(fd, CHUNK_SIZE)
-            _write_all(self._outputs[fd], data)
         except BlockingIOError:
             return False
-        except OSError:  # the command has closed its terminal, or our reader has exited
+        except OSError:  # the command has closed its terminal
+            data = b""
+        try:
+            stdio.write(data, self._outputs[fd])
+        except OSError as error:
+            self._require_closed("write", self._outputs[fd], error)
             data = b""
         if not data:
             del self._outputs[fd]
@@ -161,7 +172,8 @@ class StreamRelay:
             self._pending = os.read(0, CHUNK_SIZE)
         except BlockingIOError:
             return
-        except OSError:
+        except OSError as error:
+            self._require_closed("read", 0, error)
             self._pending = b""
         if not self._pending:
             self._has_input = False
@@ -177,6 +189,15 @@ class StreamRelay:
             return
         except OSError:  # the command has closed its input
             self._pending, self._has_input = b"", False
+
+    def _require_closed(self, call: str, fd: int, error: OSError) -> None:
+        """Raise KernelError unless an error only means that a standard stream has been closed.
+
+        The command cannot see any other error, such as a full disk, and would report success.
+        """
+        is_closed = error.errno == EBADF or (call == "write" and error.errno in (EPIPE, ECONNRESET))
+        if not is_closed and self._streams[fd] != "terminal":
+            raise KernelError(call, error.errno or 0, STREAM_NAMES[fd])
 
     # The terminal. Errors are ignored, because it can hang up at any time.
 
@@ -221,13 +242,3 @@ def _make_raw(modes: list[Any]) -> list[Any]:
     characters = [*characters]
     characters[termios.VMIN], characters[termios.VTIME] = 1, 0
     return [inputs, outputs & ~termios.OPOST, control, local, *speeds, characters]
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    while data:
-        try:
-            data = data[os.write(fd, data) :]
-        except BlockingIOError:  # another process has set O_NONBLOCK
-            poller = poll()
-            poller.register(fd, POLLOUT)
-            poller.poll()

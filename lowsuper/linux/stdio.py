@@ -8,7 +8,7 @@ from select import POLLOUT, poll
 from lowsuper.core.base.errors import KernelError
 
 
-def write(text: str, fd: int = 1) -> None:
+def write(text: str | bytes, fd: int = 1) -> None:
     """Write all of `text` to a descriptor, by default standard output.
 
     This bypasses `sys.stdout`, which may be None and would repeat a write error when flushed at
@@ -18,7 +18,7 @@ def write(text: str, fd: int = 1) -> None:
         BrokenPipeError: The reader closed the pipe.
         KernelError: The write failed, for example on a full disk.
     """
-    data = memoryview(text.encode("utf-8", "surrogateescape"))
+    data = memoryview(text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text)
     while data:
         try:
             data = data[os.write(fd, data) :]

@@ -97,6 +97,30 @@ def test_exit_status_of_failures(masters):
         assert lowsuper(masters, "exec", *words).returncode == status, words
 
 
+@pytest.mark.parametrize(
+    ("script", "redirection", "code"),
+    [
+        ("echo data", ">/dev/full", 125),
+        ("yes", ">/dev/full", 125),
+        ("echo data >&2", "2>/dev/full", 125),
+        ("cat", "<&3", 125),  # EIO must not look like the end of the input
+        ("cat", "0>/dev/null", 0),  # as under nohup(1)
+        ("yes", "| true", 128 + signal.SIGPIPE),
+    ],
+)
+def test_stream_that_cannot_be_relayed(masters, script, redirection, code):
+    masters.start(DAEMON)
+    command = shlex.join([*LOWSUPER, "exec", "web", "--", "sh", "-c", script])
+    result = subprocess.run(
+        ["bash", "-o", "pipefail", "-c", f"exec 3</proc/self/mem; {command} {redirection}; exit"],
+        stdin=subprocess.DEVNULL,
+        env=environment(masters),
+        timeout=DEADLINE,
+        check=False,
+    )
+    assert result.returncode == code
+
+
 def test_replica_is_selected_by_its_name_or_that_of_its_set(masters):
     master = masters.start(DAEMON + "replicas = 2")
     assert int(shell(masters, "echo $MAINPID", "web-2")) == master.pid_of("web-2")
