@@ -101,7 +101,7 @@ def _find_jail(target: str) -> tuple[TargetProcess, str | None]:
 
 def _find_instance(target: str, directory: str | None) -> int:
     """Return the PID of the master with this name or configuration file, or 0."""
-    if os.path.exists(target):
+    if os.path.exists(target) and not os.path.isdir(target):
         return discovery.find_pid(target, directory)
     return next(
         (each.pid for each in discovery.find_instances(directory) if each.name == target), 0

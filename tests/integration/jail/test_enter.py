@@ -417,6 +417,8 @@ def test_master_is_found_by_file_and_by_name(masters, root, tmp_path):
     assert enter(tmp_path / "test.ini", "hostname", env=env).stdout == "testns\n"
     assert enter("test.ini", "hostname", cwd=tmp_path, env=env).stdout == "testns\n"
     assert enter("the-jail", "hostname", env=env).stdout == "testns\n"
+    (tmp_path / "the-jail").mkdir()
+    assert enter("the-jail", "hostname", cwd=tmp_path, env=env).stdout == "testns\n"
 
 
 def test_runtime_dir_option_locates_the_master(masters, root, tmp_path):
