@@ -13,6 +13,7 @@ from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
+from lowsuper.process.image_tree import ImageTree
 from lowsuper.process.plan import build_environment
 
 TYPE_CHECKING = False
@@ -35,6 +36,8 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
         is_static = not (daemon.envfile or daemon.env_expand or daemon.expand_command)
         if daemon.image is not None and daemon.root != IMAGE_ROOT and is_static:
             problems += _check_program(daemon)
+        if daemon.image is not None and daemon.root != IMAGE_ROOT:
+            problems += _check_mounts(daemon, resolved)
     return resolved, problems
 
 
@@ -49,6 +52,15 @@ def _without_new_volumes(spec: MasterSpec) -> MasterSpec:
         for daemon in spec.daemons
     )
     return spec.replace(daemons=tuple(daemons))
+
+
+def _check_mounts(daemon: DaemonSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:
+    may_change = bool(spec.hooks or daemon.pre_start or daemon.devices)
+    may_change |= bool(daemon.requires or daemon.wants or daemon.after)
+    for target, errno in ImageTree(daemon, spec.daemons).errors.items():
+        reason = f"cannot mount {target}: {os.strerror(errno)}"
+        origin = daemon.origin.of_key("mounts", target)
+        yield ConfigProblem(origin, reason, daemon.name, is_error=not may_change)
 
 
 def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
