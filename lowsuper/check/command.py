@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 
     from lowsuper.check.facts import HostFacts as RealFacts
     from lowsuper.check.problems import SystemFacts
+    from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import MasterSpec
 
 
@@ -99,7 +100,7 @@ def read_and_check(
     args: Sequence[str], *, runs_commands: bool
 ) -> tuple[MasterSpec | None, Sequence[ConfigProblem]]:
     """Load and validate a configuration; return the possibly partial spec and all problems."""
-    inputs: list[tuple[str, str]] = []
+    inputs: list[InputFile] = []
     try:
         spec: MasterSpec | None = load_config(
             args, os.environ, runs_commands=runs_commands, inputs=inputs

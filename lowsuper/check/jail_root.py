@@ -15,13 +15,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
 
 _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
-def validate_jail_root(spec: MasterSpec, inputs: Sequence[tuple[str, str]] = ()) -> None:
+def validate_jail_root(spec: MasterSpec, inputs: Sequence[InputFile] = ()) -> None:
     """Verify that the jail's root exists and defines the configured users and groups.
 
     The check is skipped if a hook runs before the jail is entered, because it may create them.

@@ -145,7 +145,7 @@ class _ConfigChecker:
     def __init__(self, spec: MasterSpec, facts: SystemFacts) -> None:
         self._spec = spec
         self._facts = facts
-        self._exposed = exposure.pack_for_daemons(spec)
+        self._untrusted = exposure.pack_for_daemons(spec)
         self._problems: list[ConfigProblem] = []
         has_hooks = any(hook.origin.key not in LOG_FILE_HOOKS for hook in spec.hooks)
         # What might create a missing path before it is used. Without one, that is an error.
@@ -409,7 +409,7 @@ class _ConfigChecker:
     def _check_daemon_paths(self, daemon: DaemonSpec, uid: int) -> None:
         is_other_user = uid not in (0, self._master_uid)
         self._problems += find_exposed_envfiles(
-            daemon, self._spec.chdir or "", self._exposed, is_other_user=is_other_user
+            daemon, self._spec.chdir or "", self._untrusted, is_other_user=is_other_user
         )
         for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
             if each.use != "input":  # `_check_environment` reads these

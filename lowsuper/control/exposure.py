@@ -1,7 +1,9 @@
 """Tell the path policy in which host directories a container can create links that belong to root.
 
 `csrc/common/pathpolicy.c` refuses a path that such a link leads out of its exposed directory, while
-it opens the path. The checks in this module only report that refusal in advance.
+it opens the path. The checks of links in this module only report that refusal in advance.
+
+The files in these directories must not configure anything on the host; see `pack_untrusted`.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import os
 from errno import EPERM
 
 from lowsuper.config.paths import (
+    find_origin,
     list_daemon_paths,
     list_jail_paths,
     list_master_paths,
@@ -17,20 +20,26 @@ from lowsuper.config.paths import (
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.model import uses_images
+from lowsuper.core.spec.protection import is_below
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import pathpolicy
+from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
-from lowsuper.process.envfile import is_in_container
+from lowsuper.process.envfile import has_privileged_command, is_in_container
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from lowsuper.config.paths import ConfiguredPath
+    from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _WRITE_CAPS = lib.LOWSUPER_FILE_CAPS & ~(1 << CAPABILITIES.index("dac_read_search"))
+_CONFINED_KEYS = ("command", "entrypoint", "env")
+_MOVE_ADVICE = "move it out of the container's writable mounts"
 
 
 def list_exposed(spec: MasterSpec) -> set[str]:
@@ -58,9 +67,21 @@ def pack(spec: MasterSpec) -> bytes:
     return pathpolicy.pack_exposed(list_exposed(spec))
 
 
+def pack_untrusted(spec: MasterSpec) -> bytes:
+    """Like `pack`, for the directories whose files must not configure anything on the host.
+
+    A directory with a configuration file is omitted, because that file is trusted anyway.
+    """
+    exposed = {each: [os.path.realpath(each)] for each in list_exposed(spec)}
+    files = {*spec.files, *map(os.path.realpath, spec.files)} if exposed else ()
+    return pathpolicy.pack_exposed(
+        each for each, real in exposed.items() if not any(is_below(x, real) for x in files)
+    )
+
+
 def pack_for_daemons(spec: MasterSpec) -> bytes:
-    """Like `pack`, for the paths of daemons. In a jail, these are not paths of the host."""
-    return pack(spec) if spec.jail is None else b""
+    """Like `pack_untrusted`, for the files of daemons. In a jail, these are not on the host."""
+    return pack_untrusted(spec) if spec.jail is None else b""
 
 
 def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> bytes:
@@ -77,11 +98,20 @@ def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> byte
 
 
 def check_master(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return an error for each path of the master or its jail that leaves an exposed directory."""
+    """Return an error for each path of the master or its jail that a container has redirected.
+
+    The image cache is used by name, so it must not be in a container's directory at all.
+    """
     if not (exposed := pack(spec)):
         return []
     private = (each.replace(path=_find_existing(each.path)) for each in list_private_paths(spec))
-    return list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
+    problems = list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
+    cache = spec.image_dir
+    if cache and uses_images(spec) and is_in_container(f"{cache}/.", pack_untrusted(spec)):
+        origin = find_origin(spec, ("image-dir",), cache)
+        reason = "root in a container can modify the images, and so choose what is mounted"
+        problems.append(ConfigProblem(origin, reason, advice=_MOVE_ADVICE))
+    return problems
 
 
 def _find_existing(path: str) -> str:
@@ -92,39 +122,59 @@ def _find_existing(path: str) -> str:
 
 
 def check_files(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return a warning for each configuration file that root in a container can modify."""
+    """Return a warning for each configuration file or private directory in a container's reach."""
     exposed = pack(spec)
     reason = "root in a container can modify this file, and so run commands on the host"
-    advice = "move it out of the container's writable mounts"
-    return [
-        ConfigProblem(ConfigOrigin(path, 0, "", ""), reason, advice=advice, is_error=False)
-        for path in spec.files
-        if is_in_container(path, exposed)
+    found = [
+        (ConfigOrigin(x, 0, "", ""), reason) for x in spec.files if is_in_container(x, exposed)
     ]
+    found += (
+        (each.origin, "root in a container can modify this directory, and so control the master")
+        for each in list_private_paths(spec)
+        if each.origin.key != "image-dir" and is_in_container(f"{each.path}/.", exposed)
+    )
+    return [ConfigProblem(*each, advice=_MOVE_ADVICE, is_error=False) for each in found]
 
 
 def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[ConfigProblem]:
     """Return an error for each path of one of `daemons` that leaves an exposed directory."""
-    if not (exposed := pack_for_daemons(spec)):
+    if spec.jail is not None or not (exposed := pack(spec)):
         return []
     paths = (x for each in daemons if each.image for x in list_daemon_paths(each, is_root=True))
     return list(_check((each for each in paths if each.path.startswith("/")), exposed))
 
 
-def check_inputs(spec: MasterSpec, inputs: Iterable[tuple[str, str]]) -> list[ConfigProblem]:
-    """Return an error for each redirected file whose contents are in the configuration.
-
-    `inputs` has the path of each file, and its resolved path at the time when it was read.
-    """
-    exposed = list_exposed(spec)
+def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigProblem]:
+    """Return an error for each input that a container has redirected, or can use on the host."""
+    exposed, untrusted = list_exposed(spec), pack_untrusted(spec)
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
-    return [
-        ConfigProblem(
-            origin, f"{path}: {LEADS_OUT.format(path=directory)}", advice=LEADS_OUT_ADVICE
-        )
-        for path, target in inputs
-        if (directory := _find_left_by_input(path, target, exposed))
-    ]
+    problems = []
+    for each in dict.fromkeys(inputs) if exposed else ():
+        path = each.path.removesuffix("/.")
+        is_untrusted = any(is_in_container(x, untrusted) for x in {each.path, each.target})
+        if directory := _find_left_by_input(each.path, each.target, exposed):
+            reason = f"{path}: {LEADS_OUT.format(path=directory)}"
+            problems.append(ConfigProblem(origin, reason, advice=LEADS_OUT_ADVICE))
+        elif is_untrusted and not _stays_in_container(spec, each):
+            reason = f"{path}: root in a container can modify this input of the configuration"
+            advice = f"{_MOVE_ADVICE}, or pass a file to a daemon with the credential key"
+            problems.append(ConfigProblem(origin, reason, advice=advice))
+    return list(dict.fromkeys(problems))
+
+
+def _stays_in_container(spec: MasterSpec, file: InputFile) -> bool:
+    """Return whether a file's text becomes only an argument or a variable in a container."""
+
+    def is_confined(daemon: DaemonSpec) -> bool:
+        if file.key != "env":  # a template could disclose the master's variables
+            return is_inside(daemon) and not daemon.expand_command
+        return is_inside(daemon) and (spec.jail is not None or not has_privileged_command(daemon))
+
+    def is_inside(daemon: DaemonSpec) -> bool:
+        return spec.jail is not None or daemon.image is not None
+
+    daemons = [x for x in spec.daemons if file.daemon == (replica_set_of(x) or x.name)]
+    return file.key in _CONFINED_KEYS and bool(daemons) and all(map(is_confined, daemons))
 
 
 def _find_left_by_input(path: str, target: str, exposed: Iterable[str]) -> str:
@@ -152,10 +202,12 @@ def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
     exposed = pack(spec)
     if not exposed:
         return None
+    safepath.expect_containers()
     daemons = (each.replace(mounts=()) for each in spec.daemons if each.image is not None)
     paths = [x for each in daemons for x in list_daemon_paths(each, is_root=True)]
     paths += (*list_master_paths(spec), *list_jail_paths(spec))
     guarded = {each.path for each in paths if each.root is None}
+    guarded.update(_list_private(spec))
     absolute = {os.path.normpath(each) for each in guarded if each.startswith("/")}
     relative = [each for each in guarded if not each.startswith("/")]
 
@@ -169,6 +221,13 @@ def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
         return exposed if names & absolute or names & moving else b""
 
     return find_exposed
+
+
+def _list_private(spec: MasterSpec) -> Iterator[str]:
+    """Yield the paths by which the master opens its private directories and its control socket."""
+    socket = spec.control_socket or (spec.runtime_dir and f"{spec.runtime_dir}/{spec.name}.sock")
+    for path in filter(None, (socket, *(each.path for each in list_private_paths(spec)))):
+        yield from (path, os.path.dirname(path.rstrip("/")))
 
 
 def require_image(daemon: DaemonSpec, exposed: bytes) -> None:

@@ -17,7 +17,6 @@ from lowsuper.config.paths import (
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import master_log_use
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
@@ -63,24 +62,30 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
 
 
 def find_exposed_envfiles(
-    daemon: DaemonSpec, directory: str, exposed: bytes, *, is_other_user: bool
+    daemon: DaemonSpec, directory: str, untrusted: bytes, *, is_other_user: bool
 ) -> Iterator[ConfigProblem]:
-    """Yield the environment files that a daemon's "+" commands would refuse."""
-    commands = (*daemon.pre_start, *daemon.reload_command, *daemon.stop_command, *daemon.post_stop)
-    if not any(parse_lifecycle_command(x).privileged for x in (*commands, *daemon.on_failure)):
+    """Yield the environment files that `envfile.for_host` would refuse."""
+    if not (daemon.envfile or daemon.expand_file):
         return
-    for key, paths in (("envfile", daemon.envfile), ("expand_file", envfile.list_expanded(daemon))):
-        for path in paths:
-            located = os.path.join(directory, path.removeprefix("-"))
-            try:
-                require_protected(located, exposed, is_other_user=is_other_user)
-            except KernelError as error:
-                if error.advice in (EXPOSED, IN_CONTAINER):
-                    yield ConfigProblem(daemon.origin.of_key(key, path), error.advice, daemon.name)
+    files: dict[tuple[str, str], bool] = {}  # whether another user must not control the file
+    for is_used, spec, is_strict in (
+        (daemon.image is None, daemon, False),
+        (envfile.has_privileged_command(daemon), daemon.replace(expand_command=""), is_other_user),
+    ):
+        if is_used:
+            files |= {("envfile", x): is_strict for x in spec.envfile}
+            files |= {("expand_file", x): is_strict for x in envfile.list_expanded(spec)}
+    for (key, path), is_strict in files.items():
+        located = os.path.join(directory, path.removeprefix("-"))
+        try:
+            require_protected(located, untrusted, is_other_user=is_strict)
+        except KernelError as error:
+            if error.advice in (EXPOSED, IN_CONTAINER):
+                yield ConfigProblem(daemon.origin.of_key(key, path), error.advice, daemon.name)
 
 
 def find_refused_paths(
-    daemon: DaemonSpec, uid: int, directory: str, exposed: bytes = b""
+    daemon: DaemonSpec, uid: int, directory: str, untrusted: bytes = b""
 ) -> Iterator[ConfigProblem]:
     """Yield the paths for which the policy would refuse the next start of a daemon.
 
@@ -95,7 +100,7 @@ def find_refused_paths(
             yield ConfigProblem(each.origin, reason, daemon.name)
     if directory:
         is_other_user = uid != os.geteuid()
-        yield from find_exposed_envfiles(daemon, directory, exposed, is_other_user=is_other_user)
+        yield from find_exposed_envfiles(daemon, directory, untrusted, is_other_user=is_other_user)
 
 
 def find_unusable_files(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
@@ -150,8 +155,8 @@ def validate_upgrade(
     Raises:
         LowsuperError: A restart, a reload or the reopening of the log would fail.
     """
-    exposed = exposure.pack_for_daemons(spec)
-    problems = [x for each, uid in daemons for x in find_refused_paths(each, uid, ".", exposed)]
+    untrusted = exposure.pack_for_daemons(spec)
+    problems = [x for each, uid in daemons for x in find_refused_paths(each, uid, ".", untrusted)]
     problems += exposure.check_daemons(spec, spec.daemons)
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
     for each in list_master_paths(spec):

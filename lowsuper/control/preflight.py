@@ -13,7 +13,11 @@ from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
 
 from lowsuper.config.paths import find_origin
 from lowsuper.control import exposure
-from lowsuper.control.path_refusals import find_refused_paths, find_unusable_files
+from lowsuper.control.path_refusals import (
+    find_exposed_envfiles,
+    find_refused_paths,
+    find_unusable_files,
+)
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -86,7 +90,7 @@ class Preflight:
             problems += self._check_legion_releases(spec, differences)
         # The links and files of a container remain when its mount is removed or becomes read-only.
         union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
-        exposed = exposure.pack(union)
+        untrusted = exposure.pack_untrusted(union)
         problems += exposure.check_master(union)
         unfilled = self._find_unfilled(spec)
         for daemon in spec.daemons:
@@ -104,19 +108,34 @@ class Preflight:
             if self._is_stopped_first(spec, daemon, changed):
                 identity = identities.get(daemon.name)
                 uid = os.geteuid() if identity is None else identity.uid
-                problems += find_refused_paths(daemon, uid, directory, exposed)  # as in `check`
+                problems += find_refused_paths(daemon, uid, directory, untrusted)  # as in `check`
                 problems += () if may_appear else find_unusable_files(daemon, uid, directory)
                 reasons += (
                     () if may_appear else _find_missing_files(spec, daemon, directory, unfilled)
                 )
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
+        problems += [
+            x for x in self._check_new_mounts(active, spec, directory) if x not in problems
+        ]
         stopped = (x for x in spec.daemons if self._is_stopped_first(spec, x, changed))
         reported = {(x.daemon, x.origin) for x in problems}
         redirected = exposure.check_daemons(union, stopped)
         problems += [x for x in redirected if (x.daemon, x.origin) not in reported]
         if problems:
             raise ConfigError(problems)
+
+    def _check_new_mounts(
+        self, active: MasterSpec, spec: MasterSpec, directory: str
+    ) -> Iterator[ConfigProblem]:
+        """Report the environment files that a new mount would make a serving daemon refuse."""
+        untrusted = exposure.pack_untrusted(spec)
+        if directory and untrusted and untrusted != exposure.pack_untrusted(active):
+            for daemon in spec.daemons:
+                if is_serving(self._states.get(daemon.name)):
+                    yield from find_exposed_envfiles(
+                        daemon, directory, untrusted, is_other_user=False
+                    )
 
     def _check_legion_releases(
         self, spec: MasterSpec, differences: ConfigDiff

@@ -12,8 +12,9 @@ from lowsuper.config.paths import list_daemon_paths, list_master_paths
 from lowsuper.control import exposure
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.protection import is_below
 from lowsuper.image.cache import ImageError
-from lowsuper.image.volumes import fill_volume, is_below, list_volumes
+from lowsuper.image.volumes import fill_volume, list_volumes
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.worker import Worker, fork

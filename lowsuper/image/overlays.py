@@ -22,6 +22,7 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import DIRECTORY, close_all
 from lowsuper.process.container import read_hosts
+from lowsuper.process.envfile import for_host
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,11 +52,13 @@ class OverlayManager:
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self.exposed = b""  # for the host paths of daemons; see `control.exposure`
+        self.untrusted = b""  # likewise, for their environment files
         self.volumes = VolumeFiller()
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin the others unless it may be undone."""
         self.exposed = exposure.pack(spec)
+        self.untrusted = exposure.pack_for_daemons(spec)
         exposure.guard(spec)
         users = (*spec.daemons, spec.jail)
         roots = {each.root for each in users if each is not None and each.image and each.root}
@@ -73,6 +76,10 @@ class OverlayManager:
     def _unpin_unused(self) -> None:
         if (unused := self._pins.keys() - self._roots) and not self.may_revert():
             close_all([self._pins.pop(root) for root in unused])
+
+    def protect_files(self, daemon: DaemonSpec) -> DaemonSpec:
+        """Apply `for_host` to a daemon without an image, or raise KernelError."""
+        return for_host(daemon, self.untrusted) if daemon.image is None else daemon
 
     def create_scratch(self, name: str, root: str) -> str:
         """Return a new scratch directory for an image, or raise KernelError."""

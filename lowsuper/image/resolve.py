@@ -19,12 +19,13 @@ from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
+from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
 from lowsuper.image.cache import UNKNOWN_DIGEST, ImageCache, ImageError, normalize
 from lowsuper.image.platform import describe_mismatch, is_emulated
 from lowsuper.image.settings import read_settings
-from lowsuper.image.volumes import check_source, is_below, list_volumes, targets_file
+from lowsuper.image.volumes import check_source, list_volumes, targets_file
 from lowsuper.linux import passwd
 from lowsuper.linux.pathpolicy import find_left
 from lowsuper.process.container import find_linked_mount_point
@@ -34,6 +35,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin
     from lowsuper.image.settings import ImageSettings
@@ -48,7 +50,7 @@ def resolve_images(
     fetch: bool,
     is_check: bool = False,
     active: Sequence[DaemonSpec] = (),
-    inputs: Sequence[tuple[str, str]] = (),
+    inputs: Sequence[InputFile] = (),
 ) -> MasterSpec:
     """Return the configuration with its images applied.
 

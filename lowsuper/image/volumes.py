@@ -41,12 +41,6 @@ def list_volumes(daemons: Iterable[DaemonSpec]) -> list[tuple[str, BindMount, Da
     return sorted(volumes, key=lambda each: each[0])
 
 
-def is_below(path: str, directories: Iterable[str]) -> bool:
-    """Return whether a path is one of the directories, or inside one."""
-    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in directories)
-    return f"{os.path.normpath(path)}/".startswith(prefixes)
-
-
 def targets_file(volume: BindMount, root: str) -> bool:
     """Return whether an image has a file where a volume needs a directory."""
     try:

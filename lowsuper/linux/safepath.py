@@ -6,6 +6,7 @@ A path is resolved one component at a time through descriptors. It is trusted if
 involved, including those that contain symbolic links, is owned by root or our user and is not
 writable by others. Checking only the resolved path is not enough: a user's link `run -> /run`
 points to a root-owned directory, but the user can change it.
+The links of a container also belong to root, so `pathpolicy` decides about those.
 
 Write permission for a user's private group counts as that user's; see `csrc/common/accounts.h`.
 """
@@ -16,7 +17,8 @@ import os
 import stat
 from errno import ELOOP, ENOTDIR
 
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.linux import pathpolicy
 from lowsuper.linux.native import lib
 
 MAX_LINKS = 40  # as in path_resolution(7)
@@ -24,10 +26,17 @@ PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755
 ANY_USER = 0xFFFFFFFF
 _WRITER_PREFIXES = ("trusted.lowsuper.writer.", "user.lowsuper.writer.")
+_has_containers = False  # otherwise `pathpolicy` is not loaded, for fast startup
 
 
 class UntrustedPathError(LowsuperError):
     """Another user could modify or redirect a path."""
+
+
+def expect_containers() -> None:
+    """Make `open_trusted` obey the guard of the path policy from now on."""
+    global _has_containers  # noqa: PLW0603  # like the guard, it belongs to the process
+    _has_containers = True
 
 
 def has_other_writers(fd: int, status: os.stat_result, uid: int = 0) -> bool:
@@ -86,13 +95,36 @@ def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> in
         UntrustedPathError: Another user could redirect the path.
         OSError: The directory cannot be opened or created.
     """
-    resolver = _PathResolver(sticky, create)
+    path = path if path.startswith("/") else f"{os.getcwd()}/{path}"
+    exposed = pathpolicy.find_exposed(path) if _has_containers else b""
+    is_exposed = bool(exposed) and pathpolicy.is_exposed(path, exposed)
+    resolver = _PathResolver(sticky, create and not is_exposed)
     try:
-        resolver.follow(path if path.startswith("/") else f"{os.getcwd()}/{path}")
+        if is_exposed:
+            _follow_exposed(resolver, path, exposed, create=create)
+        else:
+            resolver.follow(path)
     except BaseException:
         os.close(resolver.fd)
         raise
     return resolver.fd
+
+
+def _follow_exposed(resolver: _PathResolver, path: str, exposed: bytes, *, create: bool) -> None:
+    """Resolve a path in which a container can create links, as far as the path policy agrees."""
+    prefix = ""
+    for name in filter(None, path.split("/")):
+        if create:
+            with suppress(FileExistsError):
+                os.close(make_directory(name, resolver.fd, CREATE_MODE))
+        prefix += f"/{name}"
+        try:
+            with pathpolicy.ResolvedPath(prefix, "stat", exposed=exposed) as checked:
+                resolver.follow(name)
+                if checked.fd < 0 or not os.path.sameopenfile(checked.fd, resolver.fd):
+                    raise UntrustedPathError(f"{prefix} was replaced while it was opened")
+        except pathpolicy.PathRefusedError as error:
+            raise UntrustedPathError(str(error.strerror)) from None
 
 
 class _PathResolver:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Protocol
 
+    from lowsuper.config.read.requests import InputFile
     from lowsuper.control.config_reader import ConfigReader
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -169,7 +170,7 @@ class ConfigLoader:
         try:
             if cwd_fd >= 0:
                 _chdir_or_root(self.start_directory)
-            inputs: list[tuple[str, str]] = []
+            inputs: list[InputFile] = []
             spec = load_config(self.arguments, self.environ, is_reload=is_reload, inputs=inputs)
             if uses_images(spec):
                 from lowsuper.image.resolve import resolve_images

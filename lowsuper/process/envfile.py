@@ -11,6 +11,7 @@ from errno import EFBIG, EINVAL, ENOENT, EPERM
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import absolute_path, locate_file
@@ -29,8 +30,8 @@ EXPOSED = (
     "give it to root, in a directory that only root can modify"
 )
 IN_CONTAINER = (
-    "root in a container can modify the file, which sets the environment of a command with the "
-    "prefix +; move it out of the container's writable mounts"
+    "root in a container can modify the file, which sets the environment of a process on the "
+    "host; move it out of the container's writable mounts"
 )
 
 
@@ -69,30 +70,34 @@ def read_bytes(path: str, uid: int) -> bytes:
         os.close(fd)
 
 
-def for_privileged_command(spec: DaemonSpec, exposed: bytes, *, is_other_user: bool) -> DaemonSpec:
-    """Return `spec` for a command that has more privileges than the daemon.
+def has_privileged_command(spec: DaemonSpec) -> bool:
+    """Return whether one of a daemon's commands has the prefix "+"."""
+    commands = (*spec.pre_start, *spec.reload_command, *spec.stop_command, *spec.post_stop)
+    return any(parse_lifecycle_command(x).privileged for x in (*commands, *spec.on_failure))
 
-    `is_other_user` says whether the daemon's user differs from the command's.
+
+def for_host(spec: DaemonSpec, untrusted: bytes, *, is_other_user: bool = False) -> DaemonSpec:
+    """Return `spec` for a process on the host: a "+" command, or a daemon without an image.
+
+    `untrusted` is a result of `exposure.pack_untrusted`. `is_other_user` says whether the daemon's
+    user differs from that of the process.
 
     Raises:
         KernelError: Another user or a container can replace one of the environment files.
     """
-    return spec.replace(
-        envfile=tuple(
-            x for x in spec.envfile if require_protected(x, exposed, is_other_user=is_other_user)
-        ),
-        expand_file=tuple(
-            x
-            for x in list_expanded(spec)
-            if require_protected(x, exposed, is_other_user=is_other_user)
-        ),
-    )
+
+    def select(paths: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(
+            x for x in paths if require_protected(x, untrusted, is_other_user=is_other_user)
+        )
+
+    return spec.replace(envfile=select(spec.envfile), expand_file=select(list_expanded(spec)))
 
 
 def list_expanded(spec: DaemonSpec) -> tuple[str, ...]:
-    """Return the paths in `expand_file` if their variables can reach the environment."""
+    """Return the paths in `expand_file` if their variables can reach the environment or command."""
     expands = spec.env_default or spec.env_expand or (spec.envfile and spec.envfile_syntax != "sh")
-    return spec.expand_file if expands else ()
+    return spec.expand_file if expands or spec.expand_command else ()
 
 
 def is_in_container(path: str, exposed: bytes) -> bool:

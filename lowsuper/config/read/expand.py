@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
     from typing import TypeAlias
 
+    from lowsuper.config.read.option import Option
     from lowsuper.config.read.requests import RequestGenerator
 
     LookUp: TypeAlias = Callable[[str], str | None]
@@ -138,7 +139,7 @@ def split_scheme(path: str) -> tuple[str, str]:
 
 
 def read_source(
-    path: str, *, is_trusted: bool = False
+    path: str, *, is_trusted: bool = False, daemon: str = "", key: str = ""
 ) -> RequestGenerator[FileContents | RequestFailure]:
     """Request the contents of a path, `-` or `exec://command`; reject other URL schemes."""
     scheme, rest = split_scheme(path)
@@ -147,22 +148,24 @@ def read_source(
             f"unsupported scheme {scheme}://",
             "use a file, or exec:// with a command that fetches it",
         )
-    response = yield (RunCommand(rest) if scheme else ReadFile(path, is_trusted))
+    response = yield (RunCommand(rest) if scheme else ReadFile(path, is_trusted, daemon, key))
     assert isinstance(response, FileContents | RequestFailure)
     return response
 
 
-def replace_files(value: str, budget: SizeBudget) -> RequestGenerator[str]:
-    """Expand each `@(file)` and `@(exec://command)` in a value.
+def replace_files(option: Option, budget: SizeBudget) -> RequestGenerator[str]:
+    """Expand each `@(file)` and `@(exec://command)` in an option's value.
 
     Raises:
         ExpandError: A source cannot be read, or the result is too long.
     """
     parts: list[str] = []
-    start = 0
+    value, start = option.value, 0
+    is_name = option.name == "env" and "=" not in value.partition("@(")[0]
+    daemon = "" if is_name else option.daemon
     for begin, end in find_references(value, "@"):
         name = value[begin + 2 : end - 1]
-        response = yield from read_source(name)
+        response = yield from read_source(name, daemon=daemon, key=option.name)
         if isinstance(response, RequestFailure):
             quoted = "" if name.startswith(("/", "./")) else f"({name})"  # a path is no secret
             raise ExpandError(f"@({name}): {response.reason}", response.advice, quoted)

@@ -22,6 +22,7 @@ from lowsuper.config.read.requests import (
     FileContents,
     FindPort,
     GetHostInfo,
+    InputFile,
     ListGlob,
     ReadDirectory,
     ReadFile,
@@ -66,20 +67,20 @@ class RequestExecutor:
         self._environ = dict(environ)
         self._runs_commands = runs_commands
         self._is_reload = is_reload
-        self.inputs: list[tuple[str, str]] = []  # see `load_config`
+        self.inputs: list[InputFile] = []  # see `load_config`
 
     def execute(self, request: Request) -> Response:
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         response: Response
         match request:
-            case ReadFile(path, is_trusted):
-                response = _try_read(lambda: _read_text(path, self.inputs, is_trusted=is_trusted))
+            case ReadFile():
+                response = _try_read(lambda: _read_text(request, self.inputs))
             case RunCommand(text):
                 response = FileContents(UNKNOWN)
                 if self._runs_commands:
                     response = _try_read(lambda: FileContents(_run(text, self._environ)))
             case ListGlob(pattern):
-                response = _list_glob(pattern)
+                response = _list_glob(pattern, self.inputs)
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
             case ReadDirectory(path):
@@ -97,13 +98,13 @@ def load_config(
     *,
     runs_commands: bool = True,
     is_reload: bool = False,
-    inputs: list[tuple[str, str]] | None = None,
+    inputs: list[InputFile] | None = None,
 ) -> MasterSpec:
     """Load the configuration specified by command-line arguments and the environment.
 
     If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
-    value of the `if-reload` condition. `inputs` receives the absolute and the resolved path of each
-    file that was read under the path policy.
+    value of the `if-reload` condition. `inputs` receives the files and directories that are
+    read under the path policy.
 
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
@@ -208,23 +209,32 @@ def _describe_error(error: OSError) -> str:
 # Files.
 
 
-def _open(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool = False) -> int:
+def _open(path: str, inputs: list[InputFile], *, is_trusted: bool = False) -> int:
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
     if is_trusted:
         return os.open(path, flags)
+    inputs.append(_describe_input(path))
     fd = pathpolicy.open_path(path, "read", flags)
-    with suppress(OSError):  # /proc or the working directory may be missing
-        inputs.append((os.path.abspath(path), os.readlink(f"/proc/self/fd/{fd}")))
+    with suppress(OSError):  # /proc may be missing
+        inputs[-1] = inputs[-1].replace(target=os.readlink(f"/proc/self/fd/{fd}"))
     return fd
 
 
-def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) -> FileContents:
+def _describe_input(path: str, *, is_directory: bool = False) -> InputFile:
+    with suppress(OSError):  # the working directory may be missing
+        path = os.path.abspath(path)
+    path = os.path.join(path, ".") if is_directory else path
+    return InputFile(path, path)
+
+
+def _read_text(request: ReadFile, inputs: list[InputFile]) -> FileContents:
     """Return a file's text, absolute path and inode number.
 
     Raises:
         OSError: The file cannot be opened or read.
         _UnreadableError: The file is not usable as a configuration file.
     """
+    path = request.path
     if path == "-":
         return FileContents(_decode(_read_all(0)), "")
     if not path:
@@ -232,8 +242,8 @@ def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) ->
     if "\0" in path:
         raise _UnreadableError("path must not contain a NUL byte")
     known = len(inputs)
-    file_fd = _open(path, inputs, is_trusted=is_trusted)
-    is_linked = any(name != target for name, target in inputs[known:])
+    file_fd = _open(path, inputs, is_trusted=request.is_trusted)
+    is_linked = any(each.path != each.target for each in inputs[known:])
     try:
         mode = os.fstat(file_fd).st_mode
         if stat.S_ISDIR(mode):
@@ -241,6 +251,8 @@ def _read_text(path: str, inputs: list[tuple[str, str]], *, is_trusted: bool) ->
         text = _decode(_read_all(file_fd))
     finally:
         os.close(file_fd)
+    if request.daemon and "%(" not in text:  # a placeholder would disclose another option
+        inputs[-1] = inputs[-1].replace(daemon=request.daemon, key=request.key)
     full_path = os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
     return FileContents(text, full_path, os.lstat(full_path).st_ino, is_linked)
 
@@ -291,10 +303,11 @@ def _decode(data: bytes) -> str:
 
 
 def _read_directory(
-    path: str, inputs: list[tuple[str, str]]
+    path: str, inputs: list[InputFile]
 ) -> tuple[tuple[str, str], ...] | RequestFailure:
     """Read the variables of a daemontools envdir; an empty value unsets its variable."""
     variables: list[tuple[str, str]] = []
+    inputs.append(_describe_input(path, is_directory=True))
     try:
         with pathpolicy.ResolvedPath(path, "read") as directory:
             names = sorted(os.listdir(directory.path))
@@ -313,7 +326,7 @@ def _read_directory(
     return tuple(variables)
 
 
-def _read_variable(path: str, inputs: list[tuple[str, str]]) -> FileContents:
+def _read_variable(path: str, inputs: list[InputFile]) -> FileContents:
     """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
     file_fd = _open(path, inputs)
     try:
@@ -332,13 +345,18 @@ def _test_path(path: str, kind: str) -> bool:
     return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
 
 
-def _list_glob(pattern: str) -> tuple[str, ...] | RequestFailure:
+def _list_glob(pattern: str, inputs: list[InputFile]) -> tuple[str, ...] | RequestFailure:
     """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
     import glob
 
     paths = sorted(glob.glob(pattern))
+    listed, first = _find_listed(pattern, paths), pattern
+    while glob.has_magic(first):  # it is searched even if nothing matches
+        first = os.path.dirname(first)
+    searched = (first, *listed) if first != pattern else ()
+    inputs += (_describe_input(each, is_directory=True) for each in searched)
     try:
-        for directory in _find_listed(pattern, paths):
+        for directory in listed:
             os.close(pathpolicy.open_path(directory, "read", os.O_PATH))
     except pathpolicy.PathRefusedError as error:
         return RequestFailure(_describe_error(error))

@@ -558,9 +558,7 @@ class ConfigReader:
             if not option.fixed and "@(" in option.value:
                 self._position = option.origin
                 try:
-                    self._replace(
-                        index, (yield from expand.replace_files(option.value, self._budget))
-                    )
+                    self._replace(index, (yield from expand.replace_files(option, self._budget)))
                 except expand.ExpandError as error:
                     self._report_expansion(option, error)
         indexes = self._index_names()

@@ -22,6 +22,8 @@ class ReadFile(Record):
 
     path: str  # relative to the working directory; "-" is the standard input
     is_trusted: bool = False  # a configuration file: choosing it already gives root's privileges
+    daemon: str = ""  # the section of the only daemon that gets the text, as a value of `key`
+    key: str = ""
 
 
 class RunCommand(Record):
@@ -75,6 +77,15 @@ class FileContents(Record):
     path: str = ""  # absolute; a symbolic link is not followed
     inode: int = 0
     is_linked: bool = False  # the path policy has followed a symbolic link to the file
+
+
+class InputFile(Record):
+    """A file or directory whose contents become part of the configuration, if it exists."""
+
+    path: str  # absolute; that of a directory ends in "/."
+    target: str  # the resolved path of the file that was opened, or else `path`
+    daemon: str = ""  # as in `ReadFile`
+    key: str = ""
 
 
 class RequestFailure(Record):

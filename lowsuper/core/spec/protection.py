@@ -14,8 +14,19 @@ _SHARED_MEMORY = ("/dev/shm",)  # noqa: S108
 
 
 def is_below(path: str, directories: Iterable[str]) -> bool:
-    """Return whether an absolute path is one of the directories or inside one."""
-    return any(f"{path}/".startswith(f"{each.rstrip('/')}/") for each in directories)
+    """Return whether a path is one of the directories or inside one, disregarding links."""
+    return _normalize(path).startswith(tuple(map(_normalize, directories)))
+
+
+def _normalize(path: str) -> str:
+    """Return a path without "." and "..", in which each name is followed by one slash."""
+    names: list[str] = []
+    for name in path.split("/"):
+        if name == "..":
+            del names[-1:]
+        elif name not in ("", "."):
+            names.append(f"{name}/")
+    return ("/" if path.startswith("/") else "./") + "".join(names)
 
 
 def hides(spec: DaemonSpec, path: str) -> bool:

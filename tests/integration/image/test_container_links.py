@@ -244,3 +244,122 @@ def test_link_is_still_refused_when_its_mount_becomes_read_only(host):
     for request in ("apply", "apply", "reload"):
         assert_refused(host, "a link leads out", request)
     host.stop()
+
+
+PLAIN = "[daemon:plain]\ncommand = sleep 1000\n"
+HOST_INPUTS = {
+    "hook": f"exec-asap = echo @(/run/out/d/A)\n{DAEMON}",
+    "placeholder": f"text = @(/run/out/d/A)\nexec-asap = echo %(text)\n{DAEMON}",
+    "envdir": f"envdir = /run/out/d\n{DAEMON}",
+    "empty-envdir": f"early-envdir = /run/out\n{DAEMON}",
+    "jail-envdir": f"envdir = /run/out/d\n{LAYOUTS['jail']}",
+    "missing-lines": f"for-readline = /run/out/missing\nenv = %(_)\nendfor =\n{DAEMON}",
+    "no-match": f"for-glob = /run/out/*.txt\nenv = A=%(_)\nendfor =\n{DAEMON}",
+    "host-daemon": f"{DAEMON}{PLAIN}env = A=@(/run/out/d/A)",
+    "privileged": f"{DAEMON}env = A=@(/run/out/d/A)\npost_stop = +true",
+    "variable-name": f"{DAEMON}env = @(/run/out/d/A)=1",
+    "reference": f"password = secret\nenv = P=%(password)\n{DAEMON}env = A=@(/run/out/d/B)",
+    "mount": f"{DAEMON}mounts = /run/@(/run/out/d/A):/d",
+    "seccomp": f"{DAEMON}seccomp = /run/out/d/C",
+    "image-dir": f"image-dir = /run/out/d/images\n{DAEMON}",
+}
+
+
+@pytest.mark.parametrize("text", HOST_INPUTS.values(), ids=HOST_INPUTS)
+def test_files_of_a_container_do_not_configure_the_host(host, text):
+    host.output("(cd /run/out/d; echo empty >A; echo '%(password)' >B; echo @default >C)")
+    host.write(f"{text}\n[daemon:last]\ncommand = true\ncontrol = true")
+    assert "a container can modify" in host.output("lowsuper app.ini", 78)
+    assert "a container can modify" in host.output("lowsuper check app.ini", 78)
+
+
+@in_both_layouts
+def test_files_of_a_container_can_supply_its_variables_and_arguments(host, layout):
+    host.output("echo 1 >/run/out/A; echo B=2 >/run/out/env")
+    env = "/out/env" if "namespace" in layout else "/run/out/env"
+    keys = f"env = A=@(/run/out/A)\nenvfile = {env}\n"
+    command = "command = sh -c 'echo $A $B @(/run/out/A) >/out/result'"
+    assert host.run_once(layout + keys + command) == "1 2 1"
+
+
+def test_replicas_can_take_a_variable_from_their_files(host):
+    host.output(f"echo 1 >/run/out/A; lowsuper image pull {IMAGE}")
+    host.write(f"{DAEMON}replicas = 2\nenv = A=@(/run/out/A)")
+    host.output("lowsuper check app.ini")
+
+
+@pytest.mark.parametrize(
+    "keys", ["envfile = /run/out/env", "expand_file = /run/out/env\nexpand_command = words"]
+)
+def test_daemon_on_the_host_gets_no_variables_from_a_container(host, keys):
+    host.output("echo A=1 >/run/out/env")
+    host.start(f"{DAEMON}{PLAIN}restart = never\n{keys}")
+    assert "a container can modify" in host.output("lowsuper check app.ini", 78)
+    host.wait("lowsuper is-failed plain")
+    host.stop()
+
+
+def test_mount_is_not_added_over_the_variables_of_a_running_daemon(host):
+    host.output("mkdir /run/d; echo A=1 >/run/d/env")
+    plain = f"{PLAIN}envfile = /run/d/env\n"
+    host.start(plain + DAEMON)
+    host.wait("lowsuper is-ready plain")
+    host.write(f"{plain}{DAEMON}mounts = /run/d:/d")
+    assert_refused(host, "a container can modify")
+    host.stop()
+
+
+def test_files_are_trusted_like_the_configuration_in_their_mount(host):
+    host.output("echo A=1 >/run/out/env; echo 2 >/run/out/d/B")
+    host.output("printf '[uwsgi]\\nenvdir = /run/out/d\\n' >/run/out/part.ini")
+    keys = "envfile = /run/out/env\ncommand = sh -c 'echo $A $B >/run/out/result'"
+    assert host.run_once(f"ini = /run/out/part.ini\n{DAEMON}[daemon:plain]\n{keys}") == "1 2"
+
+
+def test_control_socket_is_not_recreated_through_a_link(host):
+    host.write(f"control-socket = /run/out/d/socket\n{DAEMON}")
+    host.output("export LOWSUPER_SOCKET=/run/out/d/socket")
+    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("lowsuper is-ready app")
+    redirect(host, "/run/empty")
+    host.output("rm /run/out/old/socket")
+    host.wait("grep 'a link leads out' log")
+    host.stop()
+
+
+def test_runtime_directory_is_not_recreated_through_a_link(host):
+    script = "touch /out/done; exec sleep 1000"
+    host.write(f"runtime-dir = /run/out/d/new/run\n{DAEMON}command = sh -c '{script}'")
+    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("test -e /run/out/done")
+    redirect(host)
+    host.output("rm -r /run/out/old/new")
+    host.wait("grep 'a link leads out' log")
+    host.stop()
+
+
+def test_state_directory_is_not_created_through_a_link(host):
+    text = f"state-dir = /run/out/d/new/state\n{DAEMON}"
+    host.start(text)
+    host.output("rm -rf /run/out/d/new")
+    redirect(host)
+    host.run("lowsuper disable app")
+    host.stop()
+
+
+def test_private_directories_follow_a_link_that_stays_inside(host):
+    redirect(host, "old")
+    options = "state-dir = /run/out/d/new/state\ncontrol-socket = /run/out/d/socket"
+    host.write(f"{options}\n{DAEMON}")
+    host.output("export LOWSUPER_SOCKET=/run/out/d/socket")
+    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("lowsuper is-ready app")
+    host.output("lowsuper disable app; test -S /run/out/old/socket -a -d /run/out/old/new/state")
+    assert "a container can modify" in host.output("lowsuper check app.ini")
+    host.stop()
+
+
+def test_check_reports_a_mount_that_does_not_fit_the_image(host):
+    host.output(f"lowsuper image pull {IMAGE}")
+    host.write(f"{DAEMON}mounts = /run/empty:/data/seed")
+    assert "/data/seed" in host.output("lowsuper check app.ini", 78)
