@@ -27,6 +27,13 @@ _HEALTH_KEYS = {
 _DEFAULT_HEALTH_INTERVAL = "30s"
 _HEALTH_REASONS = {"start_interval": "readiness is checked at increasing intervals"}
 _PROBE_TIMEOUT = 10 * SECOND
+_DATABASE_CLIENT = re.compile(r"(?<!which )\b(pg_isready|psql|mysql|mysqladmin|mariadb)\b")
+_IS_INITIALIZING = (
+    # The headers of head put each command line at the start of a line.
+    r"head /proc/[0-9]*/cmdline 2>/dev/null | tr '\0 ' ' _' | "
+    "grep -Eq '^[^ ]*bash [^ ]*docker-entrypoint.sh (postgres|mysqld|mariadbd|-)'"
+)
+"""A shell command that finds a database's entry point script in the daemon's PID namespace."""
 _TYPED_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "timestamp"))
 _REWRITTEN = re.compile(r"-?0[\dxb]|\+|.*_|.*\.(\d*0)?$|-?\.|.*\d[eE]|\d{4}-")
 """Matches the unquoted numbers and dates that Compose does not pass on as written."""
@@ -115,26 +122,18 @@ def convert_stdin(values: ServiceValues, value: Value) -> None:
         values.daemon.set("stdin", "pipe")
 
 
-def _avoid_temporary_server(words: list[str]) -> list[str]:
-    """Make the usual health checks of databases connect over TCP.
+def _avoid_temporary_server(values: ServiceValues, words: list[str]) -> str:
+    """Return the shell condition that must precede a database's check for readiness, or "".
 
-    Their entry points initialize the data with a temporary server that has only a UNIX socket.
-    Compose misses that server because it waits for one interval, but a readiness probe finds it.
+    The official entry point scripts initialize the data with a temporary server, and then execute
+    the real one. Compose misses the former because it waits for one interval, but a readiness probe
+    finds it. The check itself must not change: another server may answer at any other address.
     """
-    is_script = words[:2] == ["sh", "-c"] and len(words) == 3
-    parts = words[2].split(" ") if is_script else list(words)
-    names = [part.rpartition("/")[2] for part in parts]
-    if "pg_isready" in names and not {"which", "command", "type"} & {*names}:
-        # A host in the command comes later, and takes precedence.
-        parts.insert(names.index("pg_isready") + 1, "--host=127.0.0.1")
-    elif "ping" in names and {"mysqladmin", "mariadb-admin"} & {*names}:
-        parts.insert(names.index("ping"), "--protocol=tcp")
-    return [*words[:2], " ".join(parts)] if is_script else parts
-
-
-def _format_probe(values: ServiceValues, words: list[str], prefix: str = "HEALTHCHECK") -> str:
-    numbered = enumerate(words)
-    return "exec:" + " ".join(_probe_argument(values, f"{prefix}_ARG{n}", x) for n, x in numbered)
+    if not _DATABASE_CLIENT.search(" ".join(words)):
+        return ""
+    reason = "readiness also waits until docker-entrypoint.sh has executed the server; requires sh"
+    values.report("healthcheck", None, reason)
+    return f"! {_IS_INITIALIZING} && "
 
 
 def _probe_argument(values: ServiceValues, variable: str, word: str) -> str:
@@ -183,16 +182,17 @@ def convert_healthcheck(
     if words[:1] != ["CMD"] or len(words) < 2:
         values.report("healthcheck", value, "the test command is defined by the image")
         return
-    probe = _format_probe(values, words[1:])
-    ready = _avoid_temporary_server(words[1:]) if has_image else words[1:]
-    daemon.set("ready", probe if ready == words[1:] else _format_probe(values, ready, "READY"))
+    numbered = enumerate(words[1:])
+    check = " ".join(_probe_argument(values, f"HEALTHCHECK_ARG{n}", x) for n, x in numbered)
+    condition = _avoid_temporary_server(values, words) if has_image else ""
+    daemon.set("ready", f"exec:{condition}{check}")
     _report_timeout(values, options, is_restarted=is_restarted)
     if not is_restarted:
         reason = "used for readiness only, because a failed check would stop the daemon permanently"
         values.report("healthcheck", value, reason)
         return
     values.report("healthcheck", None, "unlike Compose, lowsuper restarts an unhealthy daemon")
-    daemon.set("health", probe)
+    daemon.set("health", f"exec:{check}")
     # Zero selects the default.
     options = {
         key: item

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.support.masters import need
 
 _MEDIA = "application/vnd.oci.image"
-_APPLETS = "sh cat chown env grep id ls mkdir sleep stat test touch unshare"
+_APPLETS = "sh cat chown env grep head id ls mkdir sleep stat test touch tr unshare"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
 ACCOUNTS = {
     "/etc/passwd": "root:x:0:0::/root:/bin/sh\napp:x:4321:4322::/home/app:/bin/sh\n",

@@ -8,6 +8,7 @@ import random
 import shlex
 import subprocess
 import sys
+import tarfile
 
 import pytest
 
@@ -15,11 +16,13 @@ from lowsuper.convert.command import convert, convert_with_losses
 from tests.integration.config.test_convert_differential import find_other, running, take
 from tests.support.effort import times
 from tests.support.guides import Shell, Step
-from tests.support.images import build_image
+from tests.support.image_host import Host
+from tests.support.images import build_image, require
 from tests.support.masters import DAEMONS, DEADLINE, needs_root, wait_text
 
 SHOW = DAEMONS / "show.py"
 COMPOSE = os.environ.get("TEST_DOCKER_COMPOSE")
+USE_ARCHIVE = "sed s,docker://docker.io/library/app,oci-archive:app.tar,"
 LITERALS = ["a", " ", "%d", "%(x)s", "@(y)", "#", ";", "=", "é", "*", "'", '"', "\\", "`", "{", ","]
 SHELL_WORDS = ["$V0", '"$V1"', "${V2:-d e}", "$PORT", "'$(V0)'", "$(pwd)", "~", r"a\ b", "50%"]
 HONCHO_VALUES = ["x", "", "'a b'", r'"a\nb"', "a # note", "a#b", "$V0", r"'a\tb'", "'a'b", "u:/?=1"]
@@ -152,8 +155,33 @@ services:
     volumes: ["data:/in:ro", "./out:/out"]
     depends_on: {writer: {condition: service_completed_successfully}}
 """)
-    use_archive = "sed s,docker://docker.io/library/app,oci-archive:app.tar,"
     with Shell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/run/images"}) as shell:
-        shell.check(Step(f"lowsuper convert --images compose.yaml | {use_archive} >app.ini", "..."))
+        shell.check(Step(f"lowsuper convert --images compose.yaml | {USE_ARCHIVE} >app.ini", "..."))
         shell.check(Step("lowsuper check app.ini && lowsuper app.ini --exit-when-done", "..."))
     assert (tmp_path / "out/copy").read_text() == "--mode=1,a,b\n"
+
+
+@needs_root
+@pytest.mark.parametrize("tcp_status", [0, 1], ids=["other-server", "socket-only"])
+def test_database_is_ready_only_after_its_initialization(tmp_path, tcp_status):
+    files = {
+        "/bin/docker-entrypoint.sh": "#!/bin/bash\ntouch /tmp/socket /out/initializing\n"
+        'until test -e /out/go; do sleep 0.05; done; exec "$@"',
+        "/bin/postgres": "#!/bin/sh\nexec sleep 1000",
+        "/bin/pg_isready": f"#!/bin/sh\ntest $# = 0 || exit {tcp_status}; test -e /tmp/socket",
+        "/bin/bash": {"type": tarfile.SYMTYPE, "linkname": require("bash")},
+    }
+    (tmp_path / "compose.yaml").write_text("""
+services:
+  db: {image: app, volumes: ["/run/out:/out"], healthcheck: {test: [CMD, pg_isready]}}
+""")
+    with Host(tmp_path) as host:
+        host.build("bash", files=files, Entrypoint=["docker-entrypoint.sh"], Cmd=["postgres"])
+        host.output(f"lowsuper convert --images compose.yaml | {USE_ARCHIVE} >app.ini")
+        host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+        host.wait("test -e /run/out/initializing")
+        host.output("sleep 1.5")  # longer than the pause between probes, none of which may pass
+        host.output("lowsuper is-ready db", status=3)
+        host.output("touch /run/out/go")
+        host.wait("lowsuper is-ready db")
+        host.stop()

@@ -151,17 +151,21 @@ def test_named_volume_is_shared_with_an_included_file(convert):
 
 
 @pytest.mark.parametrize(
-    ("test", "ready"),
+    "test",
     [
-        ("[CMD, pg_isready]", "pg_isready --host=127.0.0.1"),
-        ("pg_isready -U a", "sh -c 'pg_isready --host=127.0.0.1 -U a'"),
-        ("[CMD, mysqladmin, ping, -h, localhost]", "mysqladmin --protocol=tcp ping -h localhost"),
+        "[CMD, pg_isready]",
+        "pg_isready -U $USER",
+        "[CMD, /usr/bin/mysqladmin, ping, --socket=/run/a]",
+        "mariadb-admin ping",
+        "psql -c 'select 1'",
     ],
 )
-def test_database_is_not_ready_during_its_initialization(convert, test, ready):
-    text = f"services: {{db: {{image: a, healthcheck: {{test: {test}}}}}}}"
-    (db,) = convert({"compose.yaml": text}, images=True)[0].daemons
-    assert db.ready.target == ready
+def test_database_check_is_kept_and_its_added_condition_is_reported(convert, test):
+    files = service("image: a", "restart: always", f"healthcheck:\n      test: {test}")
+    spec, text, _ = convert(files, images=True)
+    (db,) = spec.daemons
+    assert db.ready.target.endswith(f" && {db.health.target}")
+    assert re.search(r"healthcheck: .*docker-entrypoint.sh", text)
 
 
 def test_services_with_images_get_each_others_names_and_new_volumes(convert):
