@@ -47,9 +47,9 @@ _MAX_HOSTNAME_LENGTH = 64  # HOST_NAME_MAX
 _MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
 _PROC_NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
 _PREFIXES = ("ro:", "optional:", "mapped:")
-_ENGINE_OPTIONS = {
+_MOUNT_OPTIONS = {
     *("ro", "rw", "RO", "readonly", "z", "Z", "U", "O", "idmap", "nocopy", "cached", "delegated"),
-    *("nodev", "noexec", "nosuid", "bind", "rbind"),
+    *("nodev", "noexec", "nosuid", "bind", "rbind", "copy"),
     *("private", "rprivate", "shared", "rshared", "slave", "rslave"),
 }
 """Volume options of container engines. Other text after a colon is part of the target path."""
@@ -97,7 +97,7 @@ def parse_keep_mount(text: str, root: str) -> BindMount:
             raise ValueError("ro: conflicts with :rw; remove one of them")
         prefixes.add(f"{mode}:")
         text = rest
-    elif ":" in rest and _ENGINE_OPTIONS.intersection(mode.split(",")):
+    elif ":" in rest and _MOUNT_OPTIONS.intersection(mode.split(",")):
         raise ValueError(f"unsupported mount options {mode}; use ro or rw")
     before, colon, after = text.partition(":")
     source = parse_path(before)

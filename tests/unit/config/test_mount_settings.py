@@ -11,6 +11,7 @@ from tests.support.config_world import problems_of
     "lines",
     [
         "namespace-keep-mount = /a:/b:ro,Z",
+        "namespace-keep-mount = /a:/b:copy",
         "namespace-keep-mount = ro:/a:/b:rw",
         "namespace-tmpfs = /",
         "namespace-tmpfs = relative",
