@@ -54,6 +54,10 @@ LOCK_FLAGS = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTT
 class AlreadyRunningError(LowsuperError):
     """Another master already uses this configuration file or instance name."""
 
+    def __init__(self, text: str, pid: int = 0) -> None:
+        super().__init__(text)
+        self.pid = pid  # of that master, or 0 if it is in another pid namespace
+
 
 class InstanceLock:
     """The locks that keep a second master from using the same configuration or name."""
@@ -300,7 +304,8 @@ def _already_running(subject: str, pid: int) -> AlreadyRunningError:
     holder = f"with pid {pid}" if pid else "in another pid namespace"
     return AlreadyRunningError(
         f"{subject} is already in use by another master {holder}; stop that master first (see "
-        "lowsuper status), or choose a different name with instance = NAME"
+        "lowsuper status), or choose a different name with instance = NAME",
+        pid,
     )
 
 

@@ -188,7 +188,7 @@ class InitChannel:
 
     # Interface shared with `FrontChannel`; see `cli`.
 
-    def rename(self, name: str) -> bool:
+    def rename(self, _spec: MasterSpec, _holder: int) -> bool:
         """Decline to rename the instance, because a system has only one boot master."""
         return False
 

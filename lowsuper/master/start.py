@@ -39,8 +39,8 @@ if TYPE_CHECKING:
         def adapt(self, spec: MasterSpec) -> MasterSpec:
             """Return the configuration with the controlling process's overrides applied."""
 
-        def rename(self, name: str) -> bool:
-            """Choose another instance name after a conflict; return False if not allowed."""
+        def rename(self, spec: MasterSpec, holder: int, /) -> bool:
+            """Choose another instance name than the master `holder`, or return False."""
 
         def on_locked(self, spec: MasterSpec, instance_lock: InstanceLock, /) -> MasterSpec:
             """Return the configuration with the overrides that depend on the instance lock."""
@@ -73,8 +73,8 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
     spec = files.load()
     try:
         instance_lock = lock_instance(spec, os.environ, arguments, start_directory)
-    except AlreadyRunningError:
-        if controller is None or not controller.rename(spec.name):
+    except AlreadyRunningError as error:
+        if controller is None or not controller.rename(spec, error.pid):
             raise
         spec = files.load()
         instance_lock = lock_instance(spec, os.environ, arguments, start_directory)

@@ -17,7 +17,7 @@ from lowsuper.config.daemon.keys import is_variable_name
 from lowsuper.control import describe
 from lowsuper.control.discovery import NO_SOCKET, RUN_MASTER_VARIABLE, SOCKET_VARIABLE
 from lowsuper.control.socket import find_socket_path
-from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
+from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output, suppress
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
@@ -31,6 +31,7 @@ from lowsuper.linux import mount, unix
 from lowsuper.linux.loop import READ
 from lowsuper.log.tail import open_log
 from lowsuper.master.shutdown import OrderedShutdown
+from lowsuper.process.signals import list_descendants
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -93,9 +94,18 @@ class RunnerChannel:
         """MasterSpec fields that override the configuration."""
         self.directory = ""  # the run's temporary directory, if any
 
-    def rename(self, name: str) -> bool:
-        """Append the PID to the instance name, so that one file can be run concurrently."""
-        self.overrides["name"] = f"{name}-{os.getpid()}"
+    def rename(self, spec: MasterSpec, holder: int) -> bool:
+        """Append the PID to the instance name, so that one file can be run concurrently.
+
+        Raises:
+            LowsuperError: The master `holder` uses one of the volumes.
+        """
+        if holder and (source := _find_used_volume(spec, holder)):
+            raise LowsuperError(
+                f"the volume {source} is in use by the master with pid {holder}; stop that master "
+                "first, or mount another directory"
+            )
+        self.overrides["name"] = f"{spec.name}-{os.getpid()}"
         return True
 
     def on_locked(self, spec: MasterSpec, instance_lock: InstanceLock) -> MasterSpec:
@@ -422,3 +432,18 @@ def validate_exports(spec: MasterSpec) -> None:
             raise ConfigError([ConfigProblem(origin, "expected NAME=value")])
         if len(os.fsencode(origin.value)) > MAX_TEXT:
             raise ConfigError([ConfigProblem(origin, f"must not be longer than {MAX_TEXT} bytes")])
+
+
+def _find_used_volume(spec: MasterSpec, master_pid: int) -> str:
+    """Return the source of a writable volume that a daemon of another master has mounted, or "".
+
+    The PID and IPC namespaces of images defeat the lock with which a database detects its twin.
+    """
+    volumes = [x for each in spec.daemons for x in each.mounts if x.is_volume and not x.read_only]
+    for pid in list_descendants(master_pid) if volumes else ():
+        for each in volumes:
+            with suppress(OSError):
+                is_container = not os.path.samefile(f"/proc/{pid}/root", "/")
+                if is_container and os.path.samefile(f"/proc/{pid}/root{each.target}", each.source):
+                    return each.source
+    return ""

@@ -70,6 +70,15 @@ def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
     host.stop()
 
 
+def test_second_run_of_a_file_does_not_share_a_volume(host):
+    host.build(Cmd=["sleep", "1000"])
+    host.output("export DATA=one")
+    host.start(LAYOUTS["daemon"] + "mounts = /run/volumes/$(DATA):/data:copy")
+    assert "/run/volumes/one" in host.output("lowsuper run app.ini -- true", 125)
+    host.output("mkdir /run/volumes/two; DATA=two lowsuper run app.ini -- true")
+    host.stop()
+
+
 def test_link_of_a_container_does_not_redirect_a_mount(host):
     host.build(Cmd=["sleep", "1000"])
     host.output("mkdir /run/private /run/out/v1; chmod 755 /run/out; ln -s v1 /run/out/conf")
