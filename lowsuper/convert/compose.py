@@ -308,6 +308,7 @@ class _Service:
         if self.name not in self._project.oneshots:
             reason = "files outside volumes are deleted at each exit; keep all data in volumes"
             values.report("image", self._get("image"), reason)
+        compose_network.report_variable_names(values, self._service)
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")

@@ -6,7 +6,7 @@ import re
 
 from lowsuper.config.daemon.hosts import parse_hosts
 from lowsuper.convert.compose_project import as_list, as_mapping
-from lowsuper.convert.compose_values import as_text
+from lowsuper.convert.compose_values import as_text, find_variables, format_value, locate
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.template import expand
 
@@ -32,14 +32,28 @@ def _interpolate(values: Iterable[Value], variables: dict[str, str]) -> Iterator
             yield expand(as_text(value), variables)
 
 
-def list_names(name: str, service: Mapping) -> list[str]:
-    """Return the valid, constant host names that Compose resolves to a service or its links."""
+def _list_aliases(service: Mapping) -> list[Value]:
+    """Return the values that give a service or its links further host names."""
     networks = service.get("networks")
     options = networks.values() if isinstance(networks, dict) else ()
     aliases = [each.get("aliases") for each in options if isinstance(each, dict)]
     candidates = (service.get("container_name"), service.get("hostname"), service.get("links"))
+    return [each for group in (*candidates, *aliases) for each in as_list(group)]
+
+
+def report_variable_names(values: ServiceValues, service: Mapping) -> None:
+    """Report the host names that `list_names` omits because they contain variables."""
+    for value in _list_aliases(service):
+        if find_variables(format_value(value)):
+            locate(values.daemon.config, value)
+            reason = "a name with a variable is not resolved; add it to its clients' hosts key"
+            values.report("host name", value, reason)
+
+
+def list_names(name: str, service: Mapping) -> list[str]:
+    """Return the valid, constant host names that Compose resolves to a service or its links."""
     names = []
-    for value in (name, *(each for group in (*candidates, *aliases) for each in as_list(group))):
+    for value in (name, *_list_aliases(service)):
         with suppress(ValueError):
             names += parse_hosts(f"{LOOPBACK} {as_text(value).split(':')[-1]}")[0].split()[1:]
     return names

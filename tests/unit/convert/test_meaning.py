@@ -201,6 +201,13 @@ def test_discarded_files_and_command_of_an_image_are_reported(convert, settings,
     assert convert({"compose.yaml": text}, images=True)[1] == keys
 
 
+@pytest.mark.parametrize("setting", ["container_name: $NAME", "networks: {n: {aliases: [a$NAME]}}"])
+def test_host_name_with_a_variable_is_reported(convert, setting):
+    assert "host name" in convert(compose(f"image: a, {setting}"), images=True)[1]
+    constant = setting.replace("$", "")
+    assert "host name" not in convert(compose(f"image: a, {constant}"), images=True)[1]
+
+
 def test_health_check_defaults(convert):
     check = "healthcheck: {test: 'which pg_isready', interval: 0s, retries: 0}"
     text, losses = convert(compose(f"image: a, restart: always, {check}"), images=True)
