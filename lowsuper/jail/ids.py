@@ -80,7 +80,7 @@ def prepare(jail: JailSpec, name: str) -> tuple[JailSpec, NamespaceFd, int]:
         KernelError: The IDs are unavailable or the namespace cannot be created.
     """
     assert jail.users is not None
-    ids, ids_fd = reserve(jail.users, f"{name}:{jail.image or jail.root}")
+    ids, ids_fd = reserve(jail.users, _key(jail, name))
     try:
         return (
             jail.replace(users=ids),
@@ -90,6 +90,27 @@ def prepare(jail: JailSpec, name: str) -> tuple[JailSpec, NamespaceFd, int]:
     except BaseException:
         os.close(ids_fd)
         raise
+
+
+def _key(jail: JailSpec, name: str) -> str:
+    """Return what an automatic range is derived from. Users' files depend on this format."""
+    return f"{name}:{jail.image or jail.root}"
+
+
+def check_owners(running: JailSpec, new: JailSpec) -> None:
+    """Raise KernelError if a new automatic range would lock a jail out of a writable mount."""
+    ids = running.users
+    if not (ids and new.users and new.users[0] == AUTO_ID_RANGE):
+        return
+    for each in new.keeps if _key(running, "") != _key(new, "") else ():
+        if each.mapped or each.read_only or not os.path.exists(each.source):
+            continue
+        if overlaps(ids, (os.stat(each.source).st_uid, 1)):
+            advice = (
+                f"this range owns {each.source}, and another root or image would get other IDs; "
+                f"set namespace-user = {ids[0]}"
+            )
+            raise _range_error(ids, advice)
 
 
 def describe_ids(jail: JailSpec) -> str:

@@ -39,7 +39,7 @@ from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import lifecycle
 from lowsuper.jail.cgroups import OuterCgroups
 from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
-from lowsuper.jail.ids import describe_ids, prepare
+from lowsuper.jail.ids import check_owners, describe_ids, prepare
 from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
 from lowsuper.jail.resolver import ResolverFile
@@ -568,6 +568,8 @@ class JailSupervisor:
         jail_check.validate_replacement(
             self._spec, spec, {(each.device, each.inode) for each in created}
         )
+        if self._jail_process is not None and spec.jail is not None and not spec.hooks:
+            check_owners(self._jail_process.jail, spec.jail)  # a hook may change the owner
         jail_check.validate_programs(
             self._spec, spec, self.sources, {*self._stopped, *self.disabled}
         )

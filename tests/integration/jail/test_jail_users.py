@@ -58,6 +58,23 @@ def run_inside(root, text: str) -> str:
     return "exec-as-root = sh /script"
 
 
+def test_reload_does_not_leave_the_range_that_owns_a_mount(masters, root, tmp_path):
+    (data := tmp_path / "data").mkdir()
+    keep, other = f"namespace-keep-mount = {data}:/data", make_root(tmp_path / "other")
+    master = masters.start(jail(root, keep))
+    first = find_jail_init(master)
+    base, _ = read_ids(first)
+    os.chown(data, base + 70, base + 70)
+    reload = [sys.executable, "-m", "lowsuper", "reload", "-n", tmp_path / "test.ini"]
+    env = {**os.environ, RUNTIME: f"{tmp_path}/.run"}
+    masters.write(jail(other, keep))
+    assert subprocess.run(reload, env=env, check=False).returncode != 0
+    assert find_jail_init(master) == first
+    masters.write(jail(other, keep, users=base))
+    subprocess.run(reload, env=env, check=True)
+    assert read_ids(find_jail_init(master))[0] == base
+
+
 def test_jail_root_is_unprivileged_on_the_host(masters, root):
     (root / "tmp" / "webs").touch()
     os.chown(root / "tmp" / "webs", 1234, 1235)
