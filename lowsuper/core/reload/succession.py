@@ -1,7 +1,8 @@
 """Ordering of daemons that take over an exclusive resource in a new configuration.
 
-An exclusive resource is an address, a pidfile, a legion, or an identical command under another
-name. The successor starts only after the predecessors that held the resource have exited.
+An exclusive resource is an address, a pidfile, a legion, a container's writable mount, or an
+identical command under another name. The successor starts only after the predecessors that held
+the resource have exited.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
     configured = {daemon.name: daemon for daemon in after.daemons}
     removed = tuple(name for name in started if name not in configured)
     released = {name: exclusive_resources(started[name]) for name in removed}
+    replaced: set[str] = set()
     for names, (successor, *_) in find_replacements(started, after) if removed else ():
+        replaced.update(names)
         for name in names:
             released[name] -= _find_shareable(started[name], configured[successor])
     acquired = {}
@@ -44,13 +47,8 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
             released[name], acquired[name] = old - new, new - old
             if _runs_concurrently(before):
                 released[name].discard(_command_of(before))
-    predecessors = _invert(released)
-    successors = _invert(acquired)
-    successions = [
-        (predecessors[resource], names)
-        for resource, names in successors.items()
-        if resource in predecessors
-    ]
+    successions = _match(released, acquired)
+    successions += _find_moved_mounts(started, configured, replaced)
     successions += _find_displaced_sockets(started, configured)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
@@ -91,6 +89,39 @@ def find_replacements(started: Mapping[str, DaemonSpec], after: MasterSpec) -> S
         for group in ([own] if own in groups else related)[:1]:
             removed.setdefault(group, []).append(name)
     return tuple((tuple(names), tuple(groups[group])) for group, names in removed.items())
+
+
+def find_exclusive_mounts(daemon: DaemonSpec | None) -> set[str]:
+    """Return the sources of a container's writable mounts.
+
+    A program's own lock may not protect them from a second container, because PIDs and System V
+    IPC objects are private to each.
+    """
+    if daemon is None or daemon.image is None:
+        return set()
+    return {
+        "/" + "/".join(part for part in each.source.split("/") if part not in ("", "."))
+        for each in daemon.mounts
+        if not each.read_only
+    }
+
+
+def _find_moved_mounts(
+    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec], replaced: set[str]
+) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Return the containers that give up a writable mount, with those that begin to use it."""
+    released = {
+        name: find_exclusive_mounts(old) - find_exclusive_mounts(configured.get(name))
+        for name, old in started.items()
+        # These serve until their replacement is ready, which may depend on the mount's new user.
+        if old.mounts and not (name in replaced or is_alias(old) or _runs_concurrently(old))
+    }
+    acquired = {
+        name: sorted(find_exclusive_mounts(new) - find_exclusive_mounts(started.get(name)))
+        for name, new in configured.items()
+        if new.mounts
+    }
+    return _match(released, acquired)
 
 
 def _runs_concurrently(daemon: DaemonSpec) -> bool:
@@ -147,6 +178,14 @@ def _find_socket_users(daemons: Mapping[str, DaemonSpec]) -> dict[Endpoint, list
         for each in daemon.listen:
             users.setdefault(each.endpoint, []).append(name)
     return users
+
+
+def _match(
+    released: Mapping[str, Iterable[Hashable]], acquired: Mapping[str, Iterable[Hashable]]
+) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Pair the daemons that release a resource with those that acquire it."""
+    predecessors, successors = _invert(released), _invert(acquired)
+    return [(predecessors[x], names) for x, names in successors.items() if x in predecessors]
 
 
 def _invert(resources: Mapping[str, Iterable[Hashable]]) -> dict[Hashable, tuple[str, ...]]:

@@ -6,12 +6,20 @@ import pytest
 
 from lowsuper.core.reload.succession import find_successions
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint, ListenSocket, ProbeSpec
+from lowsuper.core.spec.values import (
+    BindMount,
+    Command,
+    ConfigOrigin,
+    Endpoint,
+    ListenSocket,
+    ProbeSpec,
+)
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
 SAME_PORT = (ListenSocket(Endpoint(" 127.0.0.1:80", "tcp", "127.0.0.1", 80), "web"),)
 READY = ProbeSpec("tcp", "127.0.0.1:80")
+VOLUME = BindMount("/v/db", "/data", is_volume=True)
 
 
 def daemon(name, command="", **fields):
@@ -56,3 +64,27 @@ def test_daemons_that_swap_resources_wait_for_each_other():
     a, b = daemon("a", pidfile="/a"), daemon("b", pidfile="/b")
     found = find([a, b], [a.replace(pidfile="/b"), b.replace(pidfile="/a")])
     assert sorted(found) == [(("a",), ("b",)), (("b",), ("a",))]
+
+
+def container(name, mount=VOLUME, **fields):
+    return daemon(name, image="oci:x", mounts=(mount,), **fields)
+
+
+@pytest.mark.parametrize("mount", [VOLUME, BindMount("/v//db/", "/other")])
+@pytest.mark.parametrize("remains", [[], [container("a", BindMount("/v/new", "/data"))]])
+def test_container_waits_for_the_previous_writer_of_its_mount(mount, remains):
+    assert find([container("a")], [*remains, container("b", mount)]) == ((("a",), ("b",)),)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ([container("a")], [container("a", nice=1), container("b")]),
+        ([container("a")], [container("b", VOLUME.replace(read_only=True))]),
+        ([container("a", overlap=True)], [daemon("a", overlap=True), container("b")]),
+        ([container("a~1")], [container("b")]),
+        ([container("a", listen=PORT)], [container("b", listen=PORT, overlap=True)]),
+    ],
+)
+def test_shared_mount_does_not_delay_a_daemon_or_prevent_an_overlap(before, after):
+    assert find(before, after) == ()
