@@ -14,10 +14,11 @@ from lowsuper.check import facts
 from lowsuper.check.jail_root import require_ids
 from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
+from lowsuper.control import host_support
 from lowsuper.control.preflight import list_programs
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
-from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.model import MANUAL, has_private_mounts, is_scheduled
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
@@ -77,23 +78,29 @@ def validate_replacement(
         check_replacement(old, new.published)
 
 
-def validate_programs(
+def validate_daemons(
     before: MasterSpec, after: MasterSpec, sources: Mapping[str, str], stopped: Collection[str]
 ) -> None:
-    """Refuse a new jail that lacks the program of a daemon, if the running jail has it.
+    """Refuse a new jail in which a daemon of the running jail could not start.
 
-    The check is skipped if a hook, `pre_start` or a dependency may create the program.
+    A missing program is accepted if a hook, `pre_start` or a dependency may create it.
 
     Args:
         sources: The running jail's host directories; see `jail.root.locate_sources`.
         stopped: The daemons that the new jail will not start.
 
     Raises:
-        ConfigError: A program is missing.
+        ConfigError: A program is missing, or the host does not support a changed key.
     """
     previous = {each.name: each for each in before.daemons if each.name not in stopped}
-    problems = []
+    has_host_caps = after.jail is None or after.jail.users is None
+    may_mount = bool(before.hooks or after.hooks)
+    problems: list[ConfigProblem] = []
     for daemon in after.daemons:
+        if daemon.name in previous and daemon.start != MANUAL and not is_scheduled(daemon):
+            problems += host_support.check_change(
+                previous[daemon.name], daemon, may_mount=may_mount, has_host_caps=has_host_caps
+            )
         has_dependencies = daemon.requires or daemon.wants or daemon.after
         if after.hooks or daemon.pre_start or has_dependencies or daemon.name not in previous:
             continue

@@ -17,6 +17,7 @@ from lowsuper.config.paths import (
     with_chdir_use,
 )
 from lowsuper.control import exposure
+from lowsuper.control.host_support import check_limits
 from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
@@ -372,7 +373,7 @@ class _ConfigChecker:
         # Without the prefix "+", `pre_start` itself needs the daemon's mounts and log.
         with self._preceded_by(PRE_START, _has_privileged_pre_start(daemon)):
             self._check_isolation(daemon)
-        self._check_limits(daemon)
+        self._problems += check_limits(daemon, self._facts.check_controller)
         if daemon.chdir is not None and daemon.root is None:
             directory = join_path(directory, daemon.chdir)
             if not self._facts.is_directory(directory):
@@ -511,16 +512,6 @@ class _ConfigChecker:
             if not self._facts.exists(path):
                 origin = daemon.origin.of_key("mounts", path)
                 self._report_missing(origin, "no such file or directory", daemon.name)
-
-    def _check_limits(self, daemon: DaemonSpec) -> None:
-        """Check that the controllers for a daemon's cgroup limits exist, ignoring permissions."""
-        for file in dict.fromkeys(setting.file for setting in daemon.cgroup):
-            reason = self._facts.check_controller(file.partition(".")[0])
-            if reason:
-                key = f"cgroup_{file.replace('.', '_')}"
-                value = next(each.value for each in daemon.cgroup if each.file == file)
-                origin = daemon.origin.of_key(key, value)
-                self._report(origin, reason, daemon.name, is_error=True)
 
     def _check_watch(self, origin: ConfigOrigin, path: str, daemon: str = "") -> None:
         """Warn about a path that the master will not watch because the path policy refuses it."""

@@ -12,7 +12,7 @@ import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
 
 from lowsuper.config.paths import find_origin
-from lowsuper.control import exposure
+from lowsuper.control import exposure, host_support
 from lowsuper.control.path_refusals import (
     find_exposed_envfiles,
     find_refused_paths,
@@ -106,6 +106,9 @@ class Preflight:
                 if errno and not (may_appear and errno in _HOST_ERRNOS):
                     reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
             if self._is_stopped_first(spec, daemon, changed):
+                problems += host_support.check_change(
+                    self._started[daemon.name], daemon, may_mount=may_appear or bool(active.hooks)
+                )
                 identity = identities.get(daemon.name)
                 uid = os.geteuid() if identity is None else identity.uid
                 problems += find_refused_paths(daemon, uid, directory, untrusted)  # as in `check`
@@ -390,21 +393,22 @@ def _find_missing_files(
             paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
         candidates = list_programs(daemon, build_environment({}, daemon.image_env), directory)
         programs = [tree.host_path(each) for each in candidates]
-        found = [each for each in programs if not _is_missing(each)]
-        if found and not any(map(_may_execute, found)):
-            yield f"program {daemon.command.argv[0]}: {os.strerror(EACCES)}"
     elif daemon.root or daemon.mounts or has_private_mounts(daemon):
+        paths += [("root", daemon.root)] if daemon.root else []
         programs = []
     else:
         directory = os.path.join(directory, daemon.chdir or "")
         paths += [("chdir", directory)] if daemon.chdir else []
+        if daemon.chdir and directory.startswith("/") and os.path.isfile(directory):
+            yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
         programs = list_programs(daemon, build_environment(os.environ, spec.env), directory)
         if spec.hooks and "/" not in daemon.command.argv[0]:
             programs = []  # a hook may have changed PATH
     yield from (f"{key} {x}: {os.strerror(ENOENT)}" for key, x in paths if _stays_missing(x, own))
-    if programs and all(_stays_missing(each, own) for each in programs):
+    found = [each for each in programs if not _stays_missing(each, own)]
+    if programs and not any(map(_may_execute, found)):
         name = programs[0] if len(programs) == 1 else daemon.command.argv[0]
-        yield f"program {name}: {os.strerror(ENOENT)}"
+        yield f"program {name}: {os.strerror(EACCES if found else ENOENT)}"
 
 
 def list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) -> list[str]:
@@ -418,12 +422,12 @@ def list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) ->
 
 
 def _may_execute(path: str) -> bool:
-    """Return False if no user can execute a file."""
+    """Return False if no user can execute a file. A relative path has an unknown directory."""
     try:
         mode = os.stat(path).st_mode
     except OSError:
         return True
-    return stat.S_ISREG(mode) and bool(mode & 0o111)
+    return not path.startswith("/") or (stat.S_ISREG(mode) and bool(mode & 0o111))
 
 
 def _stays_missing(path: str, unfilled: list[str]) -> bool:

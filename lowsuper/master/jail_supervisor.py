@@ -570,7 +570,7 @@ class JailSupervisor:
         )
         if self._jail_process is not None and spec.jail is not None and not spec.hooks:
             check_owners(self._jail_process.jail, spec.jail)  # a hook may change the owner
-        jail_check.validate_programs(
+        jail_check.validate_daemons(
             self._spec, spec, self.sources, {*self._stopped, *self.disabled}
         )
 

@@ -7,6 +7,7 @@ import pytest
 from lowsuper.cgroup import limits
 from lowsuper.check import command
 from lowsuper.check.privileges import Privileges
+from lowsuper.control import host_support
 from lowsuper.convert import refusals
 from lowsuper.core.base.capabilities import CAPABILITIES
 
@@ -16,5 +17,6 @@ def capable_host(monkeypatch):
     privileges = Privileges(0, frozenset(CAPABILITIES), -20, 0, {}, 1024)
     monkeypatch.setattr(limits, "explain_absent", lambda _: "")
     monkeypatch.setattr(command, "find_unavailable", lambda _: [])
+    monkeypatch.setattr(host_support, "find_unavailable", lambda _: [])
     monkeypatch.setattr(refusals, "read_privileges", lambda: privileges)
     return privileges
