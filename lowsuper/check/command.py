@@ -25,7 +25,7 @@ from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.config.read.files import load_config
-from lowsuper.control import exposure
+from lowsuper.control import exposure, host_support
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -109,8 +109,9 @@ def read_and_check(
     except ConfigError as error:
         spec, problems = error.spec, list(error.problems)
     if spec is not None and uses_images(spec):
-        from lowsuper.check.images import check_images
+        from lowsuper.check.images import check_images, shared_mount_warnings
 
+        problems += shared_mount_warnings(spec)
         spec, image_problems = check_images(spec)
         problems += image_problems
     if spec is not None:
@@ -171,12 +172,8 @@ def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
     missing = find_unavailable(spec.caps or ())
     found = [missing_caps_problem(spec, missing)] if missing else []
     for daemon in spec.daemons:
-        if daemon.caps and daemon.caps != spec.caps and (missing := find_unavailable(daemon.caps)):
-            origin = daemon.origin.of_key("caps", "")
-            reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
-            found.append(
-                ConfigProblem(origin, reason, daemon.name, "remove them from the caps key")
-            )
+        if daemon.caps != spec.caps:
+            found += host_support.check_capabilities(daemon)
     return found
 
 

@@ -9,7 +9,9 @@ from lowsuper.check.jail import JailSystemFacts
 from lowsuper.check.probes import DEGRADED, OK, ReportRow
 from lowsuper.config.daemon.images import IMAGE_ROOT
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.reload.succession import find_exclusive_mounts
 from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
@@ -39,6 +41,21 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
         if daemon.image is not None and daemon.root != IMAGE_ROOT:
             problems += _check_mounts(daemon, resolved)
     return resolved, problems
+
+
+def shared_mount_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Warn about each mount that two runs or replicas of a container write to simultaneously."""
+    writers: dict[tuple[str, str], list[DaemonSpec]] = {}
+    for daemon in spec.daemons:
+        for source in sorted(find_exclusive_mounts(daemon)):
+            writers.setdefault((replica_set_of(daemon) or daemon.name, source), []).append(daemon)
+    for (name, source), (daemon, *others) in writers.items():
+        if others or daemon.overlap:
+            key = "replicas" if others else "overlap"
+            reason = f"with {key}, several containers write here, and lock files may not work"
+            advice = f"for a database, remove {key}"
+            origin = daemon.origin.of_key("mounts", source)
+            yield ConfigProblem(origin, reason, name, advice, is_error=False)
 
 
 def _without_new_volumes(spec: MasterSpec) -> MasterSpec:

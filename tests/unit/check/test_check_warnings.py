@@ -1,13 +1,14 @@
-"""Warnings of `check` about timings and library versions."""
+"""Warnings of `check` about timings, shared mounts and library versions."""
 
 from __future__ import annotations
 
 import pytest
 
+from lowsuper.check.images import shared_mount_warnings
 from lowsuper.check.libraries import etcd3gw_warnings
 from lowsuper.check.timing import timing_warnings
 from lowsuper.core.spec.values import ConfigOrigin
-from tests.support.config_world import load_lines
+from tests.support.config_world import load_lines, load_text
 
 
 @pytest.mark.parametrize(
@@ -38,3 +39,20 @@ def test_old_etcd3gw(monkeypatch, tmp_path, version, count):
     monkeypatch.syspath_prepend(tmp_path)
     found = etcd3gw_warnings(ConfigOrigin("f", 1, "legion-etcd", ""))
     assert [each.is_error for each in found] == [False] * count
+
+
+@pytest.mark.parametrize(
+    ("keys", "count"),
+    [
+        ("image = docker://db\noverlap = true\nmounts = /v:/data:copy", 1),
+        ("image = docker://db\noverlap = true\nmounts = /v:/data", 1),
+        ("image = docker://db\nreplicas = 3\nmounts = /v:/data:copy", 1),
+        ("image = docker://db\nreplicas = 1\nmounts = /v:/data:copy", 0),
+        ("image = docker://db\noverlap = true\nmounts = /v:/data:ro,copy", 0),
+        ("image = docker://db\nmounts = /v:/data:copy", 0),
+        ("overlap = true\nmounts = /v:/data", 0),
+    ],
+)
+def test_concurrent_containers_with_a_writable_mount(keys, count):
+    found = shared_mount_warnings(load_text(f"[daemon:db]\ncommand = db\n{keys}\n"))
+    assert [(x.origin.key, x.is_error) for x in found] == [("mounts", False)] * count
