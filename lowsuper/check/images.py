@@ -8,6 +8,7 @@ import shutil
 from lowsuper.check.jail import JailSystemFacts
 from lowsuper.check.probes import DEGRADED, OK, ReportRow
 from lowsuper.config.daemon.images import IMAGE_ROOT
+from lowsuper.control.start_preview import find_first_command
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.reload.succession import find_exclusive_mounts
 from lowsuper.core.spec.jail import JailSpec
@@ -37,7 +38,9 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
     for daemon in resolved.daemons:
         is_static = not (daemon.envfile or daemon.env_expand or daemon.expand_command)
         if daemon.image is not None and daemon.root != IMAGE_ROOT and is_static:
-            problems += _check_program(daemon)
+            problems += _check_program(daemon, "command")
+            if daemon.pre_start and (first := find_first_command(daemon)):
+                problems += _check_program(first, "pre_start")
         if daemon.image is not None and daemon.root != IMAGE_ROOT:
             problems += _check_mounts(daemon, resolved)
     return resolved, problems
@@ -80,14 +83,14 @@ def _check_mounts(daemon: DaemonSpec, spec: MasterSpec) -> Iterator[ConfigProble
         yield ConfigProblem(origin, reason, daemon.name, is_error=not may_change)
 
 
-def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+def _check_program(daemon: DaemonSpec, key: str) -> Iterator[ConfigProblem]:
     environment = build_environment({}, (*daemon.image_env, *daemon.env))
     facts = JailSystemFacts(environment.variables, JailSpec(daemon.root, keeps=daemon.mounts))
     program = daemon.command.argv[0]
     if daemon.expand_command and any(char in program for char in "$'\"\\"):
         return  # the program is only known at the start
     if not facts.find_program(program, daemon.chdir or "/"):
-        origin = daemon.origin.replace(key="command", value=daemon.command.text)
+        origin = daemon.origin.replace(key=key, value=daemon.command.text)
         reason = f"program {program} not found in the image"
         yield ConfigProblem(origin, reason, daemon.name, is_error=not daemon.mounts)
 

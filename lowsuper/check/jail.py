@@ -15,7 +15,6 @@ from lowsuper.check.jail_root import require_ids
 from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
 from lowsuper.control import host_support
-from lowsuper.control.preflight import list_programs
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
 from lowsuper.core.spec.model import MANUAL, has_private_mounts, is_scheduled
@@ -118,14 +117,19 @@ def _has_program(spec: MasterSpec, daemon: DaemonSpec, sources: Mapping[str, str
     jail = spec.jail
     if jail is None or jail.root is None or jail.way != NAMESPACE or daemon.root or daemon.mounts:
         return None
-    inherited = build_environment({} if jail.image else os.environ, (*jail.image_env, *spec.env))
+    program = daemon.command.argv[0]
+    has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand
+    if daemon.expand_command or ("/" not in program and has_unknown_path):
+        return None
+    changes = (*jail.image_env, *spec.env, *daemon.env)
+    candidates = build_environment({} if jail.image else os.environ, changes).locate(program)
     directory = os.path.join("/", spec.chdir or "", daemon.chdir or "")
     view = daemon.replace(
         root=sources.get(jail.root, jail.root),
         mounts=tuple(x.replace(source=sources.get(x.source, x.source)) for x in jail.keeps),
     )
-    programs = [host_path(view, each) for each in list_programs(daemon, inherited, directory)]
-    return any(map(os.path.exists, programs)) if programs else None
+    paths = (host_path(view, os.path.join(directory, os.fsdecode(x))) for x in candidates)
+    return any(map(os.path.exists, paths))
 
 
 def find_jail_refusals(spec: MasterSpec) -> list[ConfigProblem]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.environment import ExecContext
     from lowsuper.process.worker import Worker
 
     ReadConfig = Callable[[], MasterSpec]
@@ -84,7 +85,12 @@ class ConfigReader:
     """Reads the configuration in a worker process, one read at a time."""
 
     def __init__(
-        self, loop: EventLoop, read: ReadConfig, on_result: ResultCallback, directory: str = ""
+        self,
+        loop: EventLoop,
+        read: ReadConfig,
+        on_result: ResultCallback,
+        directory: str,
+        exec_context: ExecContext,
     ) -> None:
         """Register the callbacks.
 
@@ -92,8 +98,9 @@ class ConfigReader:
             read: Parses the configuration without side effects. It runs in the worker.
             on_result: Receives the configuration and its warnings, or None and the errors.
             directory: The master's initial directory.
+            exec_context: Provides the variables that the daemons will inherit.
         """
-        self._directory = directory
+        self._directory, self._exec_context = directory, exec_context
         self._loop, self._read, self._on_result = loop, read, on_result
         self._worker: Worker | None = None
         self._worker_count = 0  # workers that have not exited
@@ -121,7 +128,9 @@ class ConfigReader:
         self._parts = []
 
         preflight = (
-            None if states is None else Preflight(started, states, self._directory, applies=applies)
+            None
+            if states is None
+            else Preflight(started, states, self._directory, self._exec_context, applies=applies)
         )
 
         def read() -> MasterSpec:

@@ -12,7 +12,7 @@ import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
 
 from lowsuper.config.paths import find_origin
-from lowsuper.control import exposure, host_support
+from lowsuper.control import exposure, host_support, start_preview
 from lowsuper.control.path_refusals import (
     find_exposed_envfiles,
     find_refused_paths,
@@ -34,7 +34,6 @@ from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process.image_tree import ImageTree
-from lowsuper.process.plan import build_environment, change_environment
 from lowsuper.process.user import reload_phases, resolve, resolve_master
 
 TYPE_CHECKING = False
@@ -47,7 +46,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.netlink import NetlinkClient
     from lowsuper.linux.sockdiag import BoundSocket
-    from lowsuper.process.plan import Environment
+    from lowsuper.process.environment import ExecContext
+    from lowsuper.process.plan import SpawnPlan
 
 _HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
 
@@ -60,20 +60,20 @@ class Preflight:
         started: Mapping[str, DaemonSpec],
         states: Mapping[str, State],
         start_directory: str,
+        exec_context: ExecContext,
         *,
         applies: bool,
     ) -> None:
         """Describe the master. `applies` is false for a reload, which also runs the hooks."""
         self._started, self._states, self._start_directory = started, states, start_directory
+        self._exec_context = exec_context
         self._applies, self._master_pid = applies, os.getpid()
         self._own_sockets = listener.list_inodes()  # the worker may not inspect the master
 
     def check(self, active: MasterSpec, spec: MasterSpec) -> None:
         """Raise ConfigError if a new address is unusable, or a running daemon would not return."""
-        if any(isinstance(hook.action, ChangeDirectory) for hook in spec.hooks):
-            directory = ""
-        else:
-            directory = spec.chdir or self._start_directory
+        moves = any(isinstance(hook.action, ChangeDirectory) for hook in spec.hooks)
+        directory = "" if moves else spec.chdir or self._start_directory
         runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port, identities = _group_by_port(spec), resolve(spec)
@@ -92,19 +92,14 @@ class Preflight:
         union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
         untrusted = exposure.pack_untrusted(union)
         problems += exposure.check_master(union)
-        unfilled = self._find_unfilled(spec)
+        unfilled, common = self._find_unfilled(spec), self._exec_context.environment_with(spec.env)
+        sets_variables = runs_hooks and any(isinstance(x.action, SetVariable) for x in spec.hooks)
         for daemon in spec.daemons:
-            may_appear = runs_hooks or daemon.name in prepared
-            reasons = []
-            # A smart daemon may be running already, and a legion's address may be on the lord.
-            listen = daemon.listen if daemon.legion is None and daemon.pidfile is None else ()
-            for endpoint in {each.endpoint for each in listen} - known:
-                known.add(endpoint)
-                others = by_port.get(endpoint.port, ()) if endpoint.port else ()
-                is_contested = any(addresses_conflict(endpoint, each) for each in others)
-                errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
-                if errno and not (may_appear and errno in _HOST_ERRNOS):
-                    reasons.append(f"cannot listen on {endpoint.text}: {os.strerror(errno)}")
+            is_preceded = runs_hooks or daemon.name in prepared
+            may_appear = is_preceded or bool(daemon.pre_start)
+            reasons = [
+                *self._check_addresses(daemon, known, by_port, directory, may_appear=may_appear)
+            ]
             if self._is_stopped_first(spec, daemon, changed):
                 problems += host_support.check_change(
                     self._started[daemon.name], daemon, may_mount=may_appear or bool(active.hooks)
@@ -113,9 +108,15 @@ class Preflight:
                 uid = os.geteuid() if identity is None else identity.uid
                 problems += find_refused_paths(daemon, uid, directory, untrusted)  # as in `check`
                 problems += () if may_appear else find_unusable_files(daemon, uid, directory)
-                reasons += (
-                    () if may_appear else _find_missing_files(spec, daemon, directory, unfilled)
-                )
+                own = _select_volumes(daemon, unfilled)
+                reasons += () if may_appear else _find_missing_files(spec, daemon, directory, own)
+                first = None if sets_variables else start_preview.find_first_command(daemon)
+                first = first and start_preview.locate_files(first, directory)
+                if first and _has_final_files(first, own, is_preceded=is_preceded):
+                    plan, errors = start_preview.preview_plan(first, common, identity, untrusted)
+                    reasons += errors
+                    if plan and not is_preceded:
+                        reasons += _check_program(spec, first, plan, directory, own)
             origin = daemon.origin.replace(key="", value="")
             problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
         problems += [
@@ -127,6 +128,26 @@ class Preflight:
         problems += [x for x in redirected if (x.daemon, x.origin) not in reported]
         if problems:
             raise ConfigError(problems)
+
+    def _check_addresses(
+        self,
+        daemon: DaemonSpec,
+        known: set[Endpoint],
+        by_port: Mapping[int, set[Endpoint]],
+        directory: str,
+        *,
+        may_appear: bool,
+    ) -> Iterator[str]:
+        """Describe a daemon's unusable addresses that are not in `known`, and add all to it."""
+        # A smart daemon may be running already, and a legion's address may be on the lord.
+        listen = daemon.listen if daemon.legion is None and daemon.pidfile is None else ()
+        for endpoint in {each.endpoint for each in listen} - known:
+            known.add(endpoint)
+            others = by_port.get(endpoint.port, ()) if endpoint.port else ()
+            is_contested = any(addresses_conflict(endpoint, each) for each in others)
+            errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
+            if errno and not (may_appear and errno in _HOST_ERRNOS):
+                yield f"cannot listen on {endpoint.text}: {os.strerror(errno)}"
 
     def _check_new_mounts(
         self, active: MasterSpec, spec: MasterSpec, directory: str
@@ -161,9 +182,9 @@ class Preflight:
         return []
 
     def _find_prepared(self, spec: MasterSpec, changed: frozenset[str]) -> set[str]:
-        """Return the daemons before whose start a command or a dependency may create files."""
+        """Return the daemons before whose start a device or a dependency may create files."""
         index = index_of(spec)
-        prepared = {each.name for each in spec.daemons if each.pre_start or each.devices}
+        prepared = {each.name for each in spec.daemons if each.devices}
         todo = [
             x.name for x in spec.daemons if x.name in changed or not self._has_had_its_effect(x)
         ]
@@ -372,12 +393,27 @@ def _may_fill(source: str) -> bool:
     return is_new and os.access(path, os.W_OK)
 
 
+def _select_volumes(daemon: DaemonSpec, unfilled: list[str]) -> list[str]:
+    """Return the unfilled volumes that a daemon's own start may fill."""
+    own = [each for each in unfilled if any(is_below(x, [each]) for x in _list_volumes([daemon]))]
+    return [*own, *map(os.path.realpath, own)]
+
+
+def _has_final_files(daemon: DaemonSpec, unfilled: list[str], *, is_preceded: bool) -> bool:
+    """Return whether a daemon's start will find the same environment files as this process."""
+    paths = (x.removeprefix("-") for x in (*daemon.envfile, *daemon.expand_file))
+    return not any(
+        is_preceded
+        or not path.startswith("/")
+        or is_below(os.path.normpath(path), ["/dev/fd", "/proc", *unfilled])
+        for path in paths
+    )
+
+
 def _find_missing_files(
-    spec: MasterSpec, daemon: DaemonSpec, directory: str, unfilled: list[str]
+    spec: MasterSpec, daemon: DaemonSpec, directory: str, own: list[str]
 ) -> Iterator[str]:
     """Describe the missing or unsuitable files with which a daemon cannot start."""
-    own = [each for each in unfilled if any(is_below(x, [each]) for x in _list_volumes([daemon]))]
-    own += [*map(os.path.realpath, own)]
     paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
     paths += [("mount source", each.source) for each in daemon.mounts]
     paths += [("netns", daemon.netns)] if daemon.netns else []
@@ -391,34 +427,33 @@ def _find_missing_files(
             yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
         elif not path.startswith(f"{daemon.root}/"):
             paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
-        candidates = list_programs(daemon, build_environment({}, daemon.image_env), directory)
-        programs = [tree.host_path(each) for each in candidates]
     elif daemon.root or daemon.mounts or has_private_mounts(daemon):
         paths += [("root", daemon.root)] if daemon.root else []
-        programs = []
     else:
         directory = os.path.join(directory, daemon.chdir or "")
         paths += [("chdir", directory)] if daemon.chdir else []
         if daemon.chdir and directory.startswith("/") and os.path.isfile(directory):
             yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
-        programs = list_programs(daemon, build_environment(os.environ, spec.env), directory)
-        if spec.hooks and "/" not in daemon.command.argv[0]:
-            programs = []  # a hook may have changed PATH
     yield from (f"{key} {x}: {os.strerror(ENOENT)}" for key, x in paths if _stays_missing(x, own))
+
+
+def _check_program(
+    spec: MasterSpec, daemon: DaemonSpec, plan: SpawnPlan, directory: str, own: list[str]
+) -> Iterator[str]:
+    """Describe why the program of a plan is certain not to be executed."""
+    programs = [*map(os.fsdecode, plan.programs)]
+    if daemon.image is not None:
+        tree = ImageTree(daemon, spec.daemons)
+        programs = [tree.host_path(os.path.join(daemon.chdir or "/", x)) for x in programs]
+    elif daemon.root or daemon.mounts or has_private_mounts(daemon):
+        return
+    else:
+        programs = [os.path.join(directory, daemon.chdir or "", x) for x in programs]
     found = [each for each in programs if not _stays_missing(each, own)]
-    if programs and not any(map(_may_execute, found)):
-        name = programs[0] if len(programs) == 1 else daemon.command.argv[0]
+    if not any(map(_may_execute, found)):
+        name = programs[0] if b"/" in plan.argv[0] else os.fsdecode(plan.argv[0])
+        name = plan.shown_program or name  # never the value of a variable
         yield f"program {name}: {os.strerror(EACCES if found else ENOENT)}"
-
-
-def list_programs(daemon: DaemonSpec, inherited: Environment, directory: str) -> list[str]:
-    """Return the paths at which a daemon's program is sought, or none if they are unknown."""
-    program = daemon.command.argv[0]
-    has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand
-    if daemon.expand_command or ("/" not in program and has_unknown_path):
-        return []
-    candidates = change_environment(inherited, daemon.env).locate(program)
-    return [os.path.join(directory, os.fsdecode(each)) for each in candidates]
 
 
 def _may_execute(path: str) -> bool:

@@ -268,7 +268,7 @@ class ConfigReloader:
         self._loop, self._log = runtime.loop, runtime.log
         self._interfaces, self._source = interfaces, source
         self._validate, self._prepare, self._on_loaded = validate, prepare, on_loaded
-        self._attempt = runtime.attempt
+        self._attempt, self._exec_context = runtime.attempt, runtime.exec_context
         self.applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []
         """The lines logged while the configuration was last loaded."""
@@ -310,7 +310,11 @@ class ConfigReloader:
                 from lowsuper.control.config_reader import ConfigReader
 
                 self._reader = ConfigReader(
-                    self._loop, self._source.read, self._on_read, self._source.start_directory
+                    self._loop,
+                    self._source.read,
+                    self._on_read,
+                    self._source.start_directory,
+                    self._exec_context,
                 )
             self._reader.start(current, started, states, applies=applies)
         elif applies:

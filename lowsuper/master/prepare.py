@@ -12,16 +12,14 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts, master_of, needs_monitoring
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
-    DEFAULT_PATH,
     EXEC,
-    Environment,
     FdSource,
     add_credentials,
     add_sockets,
     add_terminal,
     build_plan,
-    change_environment,
     find_settings,
+    inherit_environment,
     isolate,
     shared_fd_source,
 )
@@ -38,7 +36,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
-    from lowsuper.process.plan import SpawnLimit, SpawnPlan
+    from lowsuper.process.plan import Environment, SpawnLimit, SpawnPlan
     from lowsuper.process.shared_tmp import SharedTmp
 
 
@@ -248,12 +246,7 @@ class StartPreparer:
         return spec if self.overlays is None else self.overlays.protect_files(spec)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
-        environment = self._exec_context.environment_of(spec)
-        if spec.image is not None:
-            environment = Environment({})
-        elif spec.clean_env:
-            environment = Environment({"PATH": DEFAULT_PATH})
-        environment = change_environment(environment, spec.image_env)
+        environment = inherit_environment(spec, self._exec_context.environment_of(spec))
         if spec.legion is None or self._context.legions is None:
             return environment
         return self._context.legions.daemon_environment(spec, environment)
@@ -272,16 +265,11 @@ class StartPreparer:
             spec = for_host(spec.replace(expand_command=""), untrusted, is_other_user=is_other_user)
         if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
             return (*read_envfiles(spec, uid), *spec.env)
-        from lowsuper.process.variables import expand_assignments, read_dotenvs, read_variables
+        from lowsuper.process.variables import read_env_changes
 
-        variables = read_variables(spec, self._exec_context.environment_of(spec).variables, uid)
-        if spec.credentials:
-            variables["CREDENTIALS_DIRECTORY"] = f"{self._context.runtime_directory}/credentials"
-        return (
-            *expand_assignments("env_default", spec.env_default, variables),
-            *read_dotenvs(spec, variables, uid),
-            *spec.env,
-            *expand_assignments("env_expand", spec.env_expand, variables),
+        inherited = self._exec_context.environment_of(spec).variables
+        return read_env_changes(
+            spec, inherited, uid, f"{self._context.runtime_directory}/credentials"
         )
 
     def _find_output(self, spec: DaemonSpec) -> tuple[tuple[FdSource, FdSource], str | None]:

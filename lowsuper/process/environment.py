@@ -227,16 +227,17 @@ class ExecContext:
         self.directory.reset()
 
     def _set_environment(self, env: tuple[EnvChange, ...]) -> None:
-        self.environment = self._build_environment(env)
+        self.environment = self.environment_with(env)
 
-    def _build_environment(self, env: tuple[EnvChange, ...]) -> Environment:
+    def environment_with(self, env: tuple[EnvChange, ...]) -> Environment:
+        """Return the environment that daemons inherit from a configuration with these changes."""
         changes = (*env, *self._user_variables, *self._hook_variables.values())
         return build_environment(self._inherited, changes)
 
     def environment_of(self, daemon: DaemonSpec) -> Environment:
         """Return the environment that a daemon inherits from its generation."""
         old = daemon.generation
-        return self.environment if old is None else self._build_environment(old.env)
+        return self.environment if old is None else self.environment_with(old.env)
 
     def complete(self, daemon: DaemonSpec, generation: Generation) -> DaemonSpec:
         """Return a daemon with the umask and directory that it can no longer inherit."""

@@ -208,6 +208,15 @@ def change_environment(env: Environment, changes: Iterable[EnvChange]) -> Enviro
     return Environment(variables)
 
 
+def inherit_environment(spec: DaemonSpec, common: Environment) -> Environment:
+    """Return the environment to which a daemon's own variables are added."""
+    if spec.image is not None:
+        common = Environment({})
+    elif spec.clean_env:
+        common = Environment({"PATH": DEFAULT_PATH})
+    return change_environment(common, spec.image_env)
+
+
 def _apply_changes(variables: dict[str, str], changes: Iterable[EnvChange]) -> None:
     for change in changes:
         if change.value is None:

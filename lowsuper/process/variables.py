@@ -151,6 +151,21 @@ def expand_assignments(
     return changes
 
 
+def read_env_changes(
+    spec: DaemonSpec, inherited: Mapping[str, str], uid: int, credentials_dir: str
+) -> tuple[EnvChange, ...]:
+    """Return a daemon's own variables in ascending precedence, or raise KernelError."""
+    variables = read_variables(spec, inherited, uid)
+    if spec.credentials:
+        variables["CREDENTIALS_DIRECTORY"] = credentials_dir
+    return (
+        *expand_assignments("env_default", spec.env_default, variables),
+        *read_dotenvs(spec, variables, uid),
+        *spec.env,
+        *expand_assignments("env_expand", spec.env_expand, variables),
+    )
+
+
 def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list[str]:
     """Return the arguments of a command for an `expand_command` mode, or raise ValueError."""
     if mode == "line":

@@ -20,8 +20,14 @@ REFUSED = (
     "entrypoint = /fixed/text",
     "chdir = /data/file",
     "netns = /run/missing",
+    "entrypoint = missing\nenv_expand = A=${B:-x}",
+    "entrypoint = missing\nenv_default = A=x\nenvfile = -/run/missing",
+    "command = ${B:-missing} 1000\nexpand_command = words",
+    "pre_start = missing",
 )
 ACCEPTED = (
+    "mounts = /run/script:/opt/own\nentrypoint = own\nenv_expand = PATH=${B:-/opt}:/bin:/usr/bin",
+    "pre_start = -missing",
     "mounts = /run/script:/fixed/data/file\nentrypoint = /data/file",
     "mounts = /run/script:/fixed/dangling",
     "mounts = /run/other:/data/file\nmounts = /run/empty:/data",
@@ -48,6 +54,11 @@ def test_apply_keeps_the_daemon_if_its_start_cannot_succeed(host):
         host.write(DAEMON + keys)
         host.output("lowsuper apply", 1)
         assert host.output(PIDS) == before, keys
+
+
+def test_check_reports_a_missing_pre_start_program(host):
+    host.write(LAYOUTS["daemon"].replace("mounts", "# mounts") + "pre_start = missing")
+    assert "pre_start" in host.output("lowsuper check app.ini", 78)
 
 
 def test_apply_accepts_paths_that_other_mounts_make_usable(host):

@@ -20,7 +20,7 @@ LACKING = (
 @pytest.mark.parametrize(
     ("command", "is_jailed"), [("apply", False), ("reload", False), ("reload", True)]
 )
-@pytest.mark.parametrize("key", [LIMIT, "caps = sys_time\n"])
+@pytest.mark.parametrize("key", [LIMIT, "caps = sys_time\n", "rlimit_nofile = 4000000000\n"])
 def test_unsupported_setting_stops_nothing(masters, command, is_jailed, key):
     jail = f"namespace = {make_root(masters.directory / 'root')}\n" if is_jailed else ""
     master = masters.begin(jail + APP, prefix=LACKING).wait_ready()
@@ -36,6 +36,7 @@ def test_unsupported_setting_stops_nothing(masters, command, is_jailed, key):
 @pytest.mark.parametrize(
     "addition",
     [
+        "rlimit_nofile = unlimited\n",
         "caps = mknod\nprivate_devices = true\n",  # which removes the capability
         f"[daemon:other]\ncommand = sleep 1000\nstart = manual\n{LIMIT}",
     ],
