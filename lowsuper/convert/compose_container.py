@@ -199,5 +199,8 @@ def _parse_volume(values: ServiceValues, entry: Value) -> tuple[str, str, bool, 
     if modes - _HARMLESS_MODES:
         values.report("volumes", entry, "only the modes ro and rw are converted")
     is_bind = source.startswith((".", "/", "~", "\0"))
-    source = values.path("volumes", entry, source) if is_bind else source
-    return source, target, "ro" in modes or "\0" in options, is_bind
+    path = values.path("volumes", entry, source) if is_bind else source
+    if source.startswith("\0") and path != source:  # the variable is not an absolute path
+        reason = "converted to a bind mount; if the variable names a volume, write that name"
+        values.report("volumes", entry, reason)
+    return path, target, "ro" in modes or "\0" in options, is_bind

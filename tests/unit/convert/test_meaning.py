@@ -220,3 +220,10 @@ def test_waiting_for_a_completion_instead_of_a_start_is_reported(convert):
     services = "a: {command: a, depends_on: [m]}, m: {command: m}, b: {command: b, depends_on: "
     text = f"services: {{{services}{{m: {{condition: service_completed_successfully}}}}}}}}"
     assert convert({"compose.yaml": text})[1] == ["depends_on"]
+
+
+@pytest.mark.parametrize(("value", "count"), [("dbdata", 2), ("/srv/db", 1)])
+def test_variable_that_may_name_a_volume_is_reported(convert, monkeypatch, value, count):
+    monkeypatch.setenv("STORAGE", value)
+    _, losses = convert(compose("image: a, volumes: ['${STORAGE}:/data']"), images=True)
+    assert losses.count("volumes") == count  # one asks to export the variable
