@@ -9,11 +9,12 @@ from lowsuper.check.jail import JailSystemFacts
 from lowsuper.check.probes import DEGRADED, OK, ReportRow
 from lowsuper.config.daemon.images import IMAGE_ROOT
 from lowsuper.control.start_preview import find_first_command
-from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.errors import ConfigError, suppress
 from lowsuper.core.reload.succession import find_exclusive_mounts
+from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.replicas import replica_set_of
-from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.core.spec.values import ConfigProblem, EnvChange
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
 from lowsuper.process.image_tree import ImageTree
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import BindMount
+    from lowsuper.core.spec.values import BindMount, Command
 
 
 def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
@@ -36,12 +37,8 @@ def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
     resolved = _without_new_volumes(resolved)
     problems = list(resolved.notices[len(spec.notices) :])
     for daemon in resolved.daemons:
-        is_static = not (daemon.envfile or daemon.env_expand or daemon.expand_command)
-        if daemon.image is not None and daemon.root != IMAGE_ROOT and is_static:
-            problems += _check_program(daemon, "command")
-            if daemon.pre_start and (first := find_first_command(daemon)):
-                problems += _check_program(first, "pre_start")
         if daemon.image is not None and daemon.root != IMAGE_ROOT:
+            problems += _check_programs(daemon)
             problems += _check_mounts(daemon, resolved)
     return resolved, problems
 
@@ -81,6 +78,28 @@ def _check_mounts(daemon: DaemonSpec, spec: MasterSpec) -> Iterator[ConfigProble
         reason = f"cannot mount {target}: {os.strerror(errno)}"
         origin = daemon.origin.of_key("mounts", target)
         yield ConfigProblem(origin, reason, daemon.name, is_error=not may_change)
+
+
+def _check_programs(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    """Report the programs that a daemon's image lacks, unless PATH is only known at the start."""
+    if daemon.envfile or any(x.name == "PATH" for x in (*daemon.env_default, *daemon.env_expand)):
+        return
+    if not daemon.expand_command:
+        yield from _check_program(daemon, "command")
+    if daemon.pre_start and (first := find_first_command(daemon)):
+        yield from _check_program(first, "pre_start")
+    for key, probe in (("ready", daemon.ready), ("health", daemon.health)):
+        if probe is not None and probe.kind == "exec":
+            with suppress(ValueError):  # a command that cannot be parsed names no program
+                yield from _check_probe(daemon, key, parse_command(probe.target))
+
+
+def _check_probe(daemon: DaemonSpec, key: str, command: Command) -> Iterator[ConfigProblem]:
+    """Warn about a program that is in neither the daemon's PATH nor the master's."""
+    prober = daemon.replace(command=command, expand_command="")
+    inherited = prober.replace(env=(EnvChange("PATH", os.environ.get("PATH")),))
+    if any(_check_program(inherited, key)):
+        yield from (each.replace(is_error=False) for each in _check_program(prober, key))
 
 
 def _check_program(daemon: DaemonSpec, key: str) -> Iterator[ConfigProblem]:

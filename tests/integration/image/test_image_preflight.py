@@ -61,6 +61,12 @@ def test_check_reports_a_missing_pre_start_program(host):
     assert "pre_start" in host.output("lowsuper check app.ini", 78)
 
 
+def test_check_warns_about_a_missing_probe_program(host):
+    for program, is_reported in (("missing", True), ("sleep 0", False)):
+        host.write(f"{DAEMON}env_expand = A=${{B:-x}}\nhealth = exec:{program}")
+        assert (f"health={program}" in host.output("lowsuper check app.ini")) == is_reported
+
+
 def test_apply_accepts_paths_that_other_mounts_make_usable(host):
     for keys in ACCEPTED:
         host.write(DAEMON + keys)
