@@ -111,10 +111,11 @@ def _find_moved_mounts(
 ) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
     """Return the containers that give up a writable mount, with those that begin to use it."""
     released = {
-        name: find_exclusive_mounts(old) - find_exclusive_mounts(configured.get(name))
+        name: find_exclusive_mounts(old) - find_exclusive_mounts(new)
         for name, old in started.items()
         # These serve until their replacement is ready, which may depend on the mount's new user.
         if old.mounts and not (name in replaced or is_alias(old) or _runs_concurrently(old))
+        if not ((new := configured.get(name)) and (new.requires or new.wants or new.after))
     }
     acquired = {
         name: sorted(find_exclusive_mounts(new) - find_exclusive_mounts(started.get(name)))

@@ -83,6 +83,7 @@ def test_container_waits_for_the_previous_writer_of_its_mount(mount, remains):
         ([container("a")], [container("b", VOLUME.replace(read_only=True))]),
         ([container("a", overlap=True)], [daemon("a", overlap=True), container("b")]),
         ([container("a~1")], [container("b")]),
+        ([container("a")], [daemon("a", requires=("b",)), container("b")]),
         ([container("a", listen=PORT)], [container("b", listen=PORT, overlap=True)]),
     ],
 )
