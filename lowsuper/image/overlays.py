@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import ENOENT
+from errno import EDQUOT, ENOENT, ENOSPC
 
 from lowsuper.control import exposure
 from lowsuper.core.base.errors import KernelError, suppress
@@ -189,9 +189,16 @@ def _remove_all(paths: list[str], *, wait: bool) -> None:
 
 
 def _write_hosts(path: str, daemon: DaemonSpec) -> None:
-    with open(path, "xb") as file:
-        os.fchmod(file.fileno(), 0o644)
-        file.write(read_hosts(list_host_entries(daemon)))
+    """Write a daemon's /etc/hosts. On a full disk, one without `hosts` shares the host's file."""
+    try:
+        with open(path, "xb") as file:
+            os.fchmod(file.fileno(), 0o644)
+            file.write(read_hosts(list_host_entries(daemon)))
+    except OSError as error:
+        with suppress(OSError):
+            os.unlink(path)
+        if error.errno not in (EDQUOT, ENOSPC) or daemon.hosts:
+            raise
 
 
 def _mount_overlay(root: str, scratch: str) -> None:

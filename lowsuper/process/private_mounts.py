@@ -118,6 +118,8 @@ def _list_image_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
         hosts = f"{os.path.dirname(spec.root)}/hosts"
         yield [
             _mount(hosts, "/etc/hosts", _OPTIONAL | _CREATE, read_only=bool(spec.protect_system))
+            if os.path.exists(hosts)
+            else _share("/etc/hosts", read_only=True)  # the disk is full
         ]
         yield [_share("/etc/resolv.conf", read_only=True)]
 

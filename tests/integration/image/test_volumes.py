@@ -54,6 +54,15 @@ def test_hosts_key_adds_names(host, layout):
     assert host.run_once(layout + "hosts = 127.0.0.1 web db") == "127.0.0.1 web db"
 
 
+def test_daemon_without_hosts_starts_on_a_full_disk(host):
+    script = "grep -q ' /etc/hosts .* ro,' /proc/mounts && cat /etc/hosts >/out/result"
+    host.build(Cmd=["sh", "-c", script])
+    host.output(f"mkdir -p {CACHE}; mount -t tmpfs -o size=16m,mode=700 tmpfs {CACHE}")
+    host.output(f"lowsuper image pull {IMAGE}; ! cat /dev/zero >{CACHE}/filler")
+    assert host.run_once(LAYOUTS["daemon"]).split() == host.output("cat /etc/hosts").split()
+    host.output(f"umount {CACHE}")
+
+
 def test_images_that_expose_the_same_port_cause_a_warning(host):
     host.build(Cmd=["id"], ExposedPorts={"5432/tcp": {}})
     host.output(f"lowsuper image pull {IMAGE}")
