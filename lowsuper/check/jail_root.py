@@ -32,8 +32,9 @@ def validate_jail_root(spec: MasterSpec, inputs: Sequence[InputFile] = ()) -> No
         ConfigError: The root directory does not exist, or a jail has redirected a host path.
         PlanError: A user or group is unknown in the jail.
     """
-    if problems := exposure.check_master(spec) + exposure.check_inputs(spec, inputs):
-        raise ConfigError(problems)
+    problems = exposure.check_master(spec) + exposure.check_inputs(spec, inputs)
+    if errors := [each for each in problems if each.is_error]:
+        raise ConfigError(errors)
     jail = spec.jail
     if jail is None or jail.root is None or any(hook.phase in OUTER_PHASES for hook in spec.hooks):
         return

@@ -3,7 +3,8 @@
 `csrc/common/pathpolicy.c` refuses a path that such a link leads out of its exposed directory, while
 it opens the path. The checks of links in this module only report that refusal in advance.
 
-The files in these directories must not configure anything on the host; see `pack_untrusted`.
+A "+" command refuses the environment files in these directories; see `pack_untrusted`. Other files
+that configure the host only cause a warning, because the configuration has chosen to share them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import os
 from errno import EPERM
 
 from lowsuper.config.paths import (
-    find_origin,
     list_daemon_paths,
     list_jail_paths,
     list_master_paths,
@@ -20,7 +20,6 @@ from lowsuper.config.paths import (
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -68,7 +67,7 @@ def pack(spec: MasterSpec) -> bytes:
 
 
 def pack_untrusted(spec: MasterSpec) -> bytes:
-    """Like `pack`, for the directories whose files must not configure anything on the host.
+    """Like `pack`, for the directories whose files should not configure the host.
 
     A directory with a configuration file is omitted, because that file is trusted anyway.
     """
@@ -98,20 +97,11 @@ def pack_for_import(spec: MasterSpec, active: Iterable[DaemonSpec] = ()) -> byte
 
 
 def check_master(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return an error for each path of the master or its jail that a container has redirected.
-
-    The image cache is used by name, so it must not be in a container's directory at all.
-    """
+    """Return an error for each path of the master or its jail that a container has redirected."""
     if not (exposed := pack(spec)):
         return []
     private = (each.replace(path=_find_existing(each.path)) for each in list_private_paths(spec))
-    problems = list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
-    cache = spec.image_dir
-    if cache and uses_images(spec) and is_in_container(f"{cache}/.", pack_untrusted(spec)):
-        origin = find_origin(spec, ("image-dir",), cache)
-        reason = "root in a container can modify the images, and so choose what is mounted"
-        problems.append(ConfigProblem(origin, reason, advice=_MOVE_ADVICE))
-    return problems
+    return list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
 
 
 def _find_existing(path: str) -> str:
@@ -122,7 +112,7 @@ def _find_existing(path: str) -> str:
 
 
 def check_files(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return a warning for each configuration file or private directory in a container's reach."""
+    """Return a warning for each of the host's files and directories in a container's reach."""
     exposed = pack(spec)
     reason = "root in a container can modify this file, and so run commands on the host"
     found = [
@@ -131,7 +121,15 @@ def check_files(spec: MasterSpec) -> list[ConfigProblem]:
     found += (
         (each.origin, "root in a container can modify this directory, and so control the master")
         for each in list_private_paths(spec)
-        if each.origin.key != "image-dir" and is_in_container(f"{each.path}/.", exposed)
+        if is_in_container(f"{each.path}/.", exposed)
+    )
+    untrusted = pack_for_daemons(spec)
+    found += (
+        (daemon.origin.of_key(key, path), reason)
+        for daemon in (spec.daemons if untrusted else ())
+        for key, paths in (("envfile", daemon.envfile), ("expand_file", daemon.expand_file))
+        for path in (paths if daemon.image is None else ())
+        if is_in_container(os.path.join(spec.chdir or "", path.removeprefix("-")), untrusted)
     )
     return [ConfigProblem(*each, advice=_MOVE_ADVICE, is_error=False) for each in found]
 
@@ -145,7 +143,7 @@ def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[Confi
 
 
 def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigProblem]:
-    """Return an error for each input that a container has redirected, or can use on the host."""
+    """Return an error for each redirected input, and a warning if a container can modify it."""
     exposed, untrusted = list_exposed(spec), pack_untrusted(spec)
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     problems = []
@@ -158,7 +156,7 @@ def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigPr
         elif is_untrusted and not _stays_in_container(spec, each):
             reason = f"{path}: root in a container can modify this input of the configuration"
             advice = f"{_MOVE_ADVICE}, or pass a file to a daemon with the credential key"
-            problems.append(ConfigProblem(origin, reason, advice=advice))
+            problems.append(ConfigProblem(origin, reason, advice=advice, is_error=False))
     return list(dict.fromkeys(problems))
 
 

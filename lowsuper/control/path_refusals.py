@@ -64,21 +64,15 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
 def find_exposed_envfiles(
     daemon: DaemonSpec, directory: str, untrusted: bytes, *, is_other_user: bool
 ) -> Iterator[ConfigProblem]:
-    """Yield the environment files that `envfile.for_host` would refuse."""
-    if not (daemon.envfile or daemon.expand_file):
+    """Yield the environment files that `envfile.for_privileged_command` would refuse."""
+    if not ((daemon.envfile or daemon.expand_file) and envfile.has_privileged_command(daemon)):
         return
-    files: dict[tuple[str, str], bool] = {}  # whether another user must not control the file
-    for is_used, spec, is_strict in (
-        (daemon.image is None, daemon, False),
-        (envfile.has_privileged_command(daemon), daemon.replace(expand_command=""), is_other_user),
-    ):
-        if is_used:
-            files |= {("envfile", x): is_strict for x in spec.envfile}
-            files |= {("expand_file", x): is_strict for x in envfile.list_expanded(spec)}
-    for (key, path), is_strict in files.items():
+    files = [("envfile", each) for each in daemon.envfile]
+    files += [("expand_file", each) for each in envfile.list_expanded(daemon)]
+    for key, path in dict.fromkeys(files):
         located = os.path.join(directory, path.removeprefix("-"))
         try:
-            require_protected(located, untrusted, is_other_user=is_strict)
+            require_protected(located, untrusted, is_other_user=is_other_user)
         except KernelError as error:
             if error.advice in (EXPOSED, IN_CONTAINER):
                 yield ConfigProblem(daemon.origin.of_key(key, path), error.advice, daemon.name)

@@ -152,14 +152,14 @@ class Preflight:
     def _check_new_mounts(
         self, active: MasterSpec, spec: MasterSpec, directory: str
     ) -> Iterator[ConfigProblem]:
-        """Report the environment files that a new mount would make a serving daemon refuse."""
+        """Report the paths that a new mount would make a daemon refuse at its next start."""
+        if exposure.list_exposed(spec) <= exposure.list_exposed(active):
+            return
+        daemons = [each for each in spec.daemons if each.name in index_of(active).by_name]
+        yield from exposure.check_daemons(spec, daemons)
         untrusted = exposure.pack_untrusted(spec)
-        if directory and untrusted and untrusted != exposure.pack_untrusted(active):
-            for daemon in spec.daemons:
-                if is_serving(self._states.get(daemon.name)):
-                    yield from find_exposed_envfiles(
-                        daemon, directory, untrusted, is_other_user=False
-                    )
+        for daemon in daemons if directory else ():
+            yield from find_exposed_envfiles(daemon, directory, untrusted, is_other_user=False)
 
     def _check_legion_releases(
         self, spec: MasterSpec, differences: ConfigDiff

@@ -22,7 +22,6 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import DIRECTORY, close_all
 from lowsuper.process.container import read_hosts
-from lowsuper.process.envfile import for_host
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ class OverlayManager:
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
         self.exposed = b""  # for the host paths of daemons; see `control.exposure`
-        self.untrusted = b""  # likewise, for their environment files
+        self.untrusted = b""  # likewise, for the environment files of "+" commands
         self.volumes = VolumeFiller()
 
     def configure(self, spec: MasterSpec) -> None:
@@ -76,10 +75,6 @@ class OverlayManager:
     def _unpin_unused(self) -> None:
         if (unused := self._pins.keys() - self._roots) and not self.may_revert():
             close_all([self._pins.pop(root) for root in unused])
-
-    def protect_files(self, daemon: DaemonSpec) -> DaemonSpec:
-        """Apply `for_host` to a daemon without an image, or raise KernelError."""
-        return for_host(daemon, self.untrusted) if daemon.image is None else daemon
 
     def create_scratch(self, name: str, root: str) -> str:
         """Return a new scratch directory for an image, or raise KernelError."""

@@ -238,12 +238,8 @@ class StartPreparer:
         from lowsuper.process.variables import expand_command, read_variables
 
         inherited = self._exec_context.environment_of(spec).variables
-        variables = read_variables(self._protect_files(spec), inherited, self._users.uid_of(spec))
+        variables = read_variables(spec, inherited, self._users.uid_of(spec))
         return expand_command(plan, spec.expand_command, spec.command.text, variables)
-
-    def _protect_files(self, spec: DaemonSpec) -> DaemonSpec:
-        """Return the specification with which a daemon's own environment files are read."""
-        return spec if self.overlays is None else self.overlays.protect_files(spec)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
@@ -255,14 +251,14 @@ class StartPreparer:
         """Return a daemon's environment changes, or those of its privileged command as `uid`."""
         if not (spec.envfile or spec.env_default or spec.env_expand):
             return spec.env
-        from lowsuper.process.envfile import for_host, read_envfiles
+        from lowsuper.process.envfile import for_privileged_command, read_envfiles
 
         if uid is None:
-            uid, spec = self._users.uid_of(spec), self._protect_files(spec)
+            uid = self._users.uid_of(spec)
         else:
             untrusted = b"" if self.overlays is None else self.overlays.untrusted
             is_other_user = uid != self._users.uid_of(spec)
-            spec = for_host(spec.replace(expand_command=""), untrusted, is_other_user=is_other_user)
+            spec = for_privileged_command(spec, untrusted, is_other_user=is_other_user)
         if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import read_env_changes

@@ -30,8 +30,8 @@ EXPOSED = (
     "give it to root, in a directory that only root can modify"
 )
 IN_CONTAINER = (
-    "root in a container can modify the file, which sets the environment of a process on the "
-    "host; move it out of the container's writable mounts"
+    "root in a container can modify the file, which sets the environment of a command with the "
+    "prefix +; move it out of the container's writable mounts"
 )
 
 
@@ -76,11 +76,13 @@ def has_privileged_command(spec: DaemonSpec) -> bool:
     return any(parse_lifecycle_command(x).privileged for x in (*commands, *spec.on_failure))
 
 
-def for_host(spec: DaemonSpec, untrusted: bytes, *, is_other_user: bool = False) -> DaemonSpec:
-    """Return `spec` for a process on the host: a "+" command, or a daemon without an image.
+def for_privileged_command(
+    spec: DaemonSpec, untrusted: bytes, *, is_other_user: bool
+) -> DaemonSpec:
+    """Return `spec` for a command that has more privileges than the daemon.
 
     `untrusted` is a result of `exposure.pack_untrusted`. `is_other_user` says whether the daemon's
-    user differs from that of the process.
+    user differs from the command's.
 
     Raises:
         KernelError: Another user or a container can replace one of the environment files.
@@ -95,9 +97,9 @@ def for_host(spec: DaemonSpec, untrusted: bytes, *, is_other_user: bool = False)
 
 
 def list_expanded(spec: DaemonSpec) -> tuple[str, ...]:
-    """Return the paths in `expand_file` if their variables can reach the environment or command."""
+    """Return the paths in `expand_file` if their variables can reach the environment."""
     expands = spec.env_default or spec.env_expand or (spec.envfile and spec.envfile_syntax != "sh")
-    return spec.expand_file if expands or spec.expand_command else ()
+    return spec.expand_file if expands else ()
 
 
 def is_in_container(path: str, exposed: bytes) -> bool:

@@ -266,11 +266,11 @@ HOST_INPUTS = {
 
 
 @pytest.mark.parametrize("text", HOST_INPUTS.values(), ids=HOST_INPUTS)
-def test_files_of_a_container_do_not_configure_the_host(host, text):
+def test_files_of_a_container_that_configure_the_host_cause_a_warning(host, text):
     host.output("(cd /run/out/d; echo empty >A; echo '%(password)' >B; echo @default >C)")
     host.write(f"{text}\n[daemon:last]\ncommand = true\ncontrol = true")
-    assert "a container can modify" in host.output("lowsuper app.ini", 78)
-    assert "a container can modify" in host.output("lowsuper check app.ini", 78)
+    host.output("lowsuper app.ini")
+    assert "a container can modify" in host.output("lowsuper check app.ini")
 
 
 @in_both_layouts
@@ -285,25 +285,34 @@ def test_files_of_a_container_can_supply_its_variables_and_arguments(host, layou
 def test_replicas_can_take_a_variable_from_their_files(host):
     host.output(f"echo 1 >/run/out/A; lowsuper image pull {IMAGE}")
     host.write(f"{DAEMON}replicas = 2\nenv = A=@(/run/out/A)")
-    host.output("lowsuper check app.ini")
+    assert "a container can modify" not in host.output("lowsuper check app.ini")
 
 
 @pytest.mark.parametrize(
     "keys", ["envfile = /run/out/env", "expand_file = /run/out/env\nexpand_command = words"]
 )
-def test_daemon_on_the_host_gets_no_variables_from_a_container(host, keys):
+def test_variables_that_a_daemon_on_the_host_gets_from_a_container_cause_a_warning(host, keys):
     host.output("echo A=1 >/run/out/env")
     host.start(f"{DAEMON}{PLAIN}restart = never\n{keys}")
-    assert "a container can modify" in host.output("lowsuper check app.ini", 78)
-    host.wait("lowsuper is-failed plain")
+    assert "a container can modify" in host.output("lowsuper check app.ini")
+    host.wait("lowsuper is-ready plain")
     host.stop()
 
 
-def test_mount_is_not_added_over_the_variables_of_a_running_daemon(host):
+def test_mount_is_not_added_over_the_link_of_an_unchanged_container(host):
+    host.output("mkdir /run/d; ln -s /run/empty /run/d/link")
+    text = f"{DAEMON}mounts = /run/d/link:/d\n"
+    host.start(text)
+    host.write(f"{text}[daemon:new]\nimage = {IMAGE}\nmounts = /run/d:/d")
+    assert_refused(host, "a link leads out")
+    host.stop()
+
+
+@pytest.mark.parametrize("start", ["", "start = manual"])
+def test_mount_is_not_added_over_the_variables_of_a_privileged_command(host, start):
     host.output("mkdir /run/d; echo A=1 >/run/d/env")
-    plain = f"{PLAIN}envfile = /run/d/env\n"
+    plain = f"{PLAIN}envfile = /run/d/env\npre_start = +true\n{start}\n"
     host.start(plain + DAEMON)
-    host.wait("lowsuper is-ready plain")
     host.write(f"{plain}{DAEMON}mounts = /run/d:/d")
     assert_refused(host, "a container can modify")
     host.stop()
