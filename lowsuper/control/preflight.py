@@ -113,7 +113,7 @@ class Preflight:
                 first = None if sets_variables else start_preview.find_first_command(daemon)
                 first = first and start_preview.locate_files(first, directory)
                 if first and _has_final_files(first, own, is_preceded=is_preceded):
-                    plan, errors = start_preview.preview_plan(first, common, identity, untrusted)
+                    plan, errors = start_preview.preview_plan(first, common, identity)
                     reasons += errors
                     if plan and not is_preceded:
                         reasons += _check_program(spec, first, plan, directory, own)

@@ -37,24 +37,19 @@ def locate_files(daemon: DaemonSpec, directory: str) -> DaemonSpec:
             "-" * x.startswith("-") + os.path.join(directory, x.removeprefix("-")) for x in paths
         )
 
-    return daemon.replace(
-        envfile=locate(daemon.envfile), expand_file=locate(envfile.list_expanded(daemon))
-    )
+    return daemon.replace(envfile=locate(daemon.envfile), expand_file=locate(daemon.expand_file))
 
 
 def preview_plan(
-    daemon: DaemonSpec, common: Environment, identity: UserIdentity | None, untrusted: bytes
+    daemon: DaemonSpec, common: Environment, identity: UserIdentity | None
 ) -> tuple[SpawnPlan | None, list[str]]:
     """Return a plan with a daemon's programs, unless they are unknown, and the template errors.
 
-    `daemon` is a result of `locate_files`, and `untrusted` one of `exposure.pack_untrusted`.
-    `path_refusals` reports the unusable files.
+    `daemon` is a result of `locate_files`. `path_refusals` reports the unusable files.
     """
     uid = os.geteuid() if identity is None else identity.uid
     mode, text = daemon.expand_command, daemon.command.text
     try:
-        if daemon.image is None:
-            daemon = envfile.for_host(daemon, untrusted)
         changes = variables.read_env_changes(daemon, common.variables, uid, _CREDENTIALS)
         base = inherit_environment(daemon, common)
         plan = build_plan(
