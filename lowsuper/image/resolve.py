@@ -294,17 +294,20 @@ def _check_volumes(daemon: DaemonSpec, root: str) -> Iterator[ConfigProblem]:
 
 
 def _check_sources(spec: MasterSpec, active: Sequence[DaemonSpec]) -> Iterator[ConfigProblem]:
-    """Report the new volumes whose source is a file, or leads through another user's link."""
+    """Report the new volumes whose source is a file, another user's link or left unexpanded."""
     in_use = {source for source, _, _ in list_volumes(active)}
     volumes = [each for each in list_volumes(spec.daemons) if each[0] not in in_use]
     exposed = exposure.pack(spec.replace(daemons=(*spec.daemons, *active))) if volumes else b""
     for source, volume, daemon in volumes:
         if find_left(source, "own", exposed):
             continue  # a container must not be able to keep the other daemons from starting
+        origin = daemon.origin.of_key("mounts", volume.source)
+        if ("$(" in source or "%(" in source) and not os.path.lexists(source):
+            reason = "an unset variable or placeholder would create a new, empty volume"
+            yield ConfigProblem(origin, reason, daemon.name, "set it, or create the directory")
         try:
             check_source(source, exposed)
         except OSError as error:
-            origin = daemon.origin.of_key("mounts", volume.source)
             yield ConfigProblem(origin, f"cannot create the volume: {error}", daemon.name)
 
 

@@ -48,6 +48,14 @@ def test_volume_is_not_filled_through_a_users_link(host):
     assert host.output("stat -c %u /run/empty") == "0\n"
 
 
+@pytest.mark.parametrize("name", ["$(STAGE)", "%(stage)"])
+def test_unset_variable_does_not_create_a_volume(host, name):
+    host.build(Cmd=["id"])
+    host.write(LAYOUTS["daemon"] + f"mounts = /run/volumes/{name}:/data:copy\ncontrol = true")
+    host.output("lowsuper app.ini", 78)
+    host.output("test ! -e /run/volumes")
+
+
 @in_both_layouts
 def test_hosts_key_adds_names(host, layout):
     host.build(Cmd=["sh", "-c", "grep -w db /etc/hosts >/out/result"])
