@@ -174,7 +174,7 @@ def test_missing_login_and_log_directory_cause_warnings():
     write("rescue.ini", "[daemon:ssh]\ncommand = dropbear -F -s\n")
     result = build("--fallback=rescue.ini", "init.ini")
     assert result.returncode == 0, result.stderr
-    log, login = (line for line in result.stderr.splitlines() if "warning" in line)
+    log, login = (line for line in result.stderr.splitlines() if ".ini: warning" in line)
     assert ("/data/missing" in log, "--password-hash" in login) == (True, True)
 
 
