@@ -363,9 +363,25 @@ class Client:
             WaitTimeoutError: The timeout expired.
         """
         names = _list(names)
-        self.request("stop", names=names)
-        if wait:
+        response = self.request("stop", names=names)
+        if not wait:
+            return
+        end = None if timeout is None else monotonic() + timeout
+        if not self._wait_stopped(names, timeout, tell):
+            for name in response["names"]:
+                self._wait_stopped(name, None if end is None else max(0, end - monotonic()), tell)
+
+    def _wait_stopped(
+        self, names: Names, timeout: float | None, tell: ProgressCallback | None
+    ) -> bool:
+        """Wait for a stop; return False if a removed daemon has exited and is already unknown."""
+        try:
             self.wait(names, "stopped", timeout=timeout, tell=tell)
+        except ClientError as error:
+            if error.code != "unknown-name":
+                raise
+            return False
+        return True
 
     def disable(
         self,

@@ -11,8 +11,9 @@ from lowsuper.core.base.signals import parse_signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+    from lowsuper.client import Daemon
     from lowsuper.commands.subcommands import Invocation
 
 STOPPED_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
@@ -34,12 +35,25 @@ def change_state(call: Invocation) -> int:
             )
         if not call.has("quiet"):
             try:
-                print_daemons(call, master.status(call.names).values())
+                print_daemons(call, _query_remaining(master, call.names).values())
             except ClientError as error:
                 if error.code != "not-permitted":
                     raise
                 return report_success(call, {"names": list(call.names)})
     return 0
+
+
+def _query_remaining(master: Client, names: Sequence[str]) -> dict[str, Daemon]:
+    """Return the status of daemons, except for removed ones, which vanish when they exit."""
+    try:
+        return master.status(names)
+    except ClientError as error:
+        if error.code != "unknown-name":
+            raise
+    found: dict[str, Daemon] = {}
+    for name in names if len(names) > 1 else ():
+        found |= _query_remaining(master, (name,))
+    return found
 
 
 def signal(call: Invocation) -> int:

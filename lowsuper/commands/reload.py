@@ -8,6 +8,7 @@ from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_run
 from lowsuper.commands.errors import LAST_LINES, print_last_lines, report_error
 from lowsuper.commands.output import print_json
 from lowsuper.commands.progress import ProgressLine
+from lowsuper.commands.subcommands import print_error
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
 from lowsuper.core.base.errors import suppress
@@ -87,9 +88,29 @@ def apply(call: Invocation) -> int:
             color = screen.wants_color(call.options.get("color", "auto"))
             screen.write(format_changes(response.get("changes", {}), color=color))
         if not call.has("no-block"):
-            with ProgressLine(call) as progress:
-                master.await_up(response, deadline, tell=progress.show_daemons)
+            try:
+                with ProgressLine(call) as progress:
+                    master.await_up(response, deadline, tell=progress.show_daemons)
+            except ClientError as error:
+                if error.code not in ("failed", "timeout") or call.has("json"):
+                    raise
+                code = report_error(call, error)
+                with suppress(ClientError):
+                    _report_kept(master, response.get("changes", {}).get("removed", ()))
+                return code
     return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
+
+
+def _report_kept(master: Client, removed: Collection[str]) -> None:
+    """Name the removed daemons that a failed `apply` has left running."""
+    daemons = master.status() if removed else {}
+    running = (name for name in removed if name in daemons and daemons[name].is_active)
+    # The name of a single daemon that has become a replica set selects the replicas.
+    if kept := [x for x in running if f"{x}-1" not in daemons or x in master.status(x)]:
+        print_error(
+            f"removed but still running: {', '.join(kept)}; to release a port or file that a "
+            f"new daemon needs, use lowsuper stop {' '.join(kept)}"
+        )
 
 
 def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:

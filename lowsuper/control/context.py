@@ -13,7 +13,7 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
-from lowsuper.core.spec.model import MANUAL, is_scheduled, starts_with_master
+from lowsuper.core.spec.model import MANUAL, is_alias, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
@@ -199,13 +199,14 @@ class RequestContext:
     def exclude_old_instances(self, names: list[str], *, stops: bool = False) -> list[str]:
         """Drop old `overlap` instances, which are controlled through their daemon's name.
 
-        A removed dependency that still runs is dropped too, unless the request `stops` it.
+        A removed daemon that still runs is dropped too, unless the request `stops` it.
 
         Raises:
             RequestError: Only old instances were selected.
         """
-        pairs = self.supervisor.master.deployment.old_instances
-        old_instances = {alias: name for name, alias in pairs}
+        pairs, specs = self.supervisor.master.deployment.old_instances, self.supervisor.specs
+        stoppable = {name for name in names if stops and not is_alias(specs[name])}
+        old_instances = {alias: name for name, alias in pairs if alias not in stoppable}
         removed = {name for _, name in self.supervisor.master.deployment.retained if not stops}
         remaining = [name for name in names if name not in old_instances and name not in removed]
         if names and not remaining:

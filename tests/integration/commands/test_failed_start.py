@@ -1,8 +1,10 @@
 """What a failed `start` or `restart` prints."""
 
+import json
+
 import pytest
 
-from tests.support.masters import RUNTIME
+from tests.support.masters import RUNTIME, wait_gone
 from tests.support.shell import Shell
 
 DAEMON = """[daemon:web]
@@ -72,3 +74,40 @@ def test_reload_does_not_count_a_surplus_smart_replica(masters, shell):
     masters.write(f"{DAEMON}{smart}replicas = 2\n")
     assert "leaving 2 smart" in shell.pipe("reload").stdout
     assert shell.pipe("stop", "--all").returncode == 0
+
+
+def stack(name, command, keys=""):
+    return f"[daemon:{name}]\ncommand = {command}\nreplicas = 2\nmin_uptime = 0.1s\n{keys}\n"
+
+
+@pytest.mark.parametrize("others", [(), ("web-2",)])
+def test_failed_apply_names_the_command_that_stops_a_kept_dependency(masters, shell, others):
+    db = "[daemon:db]\ncommand = sleep 1001\n"
+    master = masters.start(db + stack("web", "sleep 1000", "requires = db"))
+    assert shell.pipe("wait", "--all").returncode == 0
+    pid = master.pid_of("db")
+    masters.write(stack("web", "false"))
+    done = shell.pipe("apply")
+    assert done.returncode == 1
+    assert "lowsuper stop db\n" in done.stderr
+    done = shell.pipe("stop", "--json", "db", *others)
+    assert done.returncode == 0
+    assert {*others} <= {each["name"] for each in json.loads(done.stdout)["daemons"]}
+    wait_gone(pid)
+    assert shell.pipe("stop", "db").returncode == 5
+    assert "lowsuper stop" not in shell.pipe("apply").stderr
+
+
+@pytest.mark.parametrize("names", [("web",), ("web-1", "web-2")])
+def test_renamed_set_that_is_kept_can_be_stopped(masters, shell, names):
+    listen = "listen = {T}/socket\n"
+    master = masters.start(stack("web", "sleep 1000", listen))
+    assert shell.pipe("wait", "--all").returncode == 0
+    pids = [master.pid_of("web-1"), master.pid_of("web-2")]
+    masters.write(stack("app", "false", listen))
+    assert "lowsuper stop web-1 web-2\n" in shell.pipe("apply").stderr
+    assert shell.pipe("stop", *names).returncode == 0
+    for pid in pids:
+        wait_gone(pid)
+    masters.write(stack("app", "sleep 1000", listen))
+    assert shell.pipe("apply").returncode == 0
