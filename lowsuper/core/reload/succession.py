@@ -2,7 +2,8 @@
 
 An exclusive resource is an address, a pidfile, a legion, a container's writable mount, or an
 identical command under another name. The successor starts only after the predecessors that held
-the resource have exited.
+the resource have exited. A resource is shareable only if a configuration shows that two processes
+use it at once; see `_find_shared`.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import Endpoint
 
     Successions = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
+    Shared = Mapping[str, set[Hashable]]  # see `_find_shared`
 
-_ADDRESSES = ("tcp", "unix")  # readiness probes whose target is the daemon's own address
+_ADDRESSES = ("tcp", "unix", "http")  # readiness probes whose target is the daemon's own address
 
 
 def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Successions:
@@ -32,11 +34,18 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
     configured = {daemon.name: daemon for daemon in after.daemons}
     removed = tuple(name for name in started if name not in configured)
     released = {name: exclusive_resources(started[name]) for name in removed}
+    shared = _find_shared(started.values())
     replaced: set[str] = set()
+    shared_later = _find_shared(after.daemons) if removed else {}
     for names, (successor, *_) in find_replacements(started, after) if removed else ():
         replaced.update(names)
         for name in names:
-            released[name] -= _find_shareable(started[name], configured[successor])
+            old_spec, used = started[name], shared.setdefault(name, set())
+            if old_spec.listen and configured[successor].listen:
+                used |= shared_later.get(successor, set())
+                released[name] -= _find_traits(old_spec)
+            else:
+                released[name] -= used & {_command_of(old_spec)}
     acquired = {}
     for name, daemon in configured.items():
         before = started.get(name)
@@ -45,10 +54,10 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
         elif _resource_fields(before) != _resource_fields(daemon):
             old, new = exclusive_resources(before), exclusive_resources(daemon)
             released[name], acquired[name] = old - new, new - old
-            if _runs_concurrently(before):
-                released[name].discard(_command_of(before))
+            released[name] -= {_command_of(before)}.intersection(shared.get(name, ()))
     successions = _match(released, acquired)
-    successions += _find_moved_mounts(started, configured, replaced)
+    successions += _find_moved_mounts(started, configured, shared)
+    successions += _find_possible_writers(started, configured, {*removed} - replaced)
     successions += _find_displaced_sockets(started, configured)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
@@ -68,26 +77,38 @@ def find_replacements(started: Mapping[str, DaemonSpec], after: MasterSpec) -> S
 
     These are replicas or `overlap` daemons with the same name, socket or command.
     """
-    configured = {daemon.name for daemon in after.daemons}
+    configured = {daemon.name: daemon for daemon in after.daemons}
+    shared, shared_later = _find_shared(started.values()), _find_shared(after.daemons)
+
+    def can_overlap(old: DaemonSpec, new: DaemonSpec) -> bool:
+        if old.overlap or (old.replica and replica_set_of(old) == replica_set_of(new)):
+            return True  # it has already run beside such a process
+        runs_twice = _command_of(old) in shared.get(old.name, ())
+        if old.listen and new.listen:  # the master holds the address for both
+            return runs_twice or _command_of(new) in shared_later.get(new.name, ())
+        # Another set repeats $REPLICA, from which a program may derive its port or its files.
+        return runs_twice and not new.replica
+
     groups: dict[str, list[str]] = {}
     group_by_trait: dict[Hashable, str] = {}
     for daemon in filter(_runs_concurrently, after.daemons):
         group = replica_set_of(daemon) or daemon.name
         groups.setdefault(group, []).append(daemon.name)
         if daemon.name not in started:
-            group_by_trait |= dict.fromkeys(_find_shareable(daemon, daemon), group)
+            group_by_trait |= dict.fromkeys(_find_traits(daemon), group)
     removed: dict[str, list[str]] = {}
     for name, daemon in started.items():
         if name in configured or is_alias(daemon):
             continue
         # A removed smart daemon keeps running, unless it is a surplus replica.
-        traits = () if daemon.pidfile else _find_shareable(daemon, daemon)
+        traits = () if daemon.pidfile else _find_traits(daemon)
         known = group_by_trait.keys() & traits
         # Different services may run one command, so an address is the better evidence.
         related = sorted(group_by_trait[x] for x in known - {_command_of(daemon)} or known)
         own = replica_set_of(daemon) or ("" if daemon.pidfile else name)
         for group in ([own] if own in groups else related)[:1]:
-            removed.setdefault(group, []).append(name)
+            if can_overlap(daemon, configured[groups[group][0]]):
+                removed.setdefault(group, []).append(name)
     return tuple((tuple(names), tuple(groups[group])) for group, names in removed.items())
 
 
@@ -107,14 +128,16 @@ def find_exclusive_mounts(daemon: DaemonSpec | None) -> set[str]:
 
 
 def _find_moved_mounts(
-    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec], replaced: set[str]
+    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec], shared: Shared
 ) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
     """Return the containers that give up a writable mount, with those that begin to use it."""
     released = {
-        name: find_exclusive_mounts(old) - find_exclusive_mounts(new)
+        name: find_exclusive_mounts(old).difference(
+            find_exclusive_mounts(new), shared.get(name, ())
+        )
         for name, old in started.items()
+        if old.mounts and not is_alias(old)
         # These serve until their replacement is ready, which may depend on the mount's new user.
-        if old.mounts and not (name in replaced or is_alias(old) or _runs_concurrently(old))
         if not ((new := configured.get(name)) and (new.requires or new.wants or new.after))
     }
     acquired = {
@@ -125,17 +148,57 @@ def _find_moved_mounts(
     return _match(released, acquired)
 
 
+def _find_possible_writers(
+    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec], removed: set[str]
+) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Yield each removed dependency with the daemons that may take over its files.
+
+    It would otherwise keep serving beside them. Sources prove nothing here: a host daemon declares
+    no directories, and one source may be a link to another.
+    """
+    if not removed:
+        return
+    required = {node for each in started.values() for node in (each.original or each).requires}
+    mounting = tuple(
+        name
+        for name, new in configured.items()
+        if find_exclusive_mounts(new) - find_exclusive_mounts(started.get(name))
+    )
+    added = tuple(dict.fromkeys((*mounting, *(x for x in configured if x not in started))))
+    for name, old in started.items():
+        is_dependency = name in removed and not required.isdisjoint((name, replica_set_of(old)))
+        if is_dependency and (successors := added if find_exclusive_mounts(old) else mounting):
+            yield (name,), successors
+
+
+def _find_shared(daemons: Iterable[DaemonSpec]) -> dict[str, set[Hashable]]:
+    """Return the command and mounts of each service that two of its processes use at once.
+
+    With `overlap`, that is all of them. A replica shares those that another one of its set has too.
+    """
+    services = {each.name: each for each in daemons if _runs_concurrently(each)}
+    used: dict[str, list[tuple[str, Hashable]]] = {
+        name: [(replica_set_of(each), x) for x in (_command_of(each), *find_exclusive_mounts(each))]
+        for name, each in services.items()
+    }
+    users = _invert(used)
+    return {
+        name: {key[1] for key in used[name] if each.overlap or len(users[key]) > 1}
+        for name, each in services.items()
+    }
+
+
 def _runs_concurrently(daemon: DaemonSpec) -> bool:
     """Return whether a daemon is a service of which several processes may run at once."""
     is_service = daemon.kind == "simple" and not is_scheduled(daemon)
     return is_service and bool(daemon.replica or daemon.overlap)
 
 
-def _find_shareable(old: DaemonSpec, new: DaemonSpec) -> set[Hashable]:
-    """Return the resources of a daemon that a concurrent successor can use at the same time."""
-    if not (old.listen and new.listen):
-        return {_command_of(old)}
-    return exclusive_resources(old.replace(pidfile=None, legion=None))
+def _find_traits(daemon: DaemonSpec) -> set[Hashable]:
+    """Return the resources by which a daemon is recognized under another name."""
+    if not daemon.listen:
+        return {_command_of(daemon)}
+    return exclusive_resources(daemon.replace(pidfile=None, legion=None))
 
 
 def _command_of(daemon: DaemonSpec) -> Hashable:
@@ -213,7 +276,8 @@ def exclusive_resources(daemon: DaemonSpec) -> set[Hashable]:
     for each in daemon.listen:
         resources.add((each.endpoint.kind, each.endpoint.host, each.endpoint.port))
     if daemon.ready is not None and daemon.ready.kind in _ADDRESSES:
-        resources.add(("ready", daemon.ready.target))
+        target = daemon.ready.target
+        resources.add(("ready", target.split("/")[2] if daemon.ready.kind == "http" else target))
     if daemon.pidfile is not None:
         resources.add(("pidfile", daemon.pidfile))
     if daemon.legion is not None:

@@ -431,9 +431,11 @@ def test_renamed_set_serves_until_its_successor_is_proven(masters):
 
 
 def test_name_selects_the_replicas_while_the_single_daemon_still_serves(masters):
-    masters.start(WEB)
+    listen = f"listen = {masters.directory}/socket\n"
+    masters.start(f"{WEB}{listen}")
     with connect(masters) as client:
-        apply_badly(client, masters, f"{BROKEN}replicas = 2\n")
+        apply_badly(client, masters, f"{BROKEN}{listen}replicas = 2\n")
+        assert "web" in serving(client)
         assert set(client.status("web")) == {"web-1", "web-2"}
         client.stop("web")
         wait_until(lambda: not any(pids(client).values()))

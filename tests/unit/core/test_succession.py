@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.reload.succession import find_successions
+from lowsuper.core.reload.succession import find_replacements, find_successions
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import (
     BindMount,
@@ -19,6 +19,7 @@ ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
 SAME_PORT = (ListenSocket(Endpoint(" 127.0.0.1:80", "tcp", "127.0.0.1", 80), "web"),)
 READY = ProbeSpec("tcp", "127.0.0.1:80")
+HTTP = ProbeSpec("http", "//127.0.0.1:80/ready")
 VOLUME = BindMount("/v/db", "/data", is_volume=True)
 
 
@@ -89,3 +90,96 @@ def test_container_waits_for_the_previous_writer_of_its_mount(mount, remains):
 )
 def test_shared_mount_does_not_delay_a_daemon_or_prevent_an_overlap(before, after):
     assert find(before, after) == ()
+
+
+def replicas(name, count, command="serve", source=None, **fields):
+    """Return a replica set; {} in the command or in the mount's source is the replica's number."""
+    return [
+        daemon(f"{name}-{n}", command.format(n), replica=n, **fields).replace(
+            image=source and "oci:x",
+            mounts=(BindMount(source.format(n), "/data"),) if source else (),
+        )
+        for n in range(1, count + 1)
+    ]
+
+
+def find_kept(before, after):
+    """Return the removed daemons that serve until their successors are proven."""
+    started = {each.name: each for each in before}
+    pairs = find_replacements(started, MasterSpec("m", daemons=tuple(after)))
+    stopped = {name for names, _ in find(before, after) for name in names}
+    return {name for names, _ in pairs for name in names} - stopped
+
+
+def waits(before, after, old, new):
+    return any(old in names and new in heirs for names, heirs in find(before, after))
+
+
+@pytest.mark.parametrize("listen", [(), PORT])
+@pytest.mark.parametrize("command", ["a", "other"])
+def test_unshared_volume_never_has_two_writers(listen, command):
+    def sets(name, count, text):
+        return replicas(name, count, text, "/v/{}", listen=listen)
+
+    single = container("a", BindMount("/v/1", "/data"), listen=listen)
+    for before in ([single], sets("b", 1, "a"), sets("b", 2, "a")):
+        for count in (1, 2):
+            assert waits(before, sets("a", count, command), before[0].name, "a-1")
+
+
+def test_overlap_of_the_successor_alone_does_not_share_a_volume():
+    old = container("a")
+    assert waits([old], [old.replace(name="b", overlap=True)], "a", "b")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "old", "new"),
+    [
+        ([daemon("w", "serve")], replicas("w", 1), "w", "w-1"),
+        ([daemon("w", "serve", listen=PORT)], replicas("w", 1, listen=PORT), "w", "w-1"),
+        ([daemon("w", "serve 1")], replicas("w", 2, "serve {}"), "w", "w-1"),
+        (replicas("w", 2, "serve {}"), replicas("x", 2, "serve {}"), "w-2", "x-2"),
+        (replicas("w", 2), replicas("x", 2), "w-2", "x-2"),  # it may use $REPLICA
+        (replicas("w", 2, "serve {}"), replicas("w", 1, "serve 2"), "w-2", "w-1"),
+        ([daemon("a", ready=READY)], [daemon("b", ready=HTTP)], "a", "b"),
+    ],
+)
+def test_daemon_that_may_bind_its_own_port_exits_first(before, after, old, new):
+    assert waits(before, after, old, new)
+
+
+def test_single_daemon_is_not_kept_beside_replicas_with_another_command():
+    assert find_kept([daemon("w")], replicas("w", 2)) == set()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "kept"),
+    [
+        (replicas("w", 2, source="/v"), replicas("w", 1, "new", "/v"), {"w-2"}),
+        (replicas("w", 2, "old {}", "/v/{}"), replicas("w", 1, "new {}", "/v/{}"), {"w-2"}),
+        ([container("w", overlap=True)], replicas("w", 2, "w", VOLUME.source), {"w"}),
+        ([daemon("w", listen=PORT)], replicas("w", 2, listen=PORT), {"w"}),
+        (
+            replicas("w", 2, source="/v", listen=PORT),
+            replicas("x", 2, source="/v", listen=PORT),
+            {"w-1", "w-2"},
+        ),
+    ],
+)
+def test_daemon_that_can_run_beside_its_successor_is_kept(before, after, kept):
+    assert find_kept(before, after) == kept
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_ordered"),
+    [
+        (daemon("a"), container("b"), True),
+        (container("a"), daemon("b"), True),
+        (container("a"), container("b", BindMount("/link", "/data")), True),
+        (daemon("a"), container("b", VOLUME.replace(read_only=True)), False),
+        (daemon("a"), daemon("b"), False),
+    ],
+)
+def test_removed_dependency_exits_before_a_possible_writer_of_its_files(old, new, is_ordered):
+    before, after = ([x, *replicas("w", 2, requires=(x.name,))] for x in (old, new))
+    assert waits(before, after, "a", "b") == is_ordered
