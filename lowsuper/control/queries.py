@@ -344,7 +344,8 @@ class QueryHandler:
         blockers = find_unmet(spec, master, find_waiting(spec, master), self._supervisor.states)
         for predecessors, successors in master.order.successions:
             for name in blockers.keys() & successors:
-                blockers[name] = blockers[name].replace(names=blockers[name].names + predecessors)
+                names = tuple(dict.fromkeys(blockers[name].names + predecessors))
+                blockers[name] = blockers[name].replace(names=names)
         return blockers
 
     def _explain_standby(self, spec: DaemonSpec) -> str:
