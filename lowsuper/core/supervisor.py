@@ -77,7 +77,7 @@ from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import find_owner
-from lowsuper.core.reload import changes, succession
+from lowsuper.core.reload import changes, substitutes, succession
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 
 TYPE_CHECKING = False
@@ -539,6 +539,7 @@ class Supervisor:
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
         successions = succession.find_successions(self.table.specs, spec)
+        successions += substitutes.find_substitutes(self.table.specs, spec) if diff.removed else ()
         replacements = succession.find_replacements(self.table.specs, spec) if diff.removed else ()
         active = (x for x in self.specs.values() if not master.is_inactive(self.states[x.name]))
         former = changes.find_former_dependencies(active, spec)
