@@ -39,8 +39,8 @@ from lowsuper.core.spec.command import (
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.init.steps import parse_command_line, parse_progress
-from lowsuper.legion import messages
-from lowsuper.legion.udp import packet, promises
+from lowsuper.legion import messages, promises
+from lowsuper.legion.udp import packet
 from lowsuper.linux.passwd import UserDatabase
 from lowsuper.pidfile import records
 from lowsuper.process import envfile, spawn
