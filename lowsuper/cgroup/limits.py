@@ -26,7 +26,7 @@ from lowsuper.cgroup.paths import (
 )
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import proc
+from lowsuper.linux import proc, procfs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ def _move_to_master_leaf(tree: CgroupTree) -> None:
         _move(leaf_fd, os.getpid())
         for _ in range(MAX_MOVE_PASSES):
             pids = _members(tree.parent_fd)
-            descendants = [pid for pid in pids if _is_descendant(pid, os.getpid())]
+            descendants = [pid for pid in pids if procfs.is_descendant(pid, os.getpid())]
             if not descendants:
                 return
             for pid in descendants:
@@ -181,17 +181,6 @@ def _move(directory_fd: int, pid: int) -> None:
 def _members(directory_fd: int) -> list[int]:
     """Return the PIDs in a cgroup, with 0 for processes outside our PID namespace."""
     return list(map(int, read_at(directory_fd, "cgroup.procs").split()))
-
-
-def _is_descendant(pid: int, ancestor: int) -> bool:
-    while pid > 1:
-        try:
-            pid = proc.stat(pid).ppid
-        except OSError:
-            return False
-        if pid == ancestor:
-            return True
-    return False
 
 
 def disable_controllers(tree: CgroupTree) -> None:

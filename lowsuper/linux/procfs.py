@@ -25,6 +25,8 @@ from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from lowsuper.core.base.units import Ns
 
 
@@ -234,11 +236,13 @@ def parent_of(pid: int) -> int:
 def _read_parent(directory_fd: int) -> int:
     """Return the parent PID, 0 if it is outside our namespace, or -1 if the process is gone."""
     try:
-        return proc.stat(dir_fd=directory_fd).ppid
+        stat = proc.stat(dir_fd=directory_fd)
     except OSError as error:
         if error.errno in _GONE:
             return -1
         raise KernelError("read", error.errno or 0, "/proc/PID/stat") from None
+    # A process that is reaped during the read has the parent 0 and the process group -1.
+    return -1 if stat.pgrp < 0 else stat.ppid
 
 
 def describe_zombie_parent(pid: int) -> str:
@@ -263,10 +267,18 @@ def is_descendant(pid: int, ancestor_pid: int) -> bool:
     """Return whether one process is a descendant of another.
 
     Orphans are reparented to their subreaper, so this also shows whether a process belongs to a
-    shim's daemon. To rule out PID reuse, each parent PID is read again after the parent's /proc
-    directory is opened. The caller must hold pidfds for both processes and poll them afterwards.
+    shim's daemon. The caller must hold pidfds for both processes and poll them afterwards.
 
     The result is False if the PIDs are equal or either process does not exist.
+    """
+    return ancestor_pid in ancestors_of(pid)
+
+
+def ancestors_of(pid: int) -> Iterator[int]:
+    """Yield the PIDs of a process's ancestors, nearest first.
+
+    If an ancestor exits meanwhile, the walk continues with the new ones, so a PID may repeat. To
+    rule out PID reuse, each parent PID is read again after the parent's /proc directory is opened.
     """
     child, child_fd = pid, _open_directory(pid)
     try:
@@ -276,8 +288,9 @@ def is_descendant(pid: int, ancestor_pid: int) -> bool:
                 exited_fd, child, child_fd = child_fd, pid, _open_directory(pid)
                 os.close(exited_fd)
                 continue
-            if parent <= 0 or parent == ancestor_pid:
-                return parent > 0
+            if parent <= 0:
+                return
+            yield parent
             parent_fd = _open_directory(parent)
             if _read_parent(child_fd) == parent:
                 os.close(child_fd)
@@ -286,7 +299,6 @@ def is_descendant(pid: int, ancestor_pid: int) -> bool:
                 _close(parent_fd)
     finally:
         _close(child_fd)
-    return False
 
 
 def _close(fd: int) -> None:

@@ -159,10 +159,8 @@ class EvidenceCollector:
                 return other.name
             if record is not None and matches(record, process, records.boot_id()):
                 return other.name
-        ancestor = procfs.parent_of(pid)
-        while ancestor > 1 and ancestor not in self._children:
-            ancestor = procfs.parent_of(ancestor)
-        opened = procfs.open_process(ancestor) if ancestor > 1 else None
+        ancestor = next((each for each in procfs.ancestors_of(pid) if each in self._children), 0)
+        opened = procfs.open_process(ancestor) if ancestor else None
         if opened is None:
             return ""
         os.close(opened[0])

@@ -137,13 +137,11 @@ class ManualAdoptions:
 
     def _find_keeper_of(self, process: ProcessInfo) -> str:
         """Describe the helper of any master that is an ancestor of the process, or return ""."""
-        ancestor = procfs.parent_of(process.id.pid)
-        while ancestor > 1:
-            opened = procfs.open_process(ancestor)
+        for ancestor in procfs.ancestors_of(process.id.pid):
+            opened = procfs.open_process(ancestor) if ancestor > 1 else None
             if opened is None:
-                return ""
+                continue
             os.close(opened[0])
             if opened[1].exe_id == self._helper:
                 return f"the daemon running under lowsuper helper process {ancestor}"
-            ancestor = procfs.parent_of(ancestor)
         return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import islice
 
 from lowsuper.cgroup import paths
 from lowsuper.linux import procfs
@@ -187,14 +188,8 @@ class NotifyPeerTable:
         keepers.pop(0, None)
         if not keepers:
             return None
-        for _ in range(MAX_ANCESTORS):
-            parent = procfs.parent_of(pid)
-            if parent <= 1:
-                return None
-            if (peer := keepers.get(parent)) is not None:
-                return peer
-            pid = parent
-        return None
+        ancestors = islice(procfs.ancestors_of(pid), MAX_ANCESTORS)
+        return next((keepers[each] for each in ancestors if each in keepers), None)
 
 
 def find_top_pid(daemon_run: TrackedRun) -> int:
