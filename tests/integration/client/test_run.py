@@ -27,9 +27,11 @@ from tests.support.masters import (
     name_of,
     needs_root,
     send,
+    status_of,
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 from tests.support.tracing import suspended
 
@@ -581,12 +583,14 @@ def terminal(masters, tmp_path):
 
 def test_command_owns_the_terminal(masters, terminal, tmp_path):
     path = masters.write(ONE)
-    script = "stty size; trap 'echo interrupted' INT; sh -c 'echo up; exec cat'"
+    script = "stty size; trap 'echo interrupted' INT; sh -c 'echo up \\$\\$.; exec cat'"
     terminal.type(f'{" ".join(RUN)} {path} -- sh -c "{script}" 2>/dev/null\n')
     terminal.expect("33 77")
-    terminal.expect("up")
+    cat = int(terminal.expect(r"up (\d+)\.")[1])
     terminal.type("\x1a")
-    terminal.expect("Stopped")
+    terminal.expect("Stopped.*\n")
+    # A shell only waits for its children. Until `cat` has stopped too, it takes what is typed.
+    wait_until(lambda: status_of(cat)["State"].startswith("T"))
     (front,) = children_of(terminal.shell.pid)
     (master,) = [pid for pid in children_of(front) if os.getsid(pid) == pid]
     assert "sleep" in map(name_of, children_of(master))
