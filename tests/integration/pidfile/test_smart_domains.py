@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import subprocess
@@ -33,6 +34,7 @@ from lowsuper.process.context import ProcessContext
 from lowsuper.process.killdomain import KillDomainManager
 from lowsuper.process.signals import signal_members
 from lowsuper.process.spawn import ExecOk
+from tests.support.masters import DEADLINE, remove_cgroup
 from tests.support.spawn_fixtures import wait_until_empty
 from tests.support.spawning import (
     SpawnedChild,
@@ -103,8 +105,7 @@ def tree(cgroup_root, name):
     yield made
     with contextlib.suppress(OSError):  # the test has closed it
         made.close(remove=False)
-    with contextlib.suppress(FileNotFoundError):  # any master that starts removes empty ones
-        clear(Path(made.path))
+    clear(Path(made.path))
 
 
 def create_domains(loop, spawner, log):
@@ -113,13 +114,13 @@ def create_domains(loop, spawner, log):
 
 def clear(path: Path) -> None:
     """Kill all processes in a cgroup and remove it, if it exists."""
-    if not path.exists():
-        return
-    (path / "cgroup.kill").write_text("1")
-    for below in sorted((entry for entry in path.rglob("*") if entry.is_dir()), reverse=True):
-        wait_until_empty(below)
-        below.rmdir()
-    path.rmdir()
+    try:
+        (path / "cgroup.kill").write_text("1")
+    except OSError as error:  # any master that starts removes empty ones
+        if error.errno not in (errno.ENOENT, errno.ENODEV):
+            raise
+    remove_cgroup(path, DEADLINE)
+    assert not path.exists()
 
 
 class Living(SpawnedChild):
