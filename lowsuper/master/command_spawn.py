@@ -15,7 +15,7 @@ from lowsuper.core.spec.lifecycle import (
     RELOAD_COMMAND,
     parse_lifecycle_command,
 )
-from lowsuper.core.spec.model import DaemonSpec, can_name_successor
+from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.process.namespaces import (
@@ -82,7 +82,7 @@ class CommandPlanner:
         if directories is not None and is_in_run and has_own_root(spec) == has_own_root(batch.spec):
             plan = directories.apply(batch.spec, plan)
         plan = NamespaceView(spec, batch.pid).plan_command(plan, line.command.argv, batch.variables)
-        if batch.key == RELOAD_COMMAND and can_name_successor(batch.spec):
+        if batch.key == RELOAD_COMMAND:
             plan = plan.replace(spares_group=True)  # a successor may not have left the group yet
         if batch.spec.expand_command == "systemd" and batch.key != ON_FAILURE:
             from lowsuper.process.variables import expand_command
