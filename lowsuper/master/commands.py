@@ -15,7 +15,7 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Starting, Up, commands
 from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
-from lowsuper.core.events import CommandsFinished, RunCommands
+from lowsuper.core.events import CommandsFinished, PidfileChanged, RunCommands
 from lowsuper.core.report.log_events import DaemonCommandFailed
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec import model, values
@@ -413,6 +413,8 @@ class LifecycleCommands:
             self._stop_environments[batch.spec.name] = batch.environment
         if batch.key == POST_STOP:
             self._planner.shared_tmp.discard(batch.spec.name)
+        if batch.key == RELOAD_COMMAND and batch.spec.daemonize:  # the pidfile can be restored now
+            self._context.post_daemon(batch.spec.name, PidfileChanged())
         if batch.key == ON_FAILURE:
             del self._alerts[job]
         else:

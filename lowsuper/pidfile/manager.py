@@ -280,9 +280,15 @@ class SmartDaemonManager:
                 held = self._registry.take_lock(entry)
                 if held is not None:
                     return held
-            return self._adopt_requested(entry) or self._check_pidfile(entry)
+            result = self._adopt_requested(entry) or self._check_pidfile(entry)
         except (LowsuperError, OSError) as error:
             return LookupFailed(run, f"cannot check pidfile {entry.path}: {error}")
+        daemon_run = entry.daemon_run
+        would_restore = spec.daemonize and isinstance(result, ProcessNotFound)
+        if would_restore and daemon_run is not None and daemon_run.expects_successor:
+            # The successor may be writing the file, so restoring it could lose its pid.
+            return self._unchanged_result(run, daemon_run.pid, daemon_run)
+        return result
 
     def write_daemon_pidfile(
         self, spec: DaemonSpec, run: RunId
@@ -295,7 +301,7 @@ class SmartDaemonManager:
         pid = daemon_run.pid or daemon_run.launched_pid
         opened = procfs.open_process(pid) if pid else None
         if opened is None:
-            return self._exited_result(run, daemon_run.known_pid, daemon_run)
+            return self._unchanged_result(run, daemon_run.known_pid, daemon_run)
         try:
             write_pidfile(entry.path, pid)
         except KernelError as error:
@@ -383,8 +389,8 @@ class SmartDaemonManager:
 
     # Process lookup.
 
-    def _exited_result(self, run: RunId, pid: int, daemon_run: SmartDaemonRun) -> ProcessFound:
-        """Return a placeholder result for a daemon whose exit is about to be reported."""
+    def _unchanged_result(self, run: RunId, pid: int, daemon_run: SmartDaemonRun) -> ProcessFound:
+        """Return a placeholder result for a daemon whose exit or reload is yet to be reported."""
         return ProcessFound(run, pid, 0, 0, daemon_run.domain_type, self._loop.now(), "")
 
     def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
@@ -400,7 +406,7 @@ class SmartDaemonManager:
             and daemon_run.pid
             and not daemon_run.has_exited
         ):
-            return self._exited_result(entry.run, daemon_run.pid, daemon_run)
+            return self._unchanged_result(entry.run, daemon_run.pid, daemon_run)
         named: OpenedProcess | None = None
         try:
             named = self._evidence.open_named(entry, reading, recorded)

@@ -273,6 +273,12 @@ class SmartDaemonRun:
         return self._launch
 
     @property
+    def expects_successor(self) -> bool:
+        """Whether a reload command may still name a successor of the running main process."""
+        commands = (each.command for each in self.commands if each.command is not None)
+        return bool(self.pid) and not self.has_exited and any(each.is_pending for each in commands)
+
+    @property
     def command_pids(self) -> tuple[int, ...]:
         """The pids of the live shims of reload commands."""
         return tuple(filter(None, (command.pid for command in self.commands)))

@@ -154,6 +154,11 @@ class CommandRun:
         """The run that tracks the command's shim."""
         return self._run
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the result is still to be reported."""
+        return self._on_result is not None
+
     def spare_leftovers(self, grace: Ns, on_expiry: Callable[[], bool]) -> None:
         """After a success, wait up to `grace` for `disown` before the leftovers are killed.
 

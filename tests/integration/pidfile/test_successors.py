@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -161,6 +162,42 @@ def test_successor_is_awaited_across_a_reload_or_a_change_of_master(masters, is_
         gate.write(b"\n")
         master.wait_event("DaemonAdopted" if is_new_master else "MainPidChanged")
     stop(masters, master, int((masters.directory / "pid").read_text()))
+
+
+def test_pidfile_is_not_restored_while_a_successor_writes_it(masters):
+    os.mkfifo(masters.directory / "gate")
+    reload = "reload_command = exec 3>pid; read line <gate; echo $$ >&3; exec sleep 600 3>&-"
+    keys = "pidfile = pid\ndaemonize = true\nfreq = 10m"
+    text = f"{begin_section(masters, 'shim')}\ncommand = sleep 600\n{keys}\n{reload}\n"
+    master, first = begin(masters, text)
+    with ThreadPoolExecutor() as pool:
+        reloaded = pool.submit(ask, masters, "reload", "d")
+        with open(masters.directory / "gate", "w") as gate:
+            expect_main(masters, first)  # meanwhile, the master sees the empty file
+            assert (masters.directory / "pid").read_text() == ""
+            gate.write("\n")
+        reloaded.result()
+    stop(masters, master, first, master.wait_moved("d"))
+
+
+def test_pidfile_is_restored_after_a_reload_without_a_successor(masters):
+    keys = "pidfile = pid\ndaemonize = true\nreload_command = rm pid; sleep 0.2"
+    master, pid = begin(masters, f"{begin_section(masters, 'shim')}\ncommand = sleep 600\n{keys}\n")
+    ask(masters, "reload", "d")
+    wait_text(masters.directory / "pid", f"{pid}\n")
+    stop(masters, master, pid)
+
+
+def test_successor_of_a_plain_container_survives_its_reload_command(masters):
+    os.mkfifo(masters.directory / "gate")
+    reload = "reload_command = (read line <gate; echo alive >out) &"
+    text = f"{begin_section(masters, 'container')}\ncommand = sleep 600\n{reload}\n"
+    master, _ = begin(masters, text)
+    ask(masters, "reload", "d")
+    with open(masters.directory / "gate", "r+b", buffering=0) as gate:
+        gate.write(b"\n")
+        wait_text(masters.directory / "out", "alive")
+    assert master.stop() == 0
 
 
 UPGRADES = """
