@@ -39,6 +39,16 @@ def test_new_volume_gets_the_files_and_owner_of_the_image_once(host, before):
     assert host.run_once(VOLUME) == "0 4322 750 new seed changed"
 
 
+def test_copy_that_does_not_fit_is_removed(host):
+    host.build(files={"/data/large": "x" * 200_000}, Cmd=["id"])
+    host.output("mkdir /run/volumes; mount -t tmpfs -o size=64k,mode=700 tmpfs /run/volumes")
+    host.write(VOLUME)
+    assert host.run("lowsuper run app.ini -- true")[0] != 0
+    assert host.output("find /run/volumes/data -mindepth 1").split() == [
+        "/run/volumes/data/.lowsuper-copy"
+    ]
+
+
 def test_volume_is_not_filled_through_a_users_link(host):
     host.build(files={"/data": {"uid": 4321}}, Cmd=["id"])
     host.output("mkdir /run/volumes /run/empty; ln -s /run/empty /run/volumes/data")
