@@ -126,6 +126,9 @@ if TYPE_CHECKING:
         def cancel_load(self) -> None:
             """Cancel the pending `load_config`; no result is posted."""
 
+        def resolve_path(self, path: str) -> str:
+            """Return an absolute path without symbolic links. It need not exist."""
+
         def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
             """Switch to a new configuration's environment, directory, logs and watched files.
 

@@ -538,7 +538,9 @@ class Supervisor:
         """Activate a configuration in short steps. No events are handled in the meantime."""
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
-        successions = succession.find_successions(self.table.specs, spec)
+        successions = succession.find_successions(
+            self.table.specs, spec, self._effects.resolve_path
+        )
         successions += substitutes.find_substitutes(self.table.specs, spec) if diff.removed else ()
         replacements = succession.find_replacements(self.table.specs, spec) if diff.removed else ()
         active = (x for x in self.specs.values() if not master.is_inactive(self.states[x.name]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from time import monotonic_ns
 
 from lowsuper.core.events import (
@@ -119,6 +120,10 @@ class MasterEffects:
         self._master.reloader.start(
             supervisor.spec, supervisor.specs, supervisor.states, applies=incremental
         )
+
+    def resolve_path(self, path: str) -> str:
+        """Return an absolute path without symbolic links. It need not exist."""
+        return os.path.realpath(path)
 
     def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
         """Apply a new configuration in short steps, yielding to the event loop between them."""

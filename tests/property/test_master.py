@@ -363,7 +363,7 @@ class MasterMachine(RuleBasedStateMachine):
             return
         self.previous, self.reloaded = self.spec, True
         there = self.install(self.next_spec)
-        heirs = find_successions(there, self.spec)
+        heirs = find_successions(there, self.spec, str)
         if applies:
             differ = compare(self.previous, there, self.spec)
             self.unwanted.update(differ.restarted)

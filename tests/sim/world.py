@@ -603,6 +603,9 @@ class SimulatedMaster:
     def cancel_load(self) -> None:
         self.reading = None
 
+    def resolve_path(self, path: str) -> str:
+        return path
+
     def activate_config(self, spec: MasterSpec, _differs) -> Iterator[None]:
         self.relocated = spec.chdir != self.spec_now.chdir
         self.done.append(("use", spec))

@@ -9,11 +9,11 @@ use it at once; see `_find_shared`.
 from __future__ import annotations
 
 from lowsuper.core.spec.model import is_alias, is_scheduled
-from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.replicas import find_members, replica_set_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
@@ -24,12 +24,15 @@ if TYPE_CHECKING:
 _ADDRESSES = ("tcp", "unix", "http")  # readiness probes whose target is the daemon's own address
 
 
-def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Successions:
+def find_successions(
+    started: Mapping[str, DaemonSpec], after: MasterSpec, resolve: Callable[[str], str]
+) -> Successions:
     """Return (predecessors, successors) for each resource that moves between daemons.
 
     Args:
         started: The specification that each daemon was last started with, by name.
         after: The new configuration.
+        resolve: Returns an absolute path without symbolic links.
     """
     configured = {daemon.name: daemon for daemon in after.daemons}
     removed = tuple(name for name in started if name not in configured)
@@ -56,7 +59,7 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
             released[name], acquired[name] = old - new, new - old
             released[name] -= {_command_of(before)}.intersection(shared.get(name, ()))
     successions = _match(released, acquired)
-    successions += _find_moved_mounts(started, configured, shared)
+    successions += _find_moved_mounts(started, configured, shared, resolve)
     successions += _find_possible_writers(started, configured, {*removed} - replaced)
     successions += _find_displaced_sockets(started, configured)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
@@ -128,24 +131,57 @@ def find_exclusive_mounts(daemon: DaemonSpec | None) -> set[str]:
 
 
 def _find_moved_mounts(
-    started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec], shared: Shared
-) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
-    """Return the containers that give up a writable mount, with those that begin to use it."""
-    released = {
-        name: find_exclusive_mounts(old).difference(
-            find_exclusive_mounts(new), shared.get(name, ())
-        )
-        for name, old in started.items()
-        if old.mounts and not is_alias(old)
-        # These serve until their replacement is ready, which may depend on the mount's new user.
-        if not ((new := configured.get(name)) and (new.requires or new.wants or new.after))
-    }
-    acquired = {
-        name: sorted(find_exclusive_mounts(new) - find_exclusive_mounts(started.get(name)))
-        for name, new in configured.items()
-        if new.mounts
-    }
-    return _match(released, acquired)
+    started: Mapping[str, DaemonSpec],
+    configured: Mapping[str, DaemonSpec],
+    shared: Shared,
+    resolve: Callable[[str], str],
+) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+    """Yield the containers that give up a writable mount, with the new writers of its files."""
+    released: dict[str, list[Hashable]] = {}
+    acquired: dict[str, list[Hashable]] = {}
+    for name, daemon in {**started, **configured}.items():
+        old, new = (find_exclusive_mounts(each.get(name)) for each in (started, configured))
+        if old == new or is_alias(daemon):
+            continue
+        exclusive = old.difference(shared.get(name, ()))
+        old, new, exclusive = ({*map(resolve, each)} for each in (old, new, exclusive))
+        # Two sources have files in common if one of them is at or below the other.
+        released[name] = _describe_paths(exclusive - new, "is", "contains")
+        acquired[name] = _describe_paths(new - old, "contains", "is")
+    members = find_members(configured.values())
+    for predecessors, successors in _match(released, acquired):
+        # A daemon serves until its dependencies are ready, so they cannot wait for it.
+        groups: dict[frozenset[str], list[str]] = {}
+        for name in predecessors:
+            exempt = frozenset(_find_upstream(name, configured, members)).intersection(successors)
+            groups.setdefault(exempt, []).append(name)
+        for exempt, names in groups.items():
+            if waiting := tuple(x for x in successors if x not in exempt):
+                yield tuple(names), waiting
+
+
+def _describe_paths(paths: set[str], own: str, ancestor: str) -> list[Hashable]:
+    """Return (`own`, path) for each path, and (`ancestor`, directory) for it and those above it."""
+    described: list[Hashable] = []
+    for path in sorted(paths):
+        parts = path.rstrip("/").split("/")
+        described.append((own, "/".join(parts)))
+        described += ((ancestor, "/".join(parts[: end + 1])) for end in range(len(parts)))
+    return described
+
+
+def _find_upstream(
+    name: str, configured: Mapping[str, DaemonSpec], members: Mapping[str, Iterable[str]]
+) -> set[str]:
+    """Return a daemon and all those that start before it."""
+    found, pending = {name}, [name]
+    while pending:
+        if daemon := configured.get(pending.pop()):
+            nodes = (*daemon.requires, *daemon.wants, *daemon.after)
+            dependencies = {each for node in nodes for each in members.get(node, (node,))} - found
+            found |= dependencies
+            pending += dependencies
+    return found
 
 
 def _find_possible_writers(

@@ -507,6 +507,9 @@ class Step:
     def load_config(self, *, incremental: bool) -> None:
         self._loads.append(incremental)
 
+    def resolve_path(self, path: str) -> str:
+        return path
+
     def activate_config(self, spec: MasterSpec, differences) -> Iterator[None]:
         self.master.on_loaded(spec, differences)
         yield

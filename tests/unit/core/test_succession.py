@@ -30,7 +30,9 @@ def daemon(name, command="", **fields):
 
 def find(before, after):
     started = {each.name: each for each in before}
-    return find_successions(started, MasterSpec("m", daemons=tuple(after)))
+    return find_successions(
+        started, MasterSpec("m", daemons=tuple(after)), lambda path: path.replace("/link", "/v")
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,9 +73,13 @@ def container(name, mount=VOLUME, **fields):
     return daemon(name, image="oci:x", mounts=(mount,), **fields)
 
 
-@pytest.mark.parametrize("mount", [VOLUME, BindMount("/v//db/", "/other")])
-@pytest.mark.parametrize("remains", [[], [container("a", BindMount("/v/new", "/data"))]])
-def test_container_waits_for_the_previous_writer_of_its_mount(mount, remains):
+MOVED = container("a", BindMount("/new", "/data"))
+
+
+@pytest.mark.parametrize("source", ["/v/db", "/v//db/", "/link/db", "/v", "/v/db/part"])
+@pytest.mark.parametrize("remains", [[], [MOVED], [MOVED.replace(requires=("m",)), daemon("m")]])
+def test_container_waits_for_the_previous_writer_of_its_mount(source, remains):
+    mount = BindMount(source, "/other")
     assert find([container("a")], [*remains, container("b", mount)]) == ((("a",), ("b",)),)
 
 
@@ -85,6 +91,11 @@ def test_container_waits_for_the_previous_writer_of_its_mount(mount, remains):
         ([container("a", overlap=True)], [daemon("a", overlap=True), container("b")]),
         ([container("a~1")], [container("b")]),
         ([container("a")], [daemon("a", requires=("b",)), container("b")]),
+        ([container("a")], [daemon("a", wants=("m",)), daemon("m", after=("b",)), container("b")]),
+        ([container("a")], [daemon("a", requires=("b",)), container("b-1", replica=1)]),
+        ([container("a")], [container("b", BindMount("/v/db2", "/data"))]),
+        ([container("a")], [container("a", BindMount("/v", "/data"))]),
+        ([container("a")], [container("a", BindMount("/link/db", "/data")), container("b")]),
         ([container("a", listen=PORT)], [container("b", listen=PORT, overlap=True)]),
     ],
 )
