@@ -22,6 +22,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import native, passwd
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
 from lowsuper.process.namespaces import host_path
@@ -427,7 +428,7 @@ def _warn_chroot_mounts(
     spec: MasterSpec, jail: JailSpec, mounts: Sequence[str]
 ) -> Iterator[ConfigProblem]:
     """Warn about daemons with mounts, whose propagation can be set only at a mount point."""
-    if jail.way != CHROOT or os.path.realpath(jail.root or "/") in mounts:
+    if jail.way != CHROOT or canonical_path(jail.root or "/") in mounts:
         return
     for daemon in spec.daemons:
         if daemon.mounts or daemon.root or has_private_mounts(daemon):
@@ -441,7 +442,7 @@ def _warn_visible_mounts(
 ) -> list[ConfigProblem]:
     """Warn about mounts below the jail's root that the configuration does not mention."""
     assert jail.root is not None
-    root = os.path.realpath(jail.root)
+    root = canonical_path(jail.root)
     expected = (f"{root}/proc", *(bind_mount.source for bind_mount in jail.keeps))
     visible = [
         path

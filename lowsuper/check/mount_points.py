@@ -14,6 +14,7 @@ from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.standard_mounts import list_tmpfs
 from lowsuper.linux.mount import list_mounts
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.container import find_linked_mount_point
 
 TYPE_CHECKING = False
@@ -44,7 +45,7 @@ def find_mount_problems(
     jail = spec.jail
     if jail is None or jail.way != NAMESPACE or not (jail.root and os.path.isdir(jail.root)):
         return []
-    tree = _MountTree(jail, os.path.realpath(jail.root), temporary)
+    tree = _MountTree(jail, canonical_path(jail.root), temporary)
     problems = []
     if jail.standard_mounts and not jail.image and (path := find_linked_mount_point(jail.root)):
         reason = f"cannot mount {path}: it is a symbolic link in the jail"
@@ -76,7 +77,7 @@ def _list_mounts(jail: JailSpec) -> Iterator[tuple[str, str]]:
     bound = tuple(f"{bind.target}/" for bind in binds)
     yield from ((path, _UNKNOWN) for path in paths if not path.startswith(bound))
     for bind in binds:
-        yield bind.target, os.path.realpath(bind.source)
+        yield bind.target, canonical_path(bind.source)
         yield from ((path, _UNKNOWN) for path in paths if path.startswith(f"{bind.target}/"))
 
 

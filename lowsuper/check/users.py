@@ -14,6 +14,7 @@ from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail import ids, users
 from lowsuper.linux import mount
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def find_user_problems(spec: MasterSpec, privileges: Privileges) -> list[ConfigP
         found.append(ConfigProblem(origin, error))
     if exposes_setuid_programs(jail.root):
         reason = "the jail's root user can create set-user-ID programs here that host users can run"
-        advice = f"chmod 700 {os.path.dirname(os.path.realpath(jail.root))}"
+        advice = f"chmod 700 {os.path.dirname(canonical_path(jail.root))}"
         found.append(
             ConfigProblem(origins.get(jail.way, origin), reason, "", advice, is_error=False)
         )
@@ -78,7 +79,7 @@ def exposes_setuid_programs(path: str) -> bool:
     """Return whether every user can run set-user-ID programs from a directory."""
     if os.statvfs(path).f_flag & (os.ST_NOSUID | os.ST_NOEXEC):
         return False
-    path = os.path.realpath(path)
+    path = canonical_path(path)
     while os.stat(path).st_mode & 1:
         if path == "/":
             return True

@@ -71,8 +71,8 @@ def pack_untrusted(spec: MasterSpec) -> bytes:
 
     A directory with a configuration file is omitted, because that file is trusted anyway.
     """
-    exposed = {each: [os.path.realpath(each)] for each in list_exposed(spec)}
-    files = {*spec.files, *map(os.path.realpath, spec.files)} if exposed else ()
+    exposed = {each: [safepath.canonical_path(each)] for each in list_exposed(spec)}
+    files = {*spec.files, *map(safepath.canonical_path, spec.files)} if exposed else ()
     return pathpolicy.pack_exposed(
         each for each, real in exposed.items() if not any(is_below(x, real) for x in files)
     )
@@ -181,7 +181,7 @@ def _find_left_by_input(path: str, target: str, exposed: Iterable[str]) -> str:
     The configuration defines the exposed directories, so they were unknown when it was opened.
     """
     for each in exposed if path != target else ():
-        is_inside = f"{target}/".startswith(os.path.join(os.path.realpath(each), ""))
+        is_inside = f"{target}/".startswith(os.path.join(safepath.canonical_path(each), ""))
         if not is_inside and pathpolicy.is_exposed(path, pathpolicy.pack_exposed([each])):
             return each
     return ""

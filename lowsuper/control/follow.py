@@ -5,7 +5,6 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
-import os
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -23,6 +22,7 @@ from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.log.streams import STDERR_SUFFIX, stderr_spec
 
 TYPE_CHECKING = False
@@ -273,7 +273,7 @@ class OutputReader:
         data = self._read_tail(spec, count)
         fields = f'"name":{encode(spec.name.removesuffix(STDERR_SUFFIX))}'
         if spec.log is not None and _logs_to_file(spec):
-            fields += f',"file":{encode(os.path.realpath(spec.log.path))}'
+            fields += f',"file":{encode(canonical_path(spec.log.path))}'
         yield f'{{"schema":1,"ok":true,{fields},"lines":['.encode()
         start, comma = 0, ""
         while start < len(data):

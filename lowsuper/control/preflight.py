@@ -32,6 +32,7 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process.image_tree import ImageTree
 from lowsuper.process.user import reload_phases, resolve, resolve_master
@@ -396,7 +397,7 @@ def _may_fill(source: str) -> bool:
 def _select_volumes(daemon: DaemonSpec, unfilled: list[str]) -> list[str]:
     """Return the unfilled volumes that a daemon's own start may fill."""
     own = [each for each in unfilled if any(is_below(x, [each]) for x in _list_volumes([daemon]))]
-    return [*own, *map(os.path.realpath, own)]
+    return [*own, *map(canonical_path, own)]
 
 
 def _has_final_files(daemon: DaemonSpec, unfilled: list[str], *, is_preceded: bool) -> bool:

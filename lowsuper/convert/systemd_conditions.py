@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 
+from lowsuper.linux.safepath import canonical_path
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,7 +30,7 @@ def apply(unit: Unit) -> None:
             for value in unit.values(kind + name):
                 _convert_test(unit, kind, name, value)
     for path in unit.words("RequiresMountsFor"):
-        point = os.path.realpath(path)
+        point = canonical_path(path)
         while not os.path.ismount(point):
             point = os.path.dirname(point)
         if not os.path.exists(path) or not _CONDITION.fullmatch(point):

@@ -18,6 +18,7 @@ from lowsuper.convert.quoting import mkdirs_hook, template
 from lowsuper.convert.systemd_syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd_unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
 
 def _report_existing_data(unit: Unit, key: str, path: str, user: str) -> None:
     """Report a directory whose contents systemd would make accessible to the user."""
-    entry, real_path = find_user(user), os.path.realpath(path)
+    entry, real_path = find_user(user), canonical_path(path)
     if real_path.startswith(f"{_DIRECTORIES[key]}/private/"):
         unit.report(key, f"{real_path} is inaccessible; move it to {path} and change its owner")
     elif os.path.isdir(path) and (entry is None or os.stat(path).st_uid != entry.pw_uid):

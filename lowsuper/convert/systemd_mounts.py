@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -58,13 +59,13 @@ def apply(unit: Unit, writable: list[str]) -> None:
             if is_bind:
                 binds[target] = source
                 _create_mount_point(unit, source, root + target)
-    for target in sorted(mounts, key=os.path.realpath):  # parents first
+    for target in sorted(mounts, key=canonical_path):  # parents first
         daemon.set("mounts", mounts[target])
 
 
 def is_hidden(daemon: DaemonSection, path: str) -> bool:
     """Return whether a protection replaces the host's files at a path."""
-    path = os.path.realpath(path)
+    path = canonical_path(path)
     has_private_devices = daemon.get("private_devices") and not _find_parent(path, _SHARED_DEVICES)
     return bool(
         (daemon.get("private_tmp") and _find_parent(path, _TEMPORARY))
@@ -83,7 +84,7 @@ def _list_unprotected_homes(unit: Unit) -> list[str]:
 
 
 def _list_homes() -> list[str]:
-    return [*map(os.path.realpath, _HOMES)]
+    return [*map(canonical_path, _HOMES)]
 
 
 def _find_parent(path: str, directories: Iterable[str]) -> str:
@@ -93,7 +94,7 @@ def _find_parent(path: str, directories: Iterable[str]) -> str:
 
 def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable: list[str]) -> bool:
     """Return whether an entry of ReadWritePaths or ReadOnlyPaths must not become a mount."""
-    real_path = os.path.realpath(path)
+    real_path = canonical_path(path)
     if is_hidden(daemon, path):
         if key == "ReadOnlyPaths" and _find_parent(real_path, _TEMPORARY):
             daemon.comment_on(key, word, "the private directory stays writable")
@@ -118,7 +119,7 @@ def _keeps_optional(unit: Unit, key: str, word: str, source: str) -> bool:
         reason = "skipped because the path does not exist at conversion time"
         unit.daemon.comment_on(key, word, reason)
         return False
-    if os.path.realpath(source).startswith(("/run/", "/dev/", *(f"{x}/" for x in _TEMPORARY))):
+    if canonical_path(source).startswith(("/run/", "/dev/", *(f"{x}/" for x in _TEMPORARY))):
         reason = "the daemon cannot start if this path is missing, as it may be after a reboot"
         unit.daemon.comment_on(key, word, reason)
     return True

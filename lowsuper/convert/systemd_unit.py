@@ -9,6 +9,7 @@ import shutil
 
 from lowsuper.convert.model import ConvertError, variable_marker
 from lowsuper.convert.systemd_syntax import BOOLEANS, read_lines, split_words, unquote
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ _ON_IN_LOWSUPER = ("RemainAfterElapse", "RemoveOnStop")
 
 def _search_path(directory: str) -> tuple[str, ...]:
     """Return the directories that affect a unit in `directory`, highest priority first."""
-    return _SYSTEM_PATH if os.path.realpath(directory) in _SYSTEM_PATH else (directory,)
+    return _SYSTEM_PATH if canonical_path(directory) in _SYSTEM_PATH else (directory,)
 
 
 def find_enabled(directory: str) -> set[str] | None:
@@ -102,7 +103,7 @@ def find_unit(directory: str, name: str, read: Callable[[str], str]) -> tuple[st
         for parent in _search_path(directory):
             if text := read(path := os.path.join(parent, file)):
                 return text, path
-            if os.path.realpath(path) == os.devnull:
+            if canonical_path(path) == os.devnull:
                 return "", path
     return "", ""
 
@@ -111,7 +112,7 @@ def resolve_link(text: str, path: str, read: Callable[[str], str]) -> tuple[str,
     """Return the content, path and name of the unit that an alias or a .wants link refers to."""
     directory, name = os.path.split(path)
     is_wanted = directory.endswith((".wants", ".requires"))
-    target = os.path.basename(os.path.realpath(path)) if os.path.islink(path) else name
+    target = os.path.basename(canonical_path(path)) if os.path.islink(path) else name
     real_name = name if target == _template_name(name) else target
     if is_wanted or real_name != name:
         parent = os.path.dirname(directory) if is_wanted else directory

@@ -33,6 +33,7 @@ from lowsuper.linux import mount, passwd, pathpolicy, proc
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import ResolvedPath
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.user import reload_phases, resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
@@ -213,7 +214,7 @@ def _pin_source(action: Mount, stack: ExitStack) -> str:
             raise
         return action.source  # a name such as //server/share
     is_device = not source.is_fixed and S_ISBLK(os.fstat(source.fd).st_mode)
-    return os.path.realpath(source.path) if is_device else source.path  # for the mount table
+    return canonical_path(source.path) if is_device else source.path  # for the mount table
 
 
 def _needs_device(action: Mount) -> bool:
@@ -271,7 +272,7 @@ def _set_propagation(action: Mount, target: str) -> None:
 def _unmount(action: Unmount) -> None:
     if action.recursive:
         with pathpolicy.pin("umount", action.target, "replace") as target:
-            prefix = os.path.realpath(target.path).rstrip("/") + "/"
+            prefix = canonical_path(target.path).rstrip("/") + "/"
         for path in reversed(list(mount.list_mounts())):
             if path.startswith(prefix) and path != "/":
                 _unmount_one(path, action.flags)
@@ -289,7 +290,7 @@ def _unmount_one(path: str, flags: int) -> None:
             )
             return
     with pathpolicy.pin("umount", path, "replace") as target:
-        real_path = os.path.realpath(target.path)
+        real_path = canonical_path(target.path)
     _unmount_one(real_path, flags | UMOUNT_NOFOLLOW)
 
 

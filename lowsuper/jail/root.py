@@ -112,7 +112,7 @@ def enter(
 def locate_sources(jail: JailSpec) -> dict[str, str]:
     """Return the directory that each of a jail's host directories names now, without links."""
     paths = (jail.root or "", *(bind.source for bind in jail.keeps))
-    return {path: os.path.realpath(path) for path in paths if os.path.isdir(path)}
+    return {path: safepath.canonical_path(path) for path in paths if os.path.isdir(path)}
 
 
 def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:

@@ -20,6 +20,7 @@ from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ def clone_submounts(path: str, userns_fd: int) -> Iterator[tuple[str, int]]:
     A file system is idmapped only if it supports that and is mounted nowhere else. Mapping one that
     the host also uses would give the jail ownership of the host root's files.
     """
-    root = f"{os.path.realpath(path)}/"
+    root = f"{canonical_path(path)}/"
     mounts = [*mount.list_devices()]
     shared = {device for device, mount_point in mounts if not mount_point.startswith(root)}
     for device, mount_point in mounts:

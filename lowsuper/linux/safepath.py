@@ -39,6 +39,18 @@ def expect_containers() -> None:
     _has_containers = True
 
 
+def canonical_path(path: str) -> str:
+    """Return an absolute name without symbolic links for a path, which need not exist.
+
+    Whoever can write to the path's directories can build a chain of links that exhausts Python's
+    stack, or replace a link while it is read. Such a path is returned unresolved, like a loop.
+    """
+    try:
+        return os.path.realpath(path)  # noqa: TID251
+    except (RecursionError, OSError):
+        return os.path.abspath(path)
+
+
 def has_other_writers(fd: int, status: os.stat_result, uid: int = 0) -> bool:
     """Return whether a file's mode lets anyone but its owner, our user and `uid` write to it."""
     if not status.st_mode & stat.S_IWGRP or status.st_mode & stat.S_IWOTH:

@@ -149,7 +149,7 @@ class ConfigLoader:
         """
         self._log.set_access(spec)
         path = self._log_path or spec.logto2 or spec.logto
-        path = path and os.path.join(os.path.realpath(self.start_directory), path)
+        path = path and os.path.join(safepath.canonical_path(self.start_directory), path)
         self._log.configure(path, spec.log_date, spec.log_format)
 
     def _adapt(self, spec: MasterSpec) -> MasterSpec:

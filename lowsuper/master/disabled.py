@@ -9,6 +9,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master import disabled
 from lowsuper.linux import proc
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
 
@@ -44,7 +45,7 @@ class RecordMover:
         """
         with suppress(NoRecordError):
             old, new = self._find(self.spec or active), self._find(spec)
-            is_moved = os.path.realpath(old.path) != os.path.realpath(new.path)
+            is_moved = canonical_path(old.path) != canonical_path(new.path)
             if is_moved and (names := old.load(lambda _: None)):
                 try:
                     new.save({*names, *new.load(lambda _: None)})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from time import monotonic_ns
 
 from lowsuper.core.events import (
@@ -14,6 +13,7 @@ from lowsuper.core.report.log_events import HookFailed
 from lowsuper.core.spec import hook as actions
 from lowsuper.importer import load_deferred
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.master.runtime import finish_startup
 
 TYPE_CHECKING = False
@@ -123,7 +123,7 @@ class MasterEffects:
 
     def resolve_path(self, path: str) -> str:
         """Return an absolute path without symbolic links. It need not exist."""
-        return os.path.realpath(path)
+        return canonical_path(path)
 
     def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
         """Apply a new configuration in short steps, yielding to the event loop between them."""

@@ -14,6 +14,7 @@ from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
         text = f"search {domain}\n{text}"
     try:
         # The file may be a link into the directory of a resolver that does not run here.
-        os.makedirs(os.path.dirname(os.path.realpath(PATH)), 0o755, exist_ok=True)
+        os.makedirs(os.path.dirname(canonical_path(PATH)), 0o755, exist_ok=True)
         _write(PATH, text)
     except OSError as error:
         if error.errno not in (EROFS, EACCES, ENOENT):

@@ -366,7 +366,7 @@ def write_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) ->
         try:
             write_pidfile(path, os.getpid())
             directory, name = os.path.split(path)
-            written.add(os.path.join(os.path.realpath(directory), name))
+            written.add(os.path.join(safepath.canonical_path(directory), name))
         except KernelError as error:
             log_line(str(error))
     return written

@@ -11,6 +11,7 @@ import stat
 from errno import EISDIR, ELOOP, ENOTDIR, EROFS
 
 from lowsuper.core.spec.protection import hides, is_below
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.namespaces import resolve_links
 
 TYPE_CHECKING = False
@@ -32,7 +33,7 @@ class ImageTree:
         self._daemon, self._daemons = daemon, daemons
         self._mounts: list[BindMount] = []  # with canonical paths, the topmost first
         self.errors: dict[str, int] = {}
-        binds = (each.replace(source=os.path.realpath(each.source)) for each in daemon.mounts)
+        binds = (each.replace(source=canonical_path(each.source)) for each in daemon.mounts)
         for bind in sorted(binds, key=lambda each: os.path.normpath(each.target).count("/")):
             if target := self._resolve(bind.target):
                 if errno := self._try_mount(bind, target):
@@ -83,5 +84,5 @@ class ImageTree:
     def _may_appear(self, path: str) -> bool:
         """Return whether a volume or a writable mount may create a missing host path."""
         mounts = (x for each in self._daemons for x in each.mounts)
-        sources = (os.path.realpath(x.source) for x in mounts if x.is_volume or not x.read_only)
+        sources = (canonical_path(x.source) for x in mounts if x.is_volume or not x.read_only)
         return any(is_below(path, [each]) or is_below(each, [path]) for each in sources)

@@ -20,6 +20,7 @@ from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc
 from lowsuper.linux.mount import NEWIPC, NEWNET, NEWNS, NEWPID, NEWUTS
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, encode
 
 TYPE_CHECKING = False
@@ -255,7 +256,7 @@ def _map_path(spec: DaemonSpec, path: str) -> str:
         bind = max(covering, key=lambda each: len(each.target))
         rest = path[len(bind.target.rstrip("/")) :]
         # A source that is a link must not be taken for a link in the daemon's root.
-        return bind.source.rstrip("/") + rest if rest else os.path.realpath(bind.source)
+        return bind.source.rstrip("/") + rest if rest else canonical_path(bind.source)
     return (spec.root or "").rstrip("/") + path
 
 

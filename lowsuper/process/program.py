@@ -16,6 +16,7 @@ from lowsuper.linux.procfs import (
     READ,
     decode,
 )
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.script import find_script, needs_script
 
 TYPE_CHECKING = False
@@ -156,7 +157,7 @@ def _describe_binary(
         return None  # removed just now
     path = os.path.normpath(os.path.join(directory, command_path))
     program = ExpectedProgram(path, ((status.st_dev, status.st_ino),))
-    name = os.path.basename(os.path.realpath(file))
+    name = os.path.basename(canonical_path(file))
     if not needs_script(name) and os.path.join(directory, command_path) == file:
         return program
     script = find_script(argv, name)

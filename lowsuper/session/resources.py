@@ -13,6 +13,7 @@ from stat import S_IXOTH
 from lowsuper.config.daemon.ports import DEFAULT
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import canonical_path
 
 ADDRESS_PLACEHOLDER, DIRECTORY_PLACEHOLDER = "run-address", "run-dir"
 MAX_ATTEMPTS = 100
@@ -80,7 +81,7 @@ def _choose_parent() -> str:
 
 def _is_public(directory: str) -> bool:
     """Return whether every user can search a directory and its ancestors."""
-    for start in (directory, os.path.realpath(directory)):
+    for start in (directory, canonical_path(directory)):
         path = start
         while path.strip("/"):
             if not os.stat(path).st_mode & S_IXOTH:

@@ -34,6 +34,7 @@ from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec import hook as actions
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ def _follow_links(spec: MasterSpec) -> MasterSpec:
     if spec.chdir is None or spec.jail is not None or is_changed:
         return spec
     path = os.path.abspath(spec.chdir)
-    if path == os.path.realpath(path) or not os.path.isdir(path):
+    if path == canonical_path(path) or not os.path.isdir(path):
         return spec
     return spec.replace(
         daemons=tuple(
@@ -253,7 +254,7 @@ def _read_text(request: ReadFile, inputs: list[InputFile]) -> FileContents:
         os.close(file_fd)
     if request.daemon and "%(" not in text:  # a placeholder would disclose another option
         inputs[-1] = inputs[-1].replace(daemon=request.daemon, key=request.key)
-    full_path = os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
+    full_path = os.path.abspath(path) if os.path.islink(path) else canonical_path(path)
     return FileContents(text, full_path, os.lstat(full_path).st_ino, is_linked)
 
 

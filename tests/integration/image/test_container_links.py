@@ -372,3 +372,15 @@ def test_check_reports_a_mount_that_does_not_fit_the_image(host):
     host.output(f"lowsuper image pull {IMAGE}")
     host.write(f"{DAEMON}mounts = /run/empty:/data/seed")
     assert "/data/seed" in host.output("lowsuper check app.ini", 78)
+
+
+def test_long_chain_of_links_affects_only_the_daemon_that_uses_it(host):
+    second = DAEMON.replace("daemon:app", "daemon:b") + "restart = never\nmounts = /run/out/d:/d\n"
+    host.start(DAEMON + second)
+    host.output("cd /run/out; for i in $(seq 1100); do ln -s $((i + 1)) $i; done; cd -")
+    redirect(host, "1")
+    assert "Traceback" not in host.run("lowsuper check app.ini; lowsuper apply; cat log")[1]
+    host.stop()
+    host.start(DAEMON + second)
+    host.wait("lowsuper is-failed b")
+    host.stop()
