@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
-from contextlib import ExitStack
 from errno import ENOENT, ENOTDIR
 
 from lowsuper.core.base.errors import suppress
@@ -131,12 +130,17 @@ def _open_volume(path: str, exposed: bytes) -> int:
 def _copy_files(image_fd: int, volume_fd: int) -> None:
     run_utility("rm", "-rf", f"{share_fd(volume_fd)}/{_STAGING}")
     staging_fd = make_directory(_STAGING, volume_fd, 0o700)
-    with ExitStack() as stack:
-        stack.callback(os.close, staging_fd)
+    try:
         if os.fstat(staging_fd).st_uid != 0 or os.listdir(staging_fd):
             raise ImageError(f"another user has replaced {_STAGING}")
-        source, files = f"{share_fd(image_fd)}/.", f"{share_fd(staging_fd)}/files"
-        stack.callback(run_utility, "rm", "-rf", files)  # a partial copy may fill the disk
+        _copy_through(f"{share_fd(staging_fd)}/files", f"{share_fd(image_fd)}/.", volume_fd)
+    finally:
+        os.close(staging_fd)
+
+
+def _copy_through(files: str, source: str, volume_fd: int) -> None:
+    """Copy `source` to the temporary directory `files`, and move its entries into the volume."""
+    try:
         if not (
             run_utility("cp", "-a", source, files)
             # Unlike the overlay, a volume is not mounted with nodev.
@@ -146,3 +150,5 @@ def _copy_files(image_fd: int, volume_fd: int) -> None:
             raise ImageError("copying the image's files failed; check the free space")
         for name in {*os.listdir(files)}.difference(os.listdir(volume_fd)):
             os.rename(f"{files}/{name}", name, dst_dir_fd=volume_fd)
+    finally:
+        run_utility("rm", "-rf", files)  # a partial copy may fill the disk
