@@ -42,8 +42,9 @@ def expect_containers() -> None:
 def canonical_path(path: str) -> str:
     """Return an absolute name without symbolic links for a path, which need not exist.
 
-    Whoever can write to the path's directories can build a chain of links that exhausts Python's
-    stack, or replace a link while it is read. Such a path is returned unresolved, like a loop.
+    A user with write access can create a chain of links that exhausts Python's stack, or replace
+    a link while it is read. Such a path is returned unresolved, as with a loop of links, so the
+    result does not prove that a path is safe to open.
     """
     try:
         return os.path.realpath(path)  # noqa: TID251
