@@ -155,8 +155,8 @@ def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression
 def test_deleted_log_is_reopened(open_masters, keys, verb):
     log = open_masters.directory / "logs/log"
     log.parent.mkdir()
-    text = daemon(TICKS, f"log = {log}\n{keys}")
-    open_masters.start(text)
+    text = daemon(TICKS.replace("tick", "tick $$"), f"log = {log}\n{keys}")
+    master = open_masters.start(text)
     wait_text(log, "tick")
     shutil.rmtree(log.parent)
     log.parent.mkdir()
@@ -164,8 +164,11 @@ def test_deleted_log_is_reopened(open_masters, keys, verb):
     with Client(socket_of(open_masters)) as client:
         pid = client.daemon("web")["pid"]
         client.done(verb, *(["web"] if verb == "restart" else []))
-        wait_text(log, "tick")
-        assert (client.daemon("web")["pid"] == pid) == (verb == "apply")
+        if verb == "reload":
+            master.wait_event("ReloadCompleted")
+        (web,) = client.wait("running", "web")
+    assert (web["pid"] == pid) == (verb == "apply")
+    wait_text(log, f"tick {web['pid']}\n")
 
 
 def test_relay_keeps_its_file_if_the_directory_has_moved(masters, tmp_path):
