@@ -65,6 +65,8 @@ class RunResources:
                 return ""
             except OSError as error:
                 return f"{error.filename}: {error.strerror}"
+            except RecursionError:
+                return f"{self.directory}: directories are nested too deeply; use rm -r"
         return ""
 
 
