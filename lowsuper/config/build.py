@@ -77,7 +77,6 @@ class SpecBuilder:
             name=self._find_name(),
             files=self._config.files,
             empty=self._config.empty,
-            cut_off=self._config.cut_off,
             daemons=daemons,
             hooks=tuple(hook for _, hook in sorted(self._draft.hooks, key=lambda pair: pair[0])),
             origins=tuple(self._origins),

@@ -30,4 +30,3 @@ class RawConfig(Record):
     mentioned: frozenset[str]  # also those in skipped blocks and unread sections
     unread_sections: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
     foreign_format: str = ""  # description of another tool's file format, if detected
-    cut_off: tuple[str, ...] = ()  # see `MasterSpec.cut_off`

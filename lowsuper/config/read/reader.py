@@ -76,7 +76,6 @@ class ConfigReader:
         self._first: dict[str, Option] = {}  # by original and normalized name
         self._problems: list[ConfigProblem] = []
         self._files: dict[str, bool] = {}  # in read order; False: see `MasterSpec.empty`
-        self._cut_off: list[str] = []
         self._used: set[str] = set()
         self._mentioned: set[str] = set()
         self._stray: list[Option] = []  # block markers with a value, outside a block
@@ -121,7 +120,6 @@ class ConfigReader:
             frozenset(self._mentioned),
             tuple(dict.fromkeys(self._unread_sections)),
             self._foreign_format,
-            tuple(self._cut_off),
         )
 
     def _read_all(self, arguments: Sequence[Option]) -> RequestGenerator[None]:
@@ -397,8 +395,6 @@ class ConfigReader:
         if parsed is not None:
             if source.path and _has_content(source.text, parsed, section):
                 self._files[source.path] = True
-                if not parsed.lines and _ends_with_header(source.text):
-                    self._cut_off.append(source.path)
             yield from self._add_file(option, file_section, parsed, fixed=inherited)
         self._inner_chain = tuple(self._chain)
         self._chain.pop()
@@ -713,10 +709,6 @@ class ConfigReader:
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
     origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
     return Option(line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed)
-
-
-def _ends_with_header(text: str) -> bool:
-    return text.rstrip().rpartition("\n")[2].lstrip().startswith("[")
 
 
 def _has_content(text: str, parsed: ParsedFile, section: str) -> bool:

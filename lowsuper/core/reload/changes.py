@@ -27,8 +27,7 @@ def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
 
     A file is briefly empty while cp(1) or an editor writes it, and stays empty on a full disk.
     Loading it would stop all daemons that it defined. A file with no section that lowsuper reads,
-    such as the error page of a download, counts as empty. So does a file that has defined daemons
-    and now ends after its first section header.
+    such as the error page of a download, counts as empty.
 
     Raises:
         ConfigError: The main file or a previously loaded file is newly empty.
@@ -37,11 +36,6 @@ def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
     # Earlier releases only warned about a file without a section. Such a file may stay as it is.
     warned = {each.origin.value.rpartition("/")[2] for each in before.notices}
     emptied = [x for x in after.empty if x in previous and x.rpartition("/")[2] not in warned]
-    if after.cut_off and len(after.daemons) < len(before.daemons):
-        main = () if after.daemons else after.files[:1]  # it may have included them
-        sources = (*main, *(each.origin.file for each in before.daemons))
-        defining = {each.rpartition("/")[2] for each in sources}
-        emptied += [x for x in after.cut_off if x.rpartition("/")[2] in defining]
     if emptied:
         reason = "empty file: loading it would stop the daemons that it previously defined"
         advice = (

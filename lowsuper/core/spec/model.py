@@ -269,7 +269,7 @@ class MasterSpec(Record):
     on_failure: tuple[str, ...] = ()  # commands that report the failure of any daemon
     exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
     empty: tuple[str, ...] = ()  # the entries of `files` with no section that lowsuper reads
-    cut_off: tuple[str, ...] = ()  # those that have no setting and end with a section header
+    cut_off: tuple[str, ...] = ()  # unused; the saved state of 0.4.0 may have it
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images

@@ -25,7 +25,7 @@ def again(**texts):
 
 
 @pytest.mark.parametrize("name", ["main", "more"])
-@pytest.mark.parametrize("text", ["", " \n\n", "[uwsgi]\n", "# shop\n[lowsuper]"])
+@pytest.mark.parametrize("text", ["", " \n\n"])
 def test_newly_empty_file_is_reported(name, text):
     with pytest.raises(ConfigError) as caught:
         again(**{name: text})
@@ -57,11 +57,8 @@ def test_dhcp_client_of_an_earlier_release_is_not_restarted():
 
 
 @pytest.mark.parametrize(
-    "text", ["; none\n", "[uwsgi]\n; attach-daemon = one\n", "[uwsgi]\nmaster = true\n"]
+    "text",
+    ["; none\n", "[lowsuper]\n", "[uwsgi]\n; attach-daemon = one\n", "[uwsgi]\nmaster = true\n"],
 )
 def test_last_daemon_can_be_removed(text):
     assert not again(main=text).daemons
-
-
-def test_file_without_daemons_may_consist_of_a_header():
-    assert len(again(spare="[uwsgi]\n").daemons) == 2
