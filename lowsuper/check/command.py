@@ -6,6 +6,7 @@ import os
 from importlib.util import find_spec
 
 from lowsuper.check import facts as machine
+from lowsuper.check import host_support
 from lowsuper.check.devices import check_devices
 from lowsuper.check.effects import effect_warnings
 from lowsuper.check.facts import read_privileges
@@ -25,7 +26,6 @@ from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.config.read.files import load_config
-from lowsuper.control import exposure, host_support
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -40,6 +40,7 @@ from lowsuper.linux import stdio
 from lowsuper.linux.capabilities import find_unavailable
 from lowsuper.linux.mount import list_mounts
 from lowsuper.network.namespace import has_link
+from lowsuper.process import exposure
 from lowsuper.process.plan import build_environment
 from lowsuper.process.user import missing_caps_problem
 

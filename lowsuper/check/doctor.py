@@ -1,7 +1,7 @@
 """`lowsuper doctor`: report which features this host supports and how to fix the rest.
 
-The results come from `probes`, `namespaces` and `host`. This module determines which features a
-configuration requires and formats the report.
+The results come from `kernel_features`, `namespaces` and `host`. This module determines which
+features a configuration requires and formats the report.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import sys
 from textwrap import wrap
 
-from lowsuper.check import host, images, probes
+from lowsuper.check import host, images, kernel_features
 from lowsuper.check import namespaces as spaces
 from lowsuper.check.command import read_and_check
 from lowsuper.config.advice.diagnostics import format_problem
@@ -25,7 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from lowsuper.check.probes import ReportRow
+    from lowsuper.check.kernel_features import ReportRow
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -240,10 +240,14 @@ def _check(args: Sequence[str]) -> MasterSpec | None:
 
 
 def _run_probes(root: str) -> list[ReportRow]:
-    calls = [*probes.probe_syscalls(), probes.probe_inotify(), *probes.probe_spawn()]
+    calls = [
+        *kernel_features.probe_syscalls(),
+        kernel_features.probe_inotify(),
+        *kernel_features.probe_spawn(),
+    ]
     namespaces = [*spaces.probe_namespaces()]
     mounts = [*spaces.probe_mounts(namespaces), spaces.probe_idmapped_mounts(root)]
-    domains = [*probes.probe_domains(namespaces)]
+    domains = [*kernel_features.probe_domains(namespaces)]
     return [
         *host.check_host(),
         *images.check_tools(),

@@ -8,9 +8,9 @@ import stat
 from errno import EACCES
 
 from lowsuper.cgroup import limits
+from lowsuper.check import path_refusals
 from lowsuper.check.privileges import Privileges
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
-from lowsuper.control import path_refusals
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigOrigin

@@ -1,6 +1,6 @@
 """Read-only `doctor` checks of the host: capabilities, limits, directories and modules.
 
-Checks that exercise a kernel feature are in `check.probes`.
+Checks that exercise a kernel feature are in `check.kernel_features`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import resource
 from importlib.util import find_spec
 
 from lowsuper.check.facts import HostFacts
-from lowsuper.check.probes import DEGRADED, MISSING, OK, ReportRow, read_number
+from lowsuper.check.kernel_features import DEGRADED, MISSING, OK, ReportRow, read_number
 from lowsuper.control.discovery import find_directory
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES

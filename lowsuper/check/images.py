@@ -6,9 +6,9 @@ import os
 import shutil
 
 from lowsuper.check.jail import JailSystemFacts
-from lowsuper.check.probes import DEGRADED, OK, ReportRow
+from lowsuper.check.kernel_features import DEGRADED, OK, ReportRow
+from lowsuper.check.start_preview import find_first_command
 from lowsuper.config.daemon.images import IMAGE_ROOT
-from lowsuper.control.start_preview import find_first_command
 from lowsuper.core.base.errors import ConfigError, suppress
 from lowsuper.core.reload.succession import find_exclusive_mounts
 from lowsuper.core.spec.command import parse_command

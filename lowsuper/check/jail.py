@@ -10,11 +10,10 @@ import os
 import stat
 from errno import ENOENT
 
-from lowsuper.check import facts
+from lowsuper.check import facts, host_support
 from lowsuper.check.jail_root import require_ids
 from lowsuper.check.mount_points import find_mount_problems
 from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
-from lowsuper.control import host_support
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
 from lowsuper.core.spec.model import MANUAL, has_private_mounts, is_scheduled

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES
 from lowsuper.linux import passwd
+from lowsuper.process import exposure
 from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
+from lowsuper.check.host_support import check_limits
+from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.config.paths import (
     ETCD_FILES,
@@ -16,9 +18,6 @@ from lowsuper.config.paths import (
     list_master_paths,
     with_chdir_use,
 )
-from lowsuper.control import exposure
-from lowsuper.control.host_support import check_limits
-from lowsuper.control.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.command import ends_with_exec, find_program
 from lowsuper.core.spec.hook import Exec
@@ -37,6 +36,7 @@ from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.inotify import locate_file
 from lowsuper.log.streams import backup_name, stream_of_master
+from lowsuper.process import exposure
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import check_switchable
 

@@ -11,9 +11,9 @@ import re
 
 from lowsuper.check.command import read_and_check
 from lowsuper.check.facts import read_privileges
+from lowsuper.check.path_refusals import find_refused_paths, find_unusable_files
 from lowsuper.check.privileges import privilege_warnings
 from lowsuper.config.read.files import load_config
-from lowsuper.control.path_refusals import find_refused_paths, find_unusable_files
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
 from lowsuper.core.base.errors import ConfigError, suppress
 from lowsuper.core.spec.values import ConfigProblem

@@ -8,11 +8,11 @@ import os
 from lowsuper.config.daemon.images import SHORT_DIGEST_SIZE, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
-from lowsuper.control.exposure import pack_for_import
 from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
 from lowsuper.image.cache import DEFAULT_DIRECTORY, ImageCache, ImageError, normalize
 from lowsuper.image.pull import print_progress, pull
 from lowsuper.linux import stdio
+from lowsuper.process.exposure import pack_for_import
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

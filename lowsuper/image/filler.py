@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 
 from lowsuper.config.paths import list_daemon_paths, list_master_paths
-from lowsuper.control import exposure
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.protection import is_below
@@ -17,6 +16,7 @@ from lowsuper.image.cache import ImageError
 from lowsuper.image.volumes import fill_volume, list_volumes
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.process import exposure
 from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False

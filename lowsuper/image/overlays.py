@@ -10,7 +10,6 @@ import os
 import stat
 from errno import EDQUOT, ENOENT, ENOSPC
 
-from lowsuper.control import exposure
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
@@ -21,6 +20,7 @@ from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import DIRECTORY, close_all
+from lowsuper.process import exposure
 from lowsuper.process.container import read_hosts
 
 TYPE_CHECKING = False
@@ -50,7 +50,7 @@ class OverlayManager:
         self.may_revert: Callable[[], bool] = lambda: False  # a change can still be undone
         self._overlays: list[Overlay] = []
         self._discarded: list[str] = []  # workers are deleting these
-        self.exposed = b""  # for the host paths of daemons; see `control.exposure`
+        self.exposed = b""  # for the host paths of daemons; see `process.exposure`
         self.untrusted = b""  # likewise, for the environment files of "+" commands
         self.volumes = VolumeFiller()
 

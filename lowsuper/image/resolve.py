@@ -15,7 +15,6 @@ from lowsuper.config.daemon.images import (
     split_file_reference,
 )
 from lowsuper.config.daemon.isolation import find_missing_caps
-from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
@@ -28,6 +27,7 @@ from lowsuper.image.settings import read_settings
 from lowsuper.image.volumes import check_source, list_volumes, targets_file
 from lowsuper.linux import passwd
 from lowsuper.linux.pathpolicy import find_left
+from lowsuper.process import exposure
 from lowsuper.process.container import find_linked_mount_point
 from lowsuper.process.user import identity_in_image, resolve_identity
 

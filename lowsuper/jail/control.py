@@ -13,7 +13,7 @@ from _io import BytesIO
 from time import monotonic_ns
 
 import lowsuper
-from lowsuper.control import config_reader
+from lowsuper.control import spec_transfer
 from lowsuper.control.describe_changes import describe_changes
 from lowsuper.control.disable import RecordWriter, change_names
 from lowsuper.control.protocol import (
@@ -177,8 +177,8 @@ def _prepare_apply(outer: OuterProcessView) -> Iterator[bytes]:
             "log that the running jail was created without; use reload"
         )
         raise RequestError(NOT_POSSIBLE, reason)
-    yield config_reader.dump(encode_daemons(new.daemons))
-    yield from config_reader.pack(new, {daemon.name: daemon for daemon in before.daemons})
+    yield spec_transfer.dump(encode_daemons(new.daemons))
+    yield from spec_transfer.pack(new, {daemon.name: daemon for daemon in before.daemons})
 
 
 def _amend_request(connection: ClientConnection, **fields: object) -> None:
@@ -351,7 +351,7 @@ class OuterRequestHandler:
 
         def compare() -> bytes:
             new, diff = _compare(self._outer)
-            return config_reader.dump((describe_changes(diff), encode_daemons(new.daemons)))
+            return spec_transfer.dump((describe_changes(diff), encode_daemons(new.daemons)))
 
         data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
         if not data:
@@ -359,7 +359,7 @@ class OuterRequestHandler:
         if data.startswith(b"{"):  # a JSON error response
             yield data
             return
-        description, daemons = config_reader.load(BytesIO(data))
+        description, daemons = spec_transfer.load(BytesIO(data))
         inner = (yield from self._ask_for_diff(connection, daemons)) if self._outer.is_open else {}
         keys = ("envfiles",) if description["master"] else ("changed", "values", "envfiles")
         yield success_response(changes=description | {x: inner[x] for x in keys if x in inner})
@@ -405,18 +405,18 @@ class OuterRequestHandler:
             raise self._unavailable()
         current = {daemon.name: daemon for daemon in outer.spec.daemons}
         data = yield from self._workers.gather(
-            connection, lambda _: _prepare_apply(outer), config_reader.TIMEOUT
+            connection, lambda _: _prepare_apply(outer), spec_transfer.TIMEOUT
         )
         if not data:
             raise RequestError(
-                FAILED, f"cannot load the configuration: {timeout_message(config_reader.TIMEOUT)}"
+                FAILED, f"cannot load the configuration: {timeout_message(spec_transfer.TIMEOUT)}"
             )
         if data.startswith(b"{"):  # a JSON error response
             yield data
             return
         file = BytesIO(data)
-        daemons = config_reader.load(file)
-        new = yield from config_reader.unpack(file, current)
+        daemons = spec_transfer.load(file)
+        new = yield from spec_transfer.unpack(file, current)
         self._send(["daemons", outer.offer(new)], daemons)
         yield FORWARD
 

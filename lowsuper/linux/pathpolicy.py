@@ -1,7 +1,7 @@
 """Use configured paths so that a user who controls part of one gains nothing through it.
 
 `csrc/common/pathpolicy.c` implements the policy, for the master as well as for the helper. Every
-function takes one of the uses that `core.spec.paths` defines. `control.exposure` uses `guard` to
+function takes one of the uses that `core.spec.paths` defines. `process.exposure` uses `guard` to
 name the exposed directories, in which a link of root's may be that of a container's root.
 """
 

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.config.read.requests import InputFile
-    from lowsuper.control.config_reader import ConfigReader
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.log.master import MasterLog
+    from lowsuper.master.config_reader import ConfigReader
     from lowsuper.master.interfaces import MasterInterfaces
     from lowsuper.master.runtime import ProcessRuntime
 
@@ -111,7 +111,7 @@ class ConfigLoader:
         # Once set, this stays set: a configuration without containers must clear the guard.
         self._has_containers |= uses_images(spec) or spec.jail is not None
         if self._has_containers:
-            from lowsuper.control.exposure import create_guard
+            from lowsuper.process.exposure import create_guard
 
             pathpolicy.guard_pending(create_guard(spec))
 
@@ -196,7 +196,7 @@ class ConfigLoader:
                 find_agent_user(spec)
             spec = spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
             if is_reload and spec.hooks:
-                from lowsuper.control.path_refusals import validate_reload_hooks
+                from lowsuper.check.path_refusals import validate_reload_hooks
 
                 validate_reload_hooks(spec)
             return spec
@@ -307,7 +307,7 @@ class ConfigReloader:
         elif isinstance(self._source, ConfigLoader):
             self._source.active_daemons = current.daemons
             if self._reader is None:
-                from lowsuper.control.config_reader import ConfigReader
+                from lowsuper.master.config_reader import ConfigReader
 
                 self._reader = ConfigReader(
                     self._loop,

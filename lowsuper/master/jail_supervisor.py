@@ -10,7 +10,6 @@ import os
 from errno import ECONNRESET, EPIPE
 
 from lowsuper.check import jail as jail_check
-from lowsuper.control import exposure
 from lowsuper.control.disabled_record import find_record
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
@@ -54,6 +53,7 @@ from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.jail_output import JailOutput
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
+from lowsuper.process import exposure
 from lowsuper.process.killdomain import (
     enter_master_cgroup,
     instance_id,

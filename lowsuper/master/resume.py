@@ -119,7 +119,7 @@ def _dry_run(snapshot: ReexecSnapshot, restore_channel: RestoreChannel) -> None:
     if restorer.errors:
         raise LowsuperError(restorer.errors[0])
     if snapshot.saved["version"] < _PATH_POLICY_VERSION:
-        from lowsuper.control.path_refusals import validate_upgrade
+        from lowsuper.check.path_refusals import validate_upgrade
 
         users = restorer.master.context.users
         daemons = ((spec, users.uid_of(spec)) for spec, _ in snapshot.daemons)

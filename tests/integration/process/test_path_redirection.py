@@ -6,8 +6,8 @@ import os
 
 import pytest
 
+from lowsuper.check.path_refusals import validate_upgrade
 from lowsuper.config.read.files import load_config
-from lowsuper.control.path_refusals import validate_upgrade
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root

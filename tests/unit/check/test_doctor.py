@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from lowsuper.check import probes
+from lowsuper.check import kernel_features
 from lowsuper.check.doctor import all_ok, format_json, format_table, required_features
-from lowsuper.check.probes import ReportRow
+from lowsuper.check.kernel_features import ReportRow
 from tests.support.config_world import load_text
 
 ROWS = (
@@ -114,8 +114,8 @@ def test_only_features_that_the_configuration_needs_are_probed():
 @pytest.mark.parametrize("above", ["", "cpu memory"])
 def test_advice_names_the_parent_that_withholds_cgroup_controllers(tmp_path, monkeypatch, above):
     (tmp_path / "cgroup.controllers").write_text(above)
-    monkeypatch.setattr(probes._CgroupProbe, "_run", lambda _: None)
-    cgroups = probes._CgroupProbe()
+    monkeypatch.setattr(kernel_features._CgroupProbe, "_run", lambda _: None)
+    cgroups = kernel_features._CgroupProbe()
     cgroups.path = f"{tmp_path}/ssh"
     row = cgroups.probe_controllers()
     assert (f"{tmp_path}/cgroup.subtree_control" in repr(row)) == bool(above)

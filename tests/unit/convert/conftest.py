@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.cgroup import limits
-from lowsuper.check import command
+from lowsuper.check import command, host_support
 from lowsuper.check.privileges import Privileges
-from lowsuper.control import host_support
 from lowsuper.convert import refusals
 from lowsuper.core.base.capabilities import CAPABILITIES
 

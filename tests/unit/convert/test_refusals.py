@@ -7,7 +7,7 @@ import os
 import pytest
 
 from lowsuper.cgroup import limits
-from lowsuper.control import host_support
+from lowsuper.check import host_support
 from lowsuper.convert import refusals
 from lowsuper.convert.command import convert_with_losses
 from tests.support.masters import needs_root

@@ -11,13 +11,13 @@ import os
 import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
 
-from lowsuper.config.paths import find_origin
-from lowsuper.control import exposure, host_support, start_preview
-from lowsuper.control.path_refusals import (
+from lowsuper.check import host_support, start_preview
+from lowsuper.check.path_refusals import (
     find_exposed_envfiles,
     find_refused_paths,
     find_unusable_files,
 )
+from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -34,6 +34,7 @@ from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.probes.address_conflicts import query_sockets
+from lowsuper.process import exposure
 from lowsuper.process.image_tree import ImageTree
 from lowsuper.process.user import reload_phases, resolve, resolve_master
 

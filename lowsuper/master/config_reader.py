@@ -1,20 +1,18 @@
 """Reread the configuration in a worker process and pass the result to the master.
 
-Reading files, running commands and parsing thousands of daemons must not block the event loop. The
-worker is a fork (see `process.worker`), so it has the active configuration and sends only the name
-of each unchanged daemon. The master deserializes the result in batches between other events.
+Reading files, running commands and parsing thousands of daemons must not block the event loop.
 """
 
 from __future__ import annotations
 
 import os
 from _io import BytesIO
-from _pickle import Unpickler, UnpicklingError, dumps
+from _pickle import UnpicklingError
 
-from lowsuper.control.preflight import Preflight
+from lowsuper.check.preflight import Preflight
+from lowsuper.control.spec_transfer import TIMEOUT, dump, load, pack, unpack
 from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
 from lowsuper.core.reload.names import keep_names
 from lowsuper.hooks.file_actions import make_new_directories
@@ -25,10 +23,8 @@ from lowsuper.linux.primitives import _signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Mapping
-    from typing import Any
+    from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
@@ -38,47 +34,8 @@ if TYPE_CHECKING:
     ReadConfig = Callable[[], MasterSpec]
     ResultCallback = Callable[[MasterSpec | None, list[str]], None]
 
-TIMEOUT: Ns = 60 * SECOND  # total; each file and command also has its own timeout
 MAX_WORKERS = 8  # includes killed workers that have not exited yet
-BATCH_SIZE = 100  # daemons per batch
 TIMER_KEY = "reading"
-
-
-def dump(value: object) -> bytes:
-    """Serialize a value for `load`."""
-    return dumps(value)
-
-
-def pack(spec: MasterSpec, current: Mapping[str, DaemonSpec]) -> Iterator[bytes]:
-    """Serialize a configuration in batches. Daemons unchanged from `current` are sent by name."""
-    daemons = spec.daemons
-    yield dump(spec.replace(daemons=()))
-    for start in range(0, len(daemons), BATCH_SIZE):
-        batch = daemons[start : start + BATCH_SIZE]
-        yield dump([each.name if current.get(each.name) == each else each for each in batch])
-    yield dump(None)
-
-
-def load(file: BytesIO) -> Any:  # noqa: ANN401  # any pickled value
-    """Unpickle the next value. The data must come from a fork of this process.
-
-    Raises:
-        EOFError, UnpicklingError: The data is truncated.
-    """
-    return Unpickler(file).load()
-
-
-def unpack(file: BytesIO, current: Mapping[str, DaemonSpec]) -> Generator[bytes, None, MasterSpec]:
-    """Deserialize the output of `pack`, yielding to the event loop between batches.
-
-    `current` must be the mapping that was passed to `pack`. Errors from `load` propagate.
-    """
-    spec: MasterSpec = load(file)
-    daemons: list[DaemonSpec] = []
-    while (batch := load(file)) is not None:
-        daemons += [current[each] if isinstance(each, str) else each for each in batch]
-        yield b""
-    return spec.replace(daemons=tuple(daemons))
 
 
 class ConfigReader:

@@ -14,7 +14,6 @@ from lowsuper.config.paths import (
     list_master_paths,
     with_chdir_use,
 )
-from lowsuper.control import exposure
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.model import master_log_use
@@ -22,7 +21,7 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
-from lowsuper.process import envfile
+from lowsuper.process import envfile, exposure
 from lowsuper.process.envfile import EXPOSED, IN_CONTAINER, require_protected
 from lowsuper.process.user import reload_phases
 
