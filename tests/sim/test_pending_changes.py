@@ -6,6 +6,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Stopping, Up
+from lowsuper.core.report.log_events import RolloutFinished
 from tests.sim.host import Program, SimulatedHost
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
@@ -128,6 +129,20 @@ def test_waiting_smart_daemon_is_replaced_once_it_can_start(verb):
     assert pids(world) == before
     world.run(40 * SECOND)
     assert pids(world) == [world.state("s").pid] != before
+
+
+@pytest.mark.parametrize("names", [("w", "db"), ("db", "w")])
+@pytest.mark.parametrize("required", ["db", "cache"])
+def test_rolling_restart_begins_with_a_named_dependency(names, required):
+    good, bad = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256)
+    migration, cache = MIGRATION.replace(restart="never"), daemon("cache", requires=("db",))
+    world = boot(daemon("w", requires=(required,)), cache, migration, db=[good, bad, good])
+    world.steer("start", ("db",))
+    before = world.run(5 * SECOND).state("w")
+    world.steer("rolling-restart", names)
+    assert world.run(SECOND // 2).state("w") == before
+    assert world.run(20 * SECOND).state("w").pid != before.pid
+    assert [each.succeeded for each in world.logged(RolloutFinished)] == [True]
 
 
 def test_waiting_smart_daemon_is_found_through_its_previous_pidfile():

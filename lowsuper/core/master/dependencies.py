@@ -195,6 +195,19 @@ def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
     return index.in_file_order(found)
 
 
+def select_first(spec: MasterSpec, names: Names) -> Names:
+    """Return those of these daemons that depend on none of the others, even indirectly."""
+    index, later, seen = index_of(spec), set[str](), set[str]()
+    todo = list(names) if index.has_order else []
+    for name in todo:
+        for node in {*index.nodes_of(name)} - seen:
+            seen.add(node)
+            for cohort in index.dependents(node):
+                todo += cohort.names - later
+                later |= cohort.names
+    return tuple(name for name in names if name not in later)
+
+
 def with_dependents(
     spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
 ) -> Names:

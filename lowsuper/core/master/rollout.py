@@ -15,7 +15,7 @@ from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.events import Log
 from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
-from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.master.dependencies import Availability, select_first
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
@@ -274,15 +274,15 @@ def _conclude_trials(
 def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons) -> Result:
     """Replace the next daemon of a rollout, or complete it, if the rule allows that."""
     tried = trials.find_names(state).intersection(rollout.updated)
-    nodes = Availability(spec, state, daemons)
-    for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *rollout.queue[:1]):
+    nodes, first = Availability(spec, state, daemons), select_first(spec, rollout.queue)
+    for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *first[:1]):
         cohort = index_of(spec).cohort_of.get(name)
         if node := next(filter(nodes.is_abandoned, cohort.requires if cohort else ()), None):
             return _cancel(state, rollout, name, f"{node}, which is not ready")
     if tried:
         return state, ()
     # Try the release where there is least to lose.
-    if idle := next((n for n in rollout.queue if not is_serving(daemons.get(n))), None):
+    if idle := next((n for n in first if not is_serving(daemons.get(n))), None):
         must_wait = stop_order.must_wait(spec, state, idle)  # by then, it might be serving
         return (state, ()) if must_wait else _replace(spec, state, rollout, idle, daemons)
     if not rollout.queue:
@@ -292,14 +292,14 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
         is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
         if is_broken(current) and not is_routine and trials.is_settled(state, name):
             return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
-    return _replace_serving(spec, state, rollout, daemons)
+    name = min(first, key=lambda each: is_healthy(daemons.get(each)))
+    return _replace_serving(spec, state, rollout, name, daemons)
 
 
 def _replace_serving(
-    spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons
+    spec: MasterSpec, state: MasterState, rollout: Rollout, name: str, daemons: Daemons
 ) -> Result:
     """Replace a serving daemon, provided that it can stop and start again without waiting."""
-    name = min(rollout.queue, key=lambda each: is_healthy(daemons.get(each)))
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
