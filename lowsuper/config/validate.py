@@ -158,6 +158,7 @@ class SpecValidator:
             if (daemon.log is not None and daemon.log.kind == "ring")
             or daemon.log_stderr is not None
             or daemon.log_timestamps
+            or daemon.log_direct
             or (daemon.log_maxsize, daemon.log_max_age, daemon.log_backups) != (None, None, None)
         ]
         if not fields and not rotated:

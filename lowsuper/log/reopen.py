@@ -46,6 +46,8 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan, *, is_jailed: bool) -> lis
         if source.target not in (1, 2):
             continue
         log = (spec.log_stderr if source.target == 2 else None) or spec.log
+        if spec.log_direct and log is not None and log.kind == "file" and not log.piped:
+            continue
         if is_confined(spec):
             is_shared = source.fd in (1, 2) and not (has_terminal and os.isatty(source.fd))
             needs_relay = is_shared or _is_host_file(source, log)

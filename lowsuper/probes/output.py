@@ -1,7 +1,7 @@
 """Readiness by output: a line that the daemon writes matches a regular expression.
 
-The lines come from a relay (`log.relay`) where `needs_relay` says so. Otherwise the log is read
-from where it ended when the daemon was started. `probes.matcher` does the matching.
+The lines come from a relay (`log.relay`) where `captures_output` says so. Otherwise the log is
+read from where it ended when the daemon was started. `probes.matcher` does the matching.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ import os
 from functools import partial
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.model import captures_output
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature, locate_file
 from lowsuper.linux.primitives import _socket
 from lowsuper.log.relay import OutputRelays
-from lowsuper.log.streams import read_ring, uses_logger
+from lowsuper.log.streams import read_ring
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
 from lowsuper.process.worker import Worker, fork
 
@@ -54,7 +55,7 @@ class LogProbes:
         opened: list[int],
     ) -> SpawnPlan:
         """Return the plan for a run with `ready = log:`; see `OutputRelays.insert`."""
-        if not needs_relay(spec, daemons):
+        if not captures_output(spec, daemons):
             return plan
         try:
             return self.relays.insert(plan, run, opened)
@@ -224,18 +225,6 @@ class OutputProbe:
         self._close_source()
         if self._capture is not None:
             self._capture.stop()
-
-
-def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
-    """Return whether a daemon's log might lose its line, or contain another process's line."""
-    if spec.pidfile is not None:
-        return False  # a smart daemon must not depend on the master
-    if spec.log is None or spec.overlap or spec.log_stderr is not None or uses_logger(spec):
-        return True
-    # Comparing only file names also catches different paths to the same directory.
-    name = os.path.basename(spec.log.path)
-    others = (each.log for each in daemons if each.name != spec.name and each.log is not None)
-    return any(os.path.basename(log.path) == name for log in others)
 
 
 def _path_of(spec: DaemonSpec) -> str:

@@ -452,6 +452,7 @@ KEYS = (
         path="log",
     ),
     KeyDefinition(("log_timestamps",), units.parse_bool, "log_timestamps", values.BOOLEAN),
+    KeyDefinition(("log_direct",), units.parse_bool, "log_direct", values.BOOLEAN),
     KeyDefinition(("log_maxsize",), lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
     KeyDefinition(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from lowsuper.config.daemon.pidfiles import normalize_path
 from lowsuper.core.base.units import parse_int, parse_size
-from lowsuper.core.spec.model import EARLY
+from lowsuper.core.spec.model import EARLY, captures_output
 from lowsuper.core.spec.values import ConfigProblem, OutputTarget
 
 TYPE_CHECKING = False
@@ -19,6 +20,9 @@ MIN_RING_BYTES, MAX_RING_BYTES = 4096, 64 << 20
 MIN_FILE_BYTES = 4096
 SYSLOG_SOCKET, JOURNAL_SOCKET = "/dev/log", "/run/systemd/journal/socket"
 _STREAM_NAMES = ("stdout", "stderr", "null")
+_MASTER_LOG_KEYS = ("logto", "logto2", "daemonize", "daemonize2")
+_ROTATION_KEYS = ("log_maxsize", "log_max_age", "log_backups")
+_JAILED = "not supported in a jail, because the logger process would have to run outside it"
 _ALIASES = {
     "/dev/stdout": "stdout",
     "/dev/fd/1": "stdout",
@@ -115,10 +119,10 @@ def apply_default(spec: MasterSpec, option: Option, problems: list[ConfigProblem
 
 
 def apply_timestamps(spec: MasterSpec, problems: list[ConfigProblem]) -> MasterSpec:
-    """Apply the `log-timestamps` option to every daemon that sets neither its key nor `tty`."""
+    """Apply the `log-timestamps` option to every daemon whose own keys leave that open."""
 
     def apply(daemon: DaemonSpec) -> DaemonSpec:
-        if daemon.log_timestamps is not None or daemon.tty is not None:
+        if daemon.log_timestamps is not None or daemon.tty is not None or daemon.log_direct:
             return daemon
         if daemon.start != EARLY:
             return daemon.replace(log_timestamps=True)
@@ -136,17 +140,16 @@ def find_problems(
     """Yield (daemon or "", key, reason, advice, is_error) for each unusable log setting.
 
     `fields` lists the master's rotation settings that are set. `daemons` lists the daemons that use
-    rotation, a ring buffer, `log_stderr` or `log_timestamps`.
+    rotation, a ring buffer, `log_stderr`, `log_timestamps` or `log_direct`.
     """
-    has_log = spec.logto or spec.logto2 or spec.daemonize or spec.daemonize2
-    jailed = "not supported in a jail, because the logger process would have to run outside it"
+    has_log = any(getattr(spec, key) for key in _MASTER_LOG_KEYS)
     for field in fields:
         key = field.replace("_", "-")
         if spec.jail is not None:
             yield (
                 "",
                 key,
-                jailed,
+                _JAILED,
                 "rotate the file with an external tool, and use touch-logreopen",
                 True,
             )
@@ -162,20 +165,54 @@ def find_problems(
             True,
         )
     for daemon in daemons:
-        key = next((key for key in _KEYS if getattr(daemon, key) is not None), "log")
-        kinds = {each.kind for each in (daemon.log, daemon.log_stderr) if each is not None}
-        if daemon.log_stderr is not None and daemon.log_stderr.kind == "ring":
-            reason = "a ring buffer is not supported for standard error alone"
-            yield daemon.name, "log_stderr", reason, "use a file, or log = ring", True
-        elif daemon.tty is not None and (daemon.log_stderr is not None or daemon.log_timestamps):
-            reason = "conflicts with tty, which sets standard input, output and error"
-            key = "log_timestamps" if daemon.log_stderr is None else "log_stderr"
-            yield daemon.name, key, reason, "remove one of them", True
-        elif spec.jail is not None and (key != "log" or "ring" in kinds):
-            advice = "write to a file, and rotate it with logrotate's copytruncate option"
-            yield daemon.name, key, jailed, advice, True
-        elif key != "log" and "file" not in kinds:
-            yield daemon.name, key, "has no effect without a log file", "add log = FILE", True
+        problem = _find_problem(spec, daemon)
+        if problem is None and daemon.log_direct:
+            problem = _find_direct_problem(spec, daemon)
+        if problem is not None:
+            yield daemon.name, *problem, True
 
 
-_KEYS = ("log_maxsize", "log_max_age", "log_backups")
+def _find_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str, str] | None:
+    """Return the key, reason and advice for a log setting of a daemon that cannot be used."""
+    key = _find_rotation_key(daemon) or "log"
+    kinds = {each.kind for each in (daemon.log, daemon.log_stderr) if each is not None}
+    if daemon.log_stderr is not None and daemon.log_stderr.kind == "ring":
+        reason = "a ring buffer is not supported for standard error alone"
+        return "log_stderr", reason, "use a file, or log = ring"
+    if daemon.tty is not None and (daemon.log_stderr is not None or daemon.log_timestamps):
+        key = "log_timestamps" if daemon.log_stderr is None else "log_stderr"
+        reason = "conflicts with tty, which sets standard input, output and error"
+        return key, reason, "remove one of them"
+    if spec.jail is not None and (key != "log" or "ring" in kinds):
+        return key, _JAILED, "write to a file, and rotate it with logrotate's copytruncate option"
+    if (key != "log" or daemon.log_direct) and "file" not in kinds:
+        key = "log_direct" if daemon.log_direct else key
+        return key, "has no effect without a log file", "add log = FILE"
+    return None
+
+
+def _find_direct_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str, str] | None:
+    """Like `_find_problem`, for the settings that need the pipe which `log_direct` removes."""
+    directory = spec.chdir or ""
+    files = {
+        normalize_path(directory, each.path)
+        for each in (daemon.log, daemon.log_stderr)
+        if each is not None and each.kind == "file"
+    }
+    for key in _MASTER_LOG_KEYS:
+        if (path := getattr(spec, key)) and normalize_path(directory, path) in files:
+            reason = f"the log is also the master's {key} file, which the daemon could truncate"
+            return "log_direct", reason, "give the daemon a separate file"
+    other = _find_rotation_key(daemon) or next(
+        (key for key in ("image", "log_timestamps") if getattr(daemon, key)), ""
+    )
+    has_log_probe = daemon.ready is not None and daemon.ready.kind == "log"
+    if not other and has_log_probe and captures_output(daemon, spec.daemons):
+        other = "a log: probe with overlap, log_stderr or a shared file"
+    if other:
+        return "log_direct", f"conflicts with {other}, which needs a pipe", "remove one of them"
+    return None
+
+
+def _find_rotation_key(daemon: DaemonSpec) -> str:
+    return next((key for key in _ROTATION_KEYS if getattr(daemon, key) is not None), "")

@@ -25,6 +25,8 @@ from lowsuper.core.spec.values import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.legion import LegionSpec
@@ -121,6 +123,7 @@ class DaemonSpec(Record):
     log: OutputTarget | None = None  # None: the master's standard output and standard error
     log_stderr: OutputTarget | None = None  # None: standard error follows `log`
     log_timestamps: bool | None = None  # start each line with the time; None: no
+    log_direct: bool = False  # give the daemon its log files instead of a relay's pipes
     log_maxsize: int | None = None  # rotate the log file at this size in bytes
     log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
     log_backups: int | None = None  # number of rotated files to keep; None: 5
@@ -351,6 +354,20 @@ def has_processed_output(spec: DaemonSpec) -> bool:
         or (spec.log and spec.log.is_syslog)
         or (spec.log_stderr and spec.log_stderr.is_syslog)
     )
+
+
+def captures_output(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
+    """Return whether a `log:` probe needs a relay, as the log may lose or gain a matching line."""
+    if spec.pidfile is not None:
+        return False  # a smart daemon must not depend on the master
+    if spec.log is None or spec.overlap or spec.log_stderr is not None:
+        return True
+    if spec.log.size or (spec.log.kind == "file" and is_rotated(spec)):
+        return True
+    # Comparing only file names also catches different paths to the same directory.
+    name = spec.log.path.rpartition("/")[2]
+    others = (each.log for each in daemons if each.name != spec.name and each.log is not None)
+    return any(log.path.rpartition("/")[2] == name for log in others)
 
 
 def master_log_use(spec: MasterSpec) -> PathUse:

@@ -107,6 +107,7 @@ FEATURES: dict[str, dict[str, str]] = {
     },
     "log-stderr": {"log_stderr": "{base}/logs/{name}-errors"},
     "log-timestamps": {"log_timestamps": "true"},
+    "log-direct": {"log": "{base}/logs/{name}", "log_direct": "true"},
     "log-ring": {"log": "ring"},
     "log-stdout": {"log": "stdout"},
 }
@@ -140,6 +141,7 @@ _REJECTED = (
     ({"at"}, {"every", "frequent"}),
     ({"tty"}, {"stdin", "log-file", "log-rotated", "log-ring", "log-stdout", "log-stderr"}),
     ({"tty"}, {"log-timestamps"}),
+    ({"log-direct"}, {"tty", "image", "log-timestamps", "log-rotated"}),
     ({"manual"}, {*SMART, "control"}),
     ({*ON_DEMAND, "overlap"}, {*SMART, "legion", "stdin", "tty", "control"}),
     ({"overlap"}, {"oneshot"}),
@@ -156,6 +158,8 @@ UNTESTABLE = {frozenset(("oneshot", "control")), frozenset(("forking", "no-init"
 """Accepted, but the exit of the first process stops the master or kills the pid namespace."""
 
 _UNWORKABLE = (
+    # The probe needs a pipe.
+    ({"log-direct"}, {"ready-log"}, {"overlap", "log-stderr", "replicas"}),
     # Neither a notification socket with a path nor an abstract one is reachable.
     ({"root", "image", "protected"}, {"namespaces", "netns"}, {"ready-notify", "watchdog"}),
     # Only the shell gets the stop signal. It ignores SIGINT while it waits, and all as process 1.
