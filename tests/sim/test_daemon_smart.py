@@ -7,7 +7,10 @@ To replay a failing seed: `SEED=n pytest tests/sim/test_daemon_smart.py`.
 
 from __future__ import annotations
 
+import os
 import random
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -17,6 +20,7 @@ from lowsuper.core.daemon import Backoff, CheckingPidfile, Up
 from tests.sim.host import DEAD, UNRELATED_PID, Program, SimulatedHost
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 from tests.support.effort import times
+from tests.support.masters import ROOT
 from tests.support.seeds import IS_REPLAY, SEED
 
 ROUNDS = 100
@@ -295,10 +299,20 @@ def test_random_history_from_the_chosen_seed_keeps_the_invariants():
         History(SEED + number).play()
 
 
-@pytest.mark.parametrize("seed", [7, 77, 777])
-def test_random_history_is_reproducible(seed):
-    first, second = History(seed).play(), History(seed).play()
-    assert first.host.trace == second.host.trace
+def test_decisions_do_not_depend_on_the_order_of_sets():
+    """Each master hashes strings differently, and so does each replay of a seed."""
+    script = (
+        "from tests.sim.test_daemon_smart import History\n"
+        "for seed in 7, 77, 777: print(*History(seed).play().host.trace, sep='\\n')"
+    )
+    first, second = (
+        subprocess.check_output(
+            [sys.executable, "-c", script], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": seed}
+        ).splitlines()
+        for seed in "12"
+    )
+    assert first
+    assert first == second
 
 
 class Changes:

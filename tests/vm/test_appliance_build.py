@@ -183,15 +183,18 @@ def test_plain_password_is_rejected_and_not_shown():
     assert (result.returncode, "secret" in result.stderr) == (2, False)
 
 
-def test_unsuitable_python_for_arm_fails_before_any_download(monkeypatch, tmp_path):
+def test_script_rejects_another_python_for_arm_before_any_installation(tmp_path):
     write("python", '#!/bin/sh\necho 3.99 "$0"\n')
     command = ("sh", HERE.parent / "appliance.sh", "build", "--arch", "arm64")
     environ = os.environ | {"PYTHON": f"{tmp_path}/python", "LOWSUPER_VENV": f"{tmp_path}/venv"}
     result = subprocess.run(command, env=environ, check=False, capture_output=True, text=True)
     assert (result.returncode, "PYTHON" in result.stderr) == (1, True)
+    assert os.listdir() == ["python"]
 
+
+def test_builder_rejects_another_python_for_arm_before_any_download(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "executable", f"{tmp_path}/python")
     monkeypatch.setattr("target.CACHE", tmp_path / "cache")
     with pytest.raises(MissingError, match="python3"):
         Target(ARCHITECTURES["arm64"])
-    assert os.listdir() == ["python"]
+    assert not os.listdir()

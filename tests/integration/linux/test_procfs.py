@@ -365,11 +365,12 @@ def test_is_below_follows_reparenting_between_reads(monkeypatch):
     assert in_child(act) == (True, True, True)
 
 
-def test_cgroup_of_a_process():
+def test_cgroup_of_a_process(cgroup):
     own = parse_proc_cgroup(Path("/proc/self/cgroup").read_text())
-    assert procfs.cgroup_of(os.getpid()) == (own or "")
     with running(SLEEP, "1000", lines=0) as (program, _):
-        assert procfs.cgroup_of(program.pid) == (own or "")
+        (cgroup / "cgroup.procs").write_text(str(program.pid))
+        assert procfs.cgroup_of(program.pid) == os.path.join(own, cgroup.name)
+        assert procfs.cgroup_of(os.getpid()) == own
 
 
 INIT = """

@@ -325,6 +325,16 @@ def test_apply_waits_for_a_manual_daemon_that_it_restarts(masters):
     masters.start(f"{WEB}start = manual\n")
     with connect(masters) as client:
         client.start("web", timeout=DEADLINE)
+        # The delay is the period in which apply must not return.
+        slow = "command = sleep 0.3; echo $$ >{T}/ready; echo >&4; exec sleep 1000\nready = fd:4\n"
+        apply(client, masters, f"[daemon:web]\n{slow}start = manual\n")
+        assert int((masters.directory / "ready").read_text()) == pids(client)["web"]
+
+
+def test_apply_fails_with_a_manual_daemon_that_it_restarts(masters):
+    masters.start(f"{WEB}start = manual\n")
+    with connect(masters) as client:
+        client.start("web", timeout=DEADLINE)
         apply_badly(client, masters, f"{BROKEN}start = manual\nmin_uptime = 1m\n")
 
 

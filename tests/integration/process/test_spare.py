@@ -63,45 +63,46 @@ def crash(masters, master, name):
     return master.wait_started(name), shown(path)
 
 
-def test_spare_process_reflects_later_changes(masters):
-    """Changes that need no reload take effect, such as a symlink or an environment file."""
+def start_with_spare(masters, *lines):
+    """Start the daemon "one"; return the master, the daemon's self-description and its spare."""
+    master = masters.start(daemon("one", *lines))
+    return master, shown(masters.directory / "one.shown"), *wait_spares(master, "one")
+
+
+def test_spare_becomes_a_daemon_like_the_first(masters):
+    master, first, spare = start_with_spare(masters, "umask = 027")
+    os.kill(spare, signal.SIGTERM)  # blocked in the spare, and must not reach the daemon
+    pid, found = crash(masters, master, "one")
+    assert pid == found["pid"] == found["sid"] == spare
+    for key in ("ppid", "cwd", "umask", "env", "nofile"):
+        assert found[key] == first[key], key
+    assert found["fds"].keys() == first["fds"].keys()
+    for key in ("SigBlk", "SigIgn", "SigPnd", "ShdPnd", "CapEff"):
+        assert found["status"][key] == first["status"][key], key
+    assert is_alive(spare)
+    assert master.stop() == 0
+
+
+def test_spare_follows_a_link_that_has_changed(masters):
     for release in ("1", "2"):
         (masters.directory / release).mkdir()
-    link, variables = masters.directory / "current", masters.directory / "variables"
-    link.symlink_to("1")
-    variables.write_text("RELEASE=1\n")
-    master = masters.start(
-        daemon("plain", "umask = 027")
-        + daemon("linked", "chdir = {T}/current")
-        + daemon("same", "envfile = {T}/variables")
-        + daemon("changed", "envfile = {T}/variables")
-    )
-    names = ("plain", "linked", "same", "changed")
-    first = {name: shown(masters.directory / f"{name}.shown") for name in names}
-    plain, linked, same, changed = wait_spares(master, *names)
-
-    os.kill(plain, signal.SIGTERM)  # blocked in the spare, and must not reach the daemon
-    pid, found = crash(masters, master, "plain")
-    assert pid == found["pid"] == found["sid"] == plain
-    for key in ("ppid", "cwd", "umask", "env", "nofile"):
-        assert found[key] == first["plain"][key], key
-    assert found["fds"].keys() == first["plain"]["fds"].keys()
-    for key in ("SigBlk", "SigIgn", "SigPnd", "ShdPnd", "CapEff"):
-        assert found["status"][key] == first["plain"]["status"][key], key
-    assert is_alive(plain)
-
+    (link := masters.directory / "current").symlink_to("1")
+    master, _, spare = start_with_spare(masters, "chdir = {T}/current")
     link.unlink()
     link.symlink_to("2")
-    pid, found = crash(masters, master, "linked")
-    assert (pid, found["cwd"]) == (linked, str(masters.directory / "2"))
+    pid, found = crash(masters, master, "one")
+    assert (pid, found["cwd"]) == (spare, str(masters.directory / "2"))
 
-    assert crash(masters, master, "same")[0] == same
-    variables.write_text("RELEASE=2\n")
-    pid, found = crash(masters, master, "changed")
-    assert pid != changed
-    assert found["env"]["RELEASE"] == "2"
-    wait_gone(changed)
-    assert master.stop() == 0
+
+@pytest.mark.parametrize(("release", "is_used"), [("1", True), ("2", False)])
+def test_spare_is_used_only_if_its_environment_file_is_unchanged(masters, release, is_used):
+    (variables := masters.directory / "variables").write_text("RELEASE=1\n")
+    master, _, spare = start_with_spare(masters, "envfile = {T}/variables")
+    variables.write_text(f"RELEASE={release}\n")
+    pid, found = crash(masters, master, "one")
+    assert (pid == spare, found["env"]["RELEASE"]) == (is_used, release)
+    if not is_used:
+        wait_gone(spare)
 
 
 def test_spare_is_invisible(masters):

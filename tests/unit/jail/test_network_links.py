@@ -33,25 +33,39 @@ def test_explicit_values_are_kept():
     assert with_defaults(NetworkLink("macvlan", "eth0", parent="x"), "x").host_name is None
 
 
-def test_alias_identifies_the_owner_of_a_link():
+def conflict(*, instance="web-1", **changes):
+    """Return why a link may not be removed if its alias differs from ours in these parts."""
     own = ownership_alias("web-1")
-    rest = own.rpartition(":")[2]
-    pid, start, namespace = rest.split(".")
-    assert link_helper.ownership_conflict(own, own) == ""
-    assert (
-        link_helper.ownership_conflict(f"lowsuper:web-1:{pid}.1.{namespace}", own) == ""
-    )  # the number's last
+    owner = dict(zip(("pid", "start", "namespace"), own.rpartition(":")[2].split("."), strict=True))
+    alias = f"lowsuper:{instance}:{'.'.join((owner | changes).values())}"
+    return link_helper.ownership_conflict(alias, own)
+
+
+def test_own_link_may_be_removed():
+    assert conflict() == ""
+
+
+def test_link_of_an_exited_master_may_be_removed_even_if_its_pid_is_reused():
+    assert conflict(start="1") == ""
+
+
+def test_link_of_another_program_is_kept():
+    own = ownership_alias("web-1")
     assert "not created by lowsuper" in link_helper.ownership_conflict("somebody", own)
-    assert (
-        link_helper.ownership_conflict(f"lowsuper:other:{rest}", own) == "belongs to lowsuper:other"
-    )
-    assert "another pid namespace" in link_helper.ownership_conflict(
-        f"lowsuper:web-1:{pid}.{start}.1", own
-    )
+
+
+def test_link_of_another_instance_is_kept():
+    assert conflict(instance="other") == "belongs to lowsuper:other"
+
+
+def test_link_from_another_pid_namespace_is_kept():
+    assert "another pid namespace" in conflict(namespace="1")
+
+
+def test_link_of_a_running_master_is_kept():
     with open(f"/proc/{os.getppid()}/stat", "rb") as file:
-        parent = file.read().rpartition(b")")[2].split()[19].decode()
-    alias = f"lowsuper:web-1:{os.getppid()}.{parent}.{namespace}"
-    assert "running master" in link_helper.ownership_conflict(alias, own)
+        start = file.read().rpartition(b")")[2].split()[19].decode()
+    assert "running master" in conflict(pid=str(os.getppid()), start=start)
 
 
 def test_exited_process_has_no_network():
