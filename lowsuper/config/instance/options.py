@@ -160,6 +160,7 @@ OPTIONS = (
     _row("limit-as", lazy("instance.uwsgi_compat.parse_limit", "as"), "as", values.SIZE, LIMIT),
     _row("prio", lazy("instance.uwsgi_compat.parse_limit", "nice"), "nice", values.INTEGER, LIMIT),
     _row("reload-mercy", parse_duration, "reload_mercy", values.TIME),
+    _row("auto-revert", parse_bool, "auto_revert", values.BOOLEAN),
     _row("die-on-term", parse_bool, "die_on_term", values.BOOLEAN),
     _row("exit-on-reload", parse_bool, "exit_on_reload", values.BOOLEAN),
     _row("on-failure", parse_lifecycle, "on_failure", values.COMMAND, adds=True),

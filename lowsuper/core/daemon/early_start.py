@@ -22,7 +22,7 @@ SUPPORTED_FIELDS = frozenset(
         *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
         *("quick_restart", "user", "group", "chdir", "env", "clean_env", "tty", "ns_init", "freq"),
         *("limits", "nice", "oom_score", "umask", "no_new_privs", "caps", "seccomp"),
-        *("no_restart_codes", "ignore_sigpipe"),
+        *("no_restart_codes", "ignore_sigpipe", "stop_first", "auto_revert"),
     )
 )
 """The fields that an early daemon may set.

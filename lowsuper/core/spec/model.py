@@ -160,6 +160,8 @@ class DaemonSpec(Record):
     starts_late: bool = False  # also run if the master starts during a minute that matches `at`
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
+    stop_first: bool = False  # `apply` stops it before it starts what the new version requires
+    auto_revert: bool | None = None  # undo an `apply` whose trial fails; None: as in MasterSpec
     replica: int = 0  # the number of this replica, from 1; 0: the daemon has no `replicas`
     idle_stop: Ns | None = None  # stop after this long without connections; None: never
     pre_start: tuple[str, ...] = ()  # this and the next four: see `core.spec.lifecycle`
@@ -217,6 +219,7 @@ class MasterSpec(Record):
     reload_mercy: Ns = Ns(8 * SECOND)  # the default stop_timeout
     die_on_term: bool = True  # False: SIGTERM forces a reload, as in uWSGI 2.0
     exit_on_reload: bool = False
+    auto_revert: bool = False  # the default for the daemons' key of that name
     exit_when_done: bool = False  # exit when no daemon is running or due to start
     pidfile: str | None = None  # written before privileges are dropped
     pidfile2: str | None = None  # written after privileges are dropped
@@ -452,6 +455,17 @@ def has_restart_policy(spec: DaemonSpec) -> bool:
     default = "on-failure" if spec.start == ON_DEMAND else "always"
     is_set = spec.restart != default or any(each.key == "restart" for each in spec.origin.settings)
     return is_set or spec.backoff is not None or spec.max_restarts is not None
+
+
+HEALTH_FIELDS = ("health", "health_every", "health_fails", "health_grace")
+POLICY_FIELDS = (
+    *("control", "touch", "watch", "watch_ignore", "groups", "requires", "wants", "after"),
+    *("stop_signal", "reload_signal", "stop_group", "stop_timeout", "notify_pid", "freq"),
+    *("post_stop", "stop_command", "reload_command", "on_failure", "start_timeout", "min_uptime"),
+    *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
+    *("no_restart_codes", "overlap", "stop_first", "auto_revert", *HEALTH_FIELDS),
+)
+"""The fields that only the master uses, as the rows of `config.daemon.keys` declare."""
 
 
 def differs_only_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:

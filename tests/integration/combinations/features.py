@@ -38,6 +38,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "idle-stop": {"start": "on-demand", "idle_stop": f"{IDLE_STOP}s"},
     "overlap": {"overlap": "true"},
     "min-uptime": {"min_uptime": f"{MIN_UPTIME}s"},
+    "stop-first": {"stop_first": "true", "auto_revert": "true"},  # the former overrides the latter
     "replicas": {"replicas": "1"},  # a subject records one daemon
     "control": {"control": "true"},
     "legion": {"legion": "cluster", "stop_timeout": "1s"},
