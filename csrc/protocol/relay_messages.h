@@ -16,7 +16,6 @@
 /* cffi:begin */
 
 #define LOWSUPER_RELAY_PACKET_MAX 16384
-#define LOWSUPER_RELAY_PIPE_SIZE 1048576	/* the default of pipe-max-size; see pipe(7) */
 
 enum lowsuper_relay_message {
 	LOWSUPER_RELAY_OUTPUT,		/* a copy of the daemon's output */

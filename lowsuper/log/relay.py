@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 RESTART_DELAY: Ns = SECOND
 MAX_LINE = 16 * 1024  # bytes of a line that are kept for matching
 MAX_BACKLOG = 256 * 1024
-MAX_LARGE_PIPES = 16  # a quarter of the default pipe-user-pages-soft; see pipe(7)
 FINAL_PIPE_SIZE = 1 << 20
 FINAL_TIMEOUT_MS = 5000
 _SLOW = (ENOBUFS, ETIMEDOUT)
@@ -345,9 +344,8 @@ class OutputRelays:
                 destination = -1
             else:
                 path = None
-        is_large = path is not None and capture is None and len(self.active) < MAX_LARGE_PIPES
         try:
-            read_fd, write_fd = _open_source(destination, is_large=is_large)
+            read_fd, write_fd = _open_source(destination)
         except OSError:
             if destination >= 0:
                 os.close(destination)
@@ -423,16 +421,13 @@ def _only_option(option: int) -> RelayArguments:
     return str(option), "", "", ""
 
 
-def _open_source(destination: int, *, is_large: bool) -> tuple[int, int]:
+def _open_source(destination: int) -> tuple[int, int]:
     """Return the read and write ends of the pipe or terminal through which a daemon writes."""
     if os.isatty(destination):  # programs buffer their output unless it is a terminal
         with suppress(OSError):  # a jail may lack /dev/pts
             return open_terminal(destination, 0)
     read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
     os.set_blocking(read_fd, False)
-    if is_large:
-        with suppress(OSError):  # a full pipe mixes long lines; see relay.c
-            fcntl(read_fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
     return read_fd, write_fd
 
 

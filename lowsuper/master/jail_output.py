@@ -7,10 +7,8 @@ a file through any descriptor. The jail therefore gets a pipe to a relay that ru
 from __future__ import annotations
 
 import os
-from fcntl import F_SETPIPE_SZ, fcntl
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux.native import lib
 from lowsuper.master.relays import LogRelays
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
@@ -44,9 +42,6 @@ class JailOutput(LogRelays):
         options = 0 if "pid" in jail.namespaces else lib.LOWSUPER_RELAY_SURVIVES
         arguments = dict.fromkeys(files, (str(options), "", "", ""))
         pipes = self._open_pipes(plan, arguments, None, opened)
-        for pipe in pipes:
-            with suppress(OSError):  # a full pipe mixes long lines
-                fcntl(pipe.fd, F_SETPIPE_SZ, lib.LOWSUPER_RELAY_PIPE_SIZE)
         self._current = os.fstat(2) if 2 in files else None
         return pipes
 

@@ -2,14 +2,9 @@
  * The relay copies one output pipe of a daemon to its log. It can add timestamps, and send the
  * lines to syslog or the journal as well. With `ready = log:`, the master gets a copy until the
  * daemon is ready. The relay exits at end of file, even if the master is gone.
- *
- * A write of more than PIPE_BUF bytes is atomic only if the pipe does not fill up, and the reader
- * cannot tell the writers apart afterwards. A relay for a log file therefore runs ahead of the
- * writers, and once it has seen a long line, empties the pipe faster than it writes the log.
  */
 #define _GNU_SOURCE
 #include <errno.h>
-#include <limits.h>
 #include <linux/capability.h>
 #include <poll.h>
 #include <sched.h>
@@ -19,7 +14,6 @@
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -34,18 +28,16 @@
 #include "protocol/constants.h"
 #include "protocol/relay_messages.h"
 
-#define BLOCK 65536		/* written between two reads, unless a line is longer */
-#define BACKLOG_MAX (64 << 20)
+#define BLOCK 65536		/* a whole pipe */
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
 #define COPY_TIMEOUT_MS 1000	/* for the copy of a smart daemon's syslog output */
 #define RESTART_DELAY_US 100000
 #define STACK_SIZE (1 << 20)
 
-/* Output that has been read. Each read empties the pipe, so that no write of the daemon is split. */
+/* Output that has been read, but not written. */
 struct backlog {
 	char *bytes;
-	size_t capacity, start, end;
-	int has_long_lines;
+	size_t capacity, size;
 	int64_t since;		/* boot_ns() when the wait for the end of a line began, or 0 */
 };
 
@@ -273,51 +265,49 @@ static void deliver_stamped(struct relay *relay, const char *bytes, const char *
 static void write_next(struct relay *relay, size_t size)
 {
 	struct backlog *backlog = &relay->backlog;
-	const char *bytes = backlog->bytes + backlog->start;
+	char *const bytes = backlog->bytes;
 
 	if (relay->stamped)
 		deliver_stamped(relay, bytes, bytes + size);
 	else
 		deliver(relay, bytes, size);
 	send_copy(relay, bytes, size);
-	backlog->start += size;
+	backlog->size -= size;
+	memmove(bytes, bytes + size, backlog->size);
+	if (size > BLOCK && backlog->size <= BLOCK)
+		madvise(bytes + BLOCK, backlog->capacity - BLOCK, MADV_DONTNEED);
 	backlog->since = 0;
 }
 
 /* Reading. */
 
-/* Return the size of the next whole lines, or 0. */
-static size_t next_lines(struct backlog *backlog)
+/* Make room for a line that is longer than BLOCK. Returns whether that was possible. */
+static int grow(struct relay *relay)
 {
-	const char *bytes = backlog->bytes + backlog->start;
-	const size_t size = backlog->end - backlog->start;
+	struct backlog *backlog = &relay->backlog;
+	char *const bytes =
+		map_buffer(LINE_MAX_BYTES + (relay->stamped ? LINE_MAX_BYTES + STAMP_MARGIN : 0));
 
-	if (lines_within(bytes, size, PIPE_BUF) > PIPE_BUF)
-		backlog->has_long_lines = 1;
-	return after_last_line(bytes, lines_within(bytes, size, BLOCK));
+	if (!bytes)
+		return 0;
+	if (relay->stamped) {
+		munmap(relay->stamped, BLOCK + STAMP_MARGIN);
+		relay->stamped = bytes + LINE_MAX_BYTES;
+	}
+	backlog->bytes = memcpy(bytes, backlog->bytes, backlog->size);
+	backlog->capacity = LINE_MAX_BYTES;
+	return 1;
 }
 
-/* Move a partial line to the front, and release the memory that a burst has used. */
-static void compact(struct backlog *backlog)
+/* Read without blocking. Returns whether there was any output. */
+static int read_source(struct relay *relay)
 {
-	const size_t size = backlog->end - backlog->start, kept = (size / BLOCK + 1) * BLOCK;
-
-	if (!backlog->start)
-		return;
-	memmove(backlog->bytes, backlog->bytes + backlog->start, size);
-	if (backlog->end > kept)
-		madvise(backlog->bytes + kept, backlog->end - kept, MADV_DONTNEED);
-	backlog->start = 0;
-	backlog->end = size;
-}
-
-/* Read up to `size` bytes without blocking. Returns whether there were any. */
-static int read_source(struct relay *relay, size_t size)
-{
-	const ssize_t nread = read(relay->source, relay->backlog.bytes + relay->backlog.end, size);
+	struct backlog *backlog = &relay->backlog;
+	const ssize_t nread =
+		read(relay->source, backlog->bytes + backlog->size, backlog->capacity - backlog->size);
 
 	if (nread > 0)
-		relay->backlog.end += (size_t)nread;
+		backlog->size += (size_t)nread;
 	else if (!nread || (errno != EAGAIN && errno != EINTR))
 		relay->at_eof = 1; /* a pseudoterminal reports end of file as EIO */
 	return nread > 0;
@@ -335,7 +325,7 @@ static int wait_for_input(struct relay *relay)
 	if (relay->syslog.queue) { /* a record cannot be continued, so wait indefinitely */
 		serve_syslog(relay);
 		timeout = syslog_watch(&relay->syslog, &fds[2]);
-	} else if (backlog->end) {
+	} else if (backlog->size) {
 		const int64_t now = boot_ns();
 
 		backlog->since = backlog->since ? backlog->since : now;
@@ -352,31 +342,27 @@ static int read_more(struct relay *relay)
 {
 	struct backlog *backlog = &relay->backlog;
 
-	compact(backlog);
-	if (relay->at_eof || backlog->end == backlog->capacity ||
-	    backlog->end >= (relay->syslog.queue ? SYSLOG_LINE_MAX : LINE_MAX_BYTES))
+	if (relay->at_eof || backlog->size >= (relay->syslog.queue ? SYSLOG_LINE_MAX : LINE_MAX_BYTES))
+		return 0;
+	if (backlog->size == backlog->capacity && !grow(relay))
 		return 0;
 	if (relay->takes_requests)
 		read_request(relay);
 	switch_log(relay);
-	return read_source(relay, backlog->capacity - backlog->end) || relay->at_eof ||
-	       wait_for_input(relay);
+	return read_source(relay) || relay->at_eof || wait_for_input(relay);
 }
 
 static void copy_until_eof(struct relay *relay)
 {
 	struct backlog *backlog = &relay->backlog;
 
-	while (!relay->at_eof || backlog->start < backlog->end) {
-		const size_t size = next_lines(backlog), room = backlog->capacity - backlog->end;
+	while (!relay->at_eof || backlog->size) {
+		const size_t size = after_last_line(backlog->bytes, backlog->size);
 
-		if (size && backlog->has_long_lines && room >= LOWSUPER_RELAY_PIPE_SIZE &&
-		    !relay->at_eof)
-			read_source(relay, room);
 		if (size)
 			write_next(relay, size);
 		else if (!read_more(relay))
-			write_next(relay, backlog->end);
+			write_next(relay, backlog->size);
 	}
 	/* Otherwise the next run's timestamp would be in the middle of a line. */
 	if ((relay->stamped || relay->syslog.queue) && (relay->log.line || relay->log.torn))
@@ -400,20 +386,6 @@ static int serve(void *argument)
 }
 
 /* Setup. */
-
-/* Enlarge the buffers and preempt the writers, as far as the limits and capabilities allow. */
-static void prepare_to_run_ahead(struct relay *relay)
-{
-	const struct sched_param lowest = { .sched_priority = 1 };
-	char *const bytes = map_buffer(BACKLOG_MAX + (relay->stamped ? BACKLOG_MAX + STAMP_MARGIN : 0));
-
-	if (!bytes)
-		return;
-	relay->backlog = (struct backlog){ .bytes = bytes, .capacity = BACKLOG_MAX };
-	if (relay->stamped)
-		relay->stamped = bytes + BACKLOG_MAX;
-	syscall(SYS_sched_setscheduler, 0, SCHED_FIFO, &lowest); /* musl's wrapper is a stub */
-}
 
 /*
  * A smart daemon must not get a broken pipe if its relay is killed after the master has exited.
@@ -510,8 +482,6 @@ void relay_run(struct task *task)
 	relay.is_capturing = !opens_log || relay.options & LOWSUPER_RELAY_CAPTURES;
 	if (opens_log) /* here, so that a hung mount cannot block the master */
 		destination = open_log(task, &refusal);
-	if (!relay.is_capturing)
-		prepare_to_run_ahead(&relay);
 	/* Without capabilities, any process of this user could otherwise open our descriptors. */
 	prctl(PR_SET_DUMPABLE, 0, 0, 0, 0);
 	/* The receiver's socket may belong to another user. */
