@@ -46,7 +46,7 @@ DEFERRED = {
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook",),
     "lowsuper.linux": ("files", "pathpolicy", "statedir"),
-    "lowsuper.log": ("streams",),
+    "lowsuper.log": ("relay", "streams"),
     "lowsuper.process": ("listen",),
 }
 """The modules of each package that a master does not need to start a plain daemon.

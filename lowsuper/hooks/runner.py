@@ -7,12 +7,16 @@ they are killed first. File and mount actions run in a worker (see `hooks.file_a
 
 from __future__ import annotations
 
-from lowsuper.core.base.errors import KernelError
+import os
+from stat import S_ISREG
+
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HookFinished
 from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
 from lowsuper.hooks.file_actions import run_in_worker
+from lowsuper.log import relay
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import SHIM, FdSource, build_plan
 from lowsuper.process.worker import Worker, fork
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.hook import FileAction, Hook
     from lowsuper.process.command_run import CommandResult
     from lowsuper.process.context import ProcessContext
-    from lowsuper.process.plan import Environment
+    from lowsuper.process.plan import Environment, SpawnPlan
 
 
 FAILED = 1 << 8  # the wait status of exit(1)
@@ -36,12 +40,13 @@ class HookRunner:
     """Runs the hooks of one master."""
 
     def __init__(self, context: ProcessContext, on_result: Callable[[HookFinished], None]) -> None:
-        """Create an idle runner. Commands inherit the output of this process."""
+        """Create an idle runner. Commands write to the output of this process."""
         self._context, self._on_result = context, on_result
         self._timer = TIMER, id(self)
         self._title = ""
         self._command: CommandRun | None = None
         self._worker: Worker | None = None
+        self._relays: relay.OutputRelays | None = None
 
     def run(self, hook: Hook, environment: Environment) -> None:
         """Start a hook. The result is reported once, possibly before this call returns."""
@@ -82,6 +87,7 @@ class HookRunner:
     def _finish(self, status: int, problem: str = "") -> None:
         self._context.loop.cancel_timer(self._timer)
         self._command = self._worker = None
+        self._close_relays()
         self._on_result(HookFinished(status, problem))
 
     # Commands.
@@ -93,12 +99,34 @@ class HookRunner:
             name, action.command, environment, role=SHIM, fds=fds, limits=context.limits
         )
         command = CommandRun(context, POLICY, lambda result: self._on_command_result(name, result))
+        opened: list[int] = []
         try:
-            command.start(plan)
+            try:
+                command.start(self._add_relays(plan, opened))
+            finally:
+                for fd in opened:
+                    os.close(fd)
         except OSError as error:
             self._finish(-1, str(error))
         else:
             self._command = command
+
+    def _add_relays(self, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
+        """Replace a log file by a pipe, because `>/dev/stderr` would truncate the file."""
+        files = [fd for fd in (1, 2) if S_ISREG(os.fstat(fd).st_mode)]
+        if files:
+            context = self._context
+            self._relays = relay.OutputRelays(context.loop, context.spawner, context.log_line)
+            with suppress(OSError):  # running the hook matters more
+                pipes = self._relays.open_pipes(plan, dict.fromkeys(files, ()), None, opened)
+                return plan.replace(fds=(*plan.fds, *pipes))
+        return plan
+
+    def _close_relays(self) -> None:
+        relays, self._relays = self._relays, None
+        if relays is not None:
+            relays.release_used()  # by background processes
+            relays.close()
 
     def _on_command_result(self, name: str, result: CommandResult) -> None:
         if (failure := result.failure) is not None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 from errno import ENOBUFS, ETIMEDOUT
 from fcntl import F_SETPIPE_SZ, fcntl
+from select import poll
 from stat import S_ISREG
 
 from lowsuper.core.base.errors import suppress
@@ -109,7 +110,7 @@ class OutputRelay:
         self._started_at = self._owner.loop.now()
         arguments = self.arguments
         if self.capture is not None and self.file is not None:
-            arguments = _only_option(lib.LOWSUPER_RELAY_CAPTURES)
+            arguments = only_option(lib.LOWSUPER_RELAY_CAPTURES)
         self.channel = self._spawn(self.source, arguments)
         if self.capture is None and self.file is None:
             self.stop_capture()
@@ -161,7 +162,7 @@ class OutputRelay:
 
     def _start_opener(self) -> None:
         try:
-            os.close(self._spawn(self.channel, _only_option(lib.LOWSUPER_RELAY_OPENER)))
+            os.close(self._spawn(self.channel, only_option(lib.LOWSUPER_RELAY_OPENER)))
         except OSError as error:
             self._log_not_reopened(os.strerror(error.errno or 0))
 
@@ -233,6 +234,10 @@ class OutputRelay:
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
 
+    def has_writer(self) -> bool:
+        """Return whether any process can still write to the relay."""
+        return not wait_for_hangup(self.source, 0)
+
     def is_running(self) -> bool:
         """Handle the pending messages, and return whether the relay process is still copying."""
         self._drain(0)
@@ -297,17 +302,18 @@ class OutputRelays:
         self.stop_capture(plan.name)
         capture = LineCapture(run)
         fds = [source for source in plan.fds if source.target not in (1, 2)]
-        fds += self._open_pipes(plan, {1: (), 2: ()}, capture, opened)
+        fds += self.open_pipes(plan, {1: (), 2: ()}, capture, opened)
         self.captures[plan.name] = capture
         return plan.replace(fds=tuple(fds), log=None)
 
-    def _open_pipes(
+    def open_pipes(
         self,
         plan: SpawnPlan,
         targets: Mapping[int, RelayArguments],
         capture: LineCapture | None,
         opened: list[int],
     ) -> list[FdSource]:
+        """Start relays for the descriptors `targets`, and return their pipes; see `insert`."""
         pipes: dict[object, int] = {}
         fds = []
         for source in plan.fds:
@@ -407,6 +413,12 @@ class OutputRelays:
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 
+    def release_used(self) -> None:
+        """Stop supervising the relays that still have a writer. They keep running."""
+        for relay in tuple(self.active):
+            if relay.has_writer():
+                relay.close()
+
     def close(self) -> None:
         """Deliver the remaining output and close every relay."""
         for name in tuple(self.captures):
@@ -417,7 +429,15 @@ class OutputRelays:
                 timeout_ms //= 2  # many relays can share one stalled log
 
 
-def _only_option(option: int) -> RelayArguments:
+def wait_for_hangup(fd: int, timeout_ms: int) -> bool:
+    """Return whether the other end of a pipe or socket is closed within a time."""
+    poller = poll()
+    poller.register(fd, 0)
+    return bool(poller.poll(timeout_ms))
+
+
+def only_option(option: int) -> RelayArguments:
+    """Return the arguments of a relay that neither adds timestamps nor sends to syslog."""
     return str(option), "", "", ""
 
 

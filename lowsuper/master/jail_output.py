@@ -10,6 +10,7 @@ import os
 from stat import S_ISREG
 
 from lowsuper.linux.native import lib
+from lowsuper.log.relay import only_option
 from lowsuper.master.relays import LogRelays
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 
@@ -40,8 +41,8 @@ class JailOutput(LogRelays):
         plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=fds)
         # Without a PID namespace, smart daemons keep writing after the master has exited.
         options = 0 if "pid" in jail.namespaces else lib.LOWSUPER_RELAY_SURVIVES
-        arguments = dict.fromkeys(files, (str(options), "", "", ""))
-        pipes = self._open_pipes(plan, arguments, None, opened)
+        arguments = dict.fromkeys(files, only_option(options))
+        pipes = self.open_pipes(plan, arguments, None, opened)
         self._current = os.fstat(2) if 2 in files else None
         return pipes
 

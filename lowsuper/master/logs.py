@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 from resource import RLIMIT_NOFILE, getrlimit
+from stat import S_ISREG
 
 from lowsuper.core.spec.model import has_processed_output
 from lowsuper.linux.inotify import FileWatcher
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
+from lowsuper.process.plan import LOG_FD
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from lowsuper.core.saved_state import SavedTee
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -107,17 +109,30 @@ class LogManager:
         """Return the descriptors that need a relay, to be processed or to be reopened."""
         if plan.has_tty:
             return []
-        processed: Iterable[int] = ()
+        targets = self._select_master_file(plan)
         is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None
         if has_processed_output(spec):
-            processed = self.get_relays().select_processed(spec)
+            targets += self.get_relays().select_processed(spec)
         elif not (is_restricted or (spec.log and spec.log.piped)):
-            return []
+            return targets
         elif not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
             return []  # the pipes of the tee
         from lowsuper.log.reopen import select_streams
 
-        return [*{*processed, *select_streams(spec, plan, is_jailed=self._is_jailed)}]
+        return [*{*targets, *select_streams(spec, plan, is_jailed=self._is_jailed)}]
+
+    def _select_master_file(self, plan: SpawnPlan) -> list[int]:
+        """Return the streams that lead to the master's log file, which `>/dev/stderr` truncates."""
+        targets = []
+        for source in plan.fds:
+            if source.fd in (1, 2):
+                is_same = S_ISREG(os.fstat(source.fd).st_mode)
+            else:
+                path = plan.log if source.fd == LOG_FD else source.path
+                is_same = bool(path) and os.fsdecode(path or b"") == self._log.path
+            if is_same and source.target in (1, 2):
+                targets.append(source.target)
+        return targets
 
     def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
         """Return a plan with the necessary relays. The caller closes the additions to `opened`."""

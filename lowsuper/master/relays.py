@@ -14,13 +14,12 @@ from __future__ import annotations
 import os
 from errno import EAGAIN
 from resource import RLIMIT_NOFILE, getrlimit
-from select import poll
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux.native import lib
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.relay import OutputRelays
+from lowsuper.log.relay import OutputRelays, only_option, wait_for_hangup
 from lowsuper.log.reopen import is_confined
 
 TYPE_CHECKING = False
@@ -57,7 +56,7 @@ class LogRelays(OutputRelays):
                 address, port = log.host or os.path.abspath(log.path), str(log.port or "")
                 selected[target] = str(options | journal | stderr), spec.name, address, port
             elif spec.log_timestamps and (log is None or log.kind != "null"):
-                selected[target] = str(options), "", "", ""
+                selected[target] = only_option(options)
         return selected
 
     def add(
@@ -69,14 +68,15 @@ class LogRelays(OutputRelays):
             OSError: A relay for timestamps, syslog or a separate root cannot be started.
         """
         self.flush(plan.name)  # keeps the output of a preceding command first
-        arguments: dict[int, RelayArguments] = dict.fromkeys(targets, ())
-        arguments |= self.select_processed(spec)
+        processed = self.select_processed(spec)
+        plain = () if spec.pidfile is None else only_option(lib.LOWSUPER_RELAY_SURVIVES)
+        arguments = dict.fromkeys(targets, plain) | processed
         count = sum(each.name == plan.name for each in self.active)
-        if any(arguments.values()) or is_confined(spec):
+        if processed or is_confined(spec):
             if count >= MAX_REQUIRED_PER_DAEMON:
                 advice = "the output of earlier runs is still waiting for the log"
                 raise KernelError("log", EAGAIN, plan.name, advice)
-            pipes = self._open_pipes(plan, arguments, None, opened)
+            pipes = self.open_pipes(plan, arguments, None, opened)
         elif (
             count >= MAX_PER_DAEMON
             or len(self.active) * FD_LIMIT_PER_RELAY >= getrlimit(RLIMIT_NOFILE)[0]
@@ -84,7 +84,7 @@ class LogRelays(OutputRelays):
             return plan
         else:
             try:
-                pipes = self._open_pipes(plan, arguments, None, opened)
+                pipes = self.open_pipes(plan, arguments, None, opened)
             except OSError:
                 return plan
         # Later entries take precedence. The earlier ones make an unusable log fail the start.
@@ -97,8 +97,8 @@ class LogRelays(OutputRelays):
                 relay.name == name
                 and relay.channel >= 0
                 and self.loop.now() >= self._stalled_until
-                and _wait_for_hangup(relay.source, 0)
-                and not _wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
+                and not relay.has_writer()
+                and not wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
             ):
                 self._stalled_until = self.loop.now() + STALL_INTERVAL
 
@@ -109,20 +109,12 @@ class LogRelays(OutputRelays):
         """
         drain = DrainTimeout(stop_requests, SYSLOG_TIMEOUT)
         for relay in self.active:
-            if any(relay.arguments[2:]) and _wait_for_hangup(relay.source, 0):
+            if any(relay.arguments[2:]) and not relay.has_writer():
                 while relay.is_running() and drain.wait(None):
                     pass
         return drain.stop_requests
 
     def close(self) -> None:
         """Deliver the remaining output. A relay that still has a writer keeps running."""
-        for relay in tuple(self.active):
-            if not _wait_for_hangup(relay.source, 0):
-                relay.close()
+        self.release_used()
         super().close()
-
-
-def _wait_for_hangup(fd: int, timeout_ms: int) -> bool:
-    poller = poll()
-    poller.register(fd, 0)
-    return bool(poller.poll(timeout_ms))

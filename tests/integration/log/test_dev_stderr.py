@@ -154,3 +154,38 @@ def test_smart_daemon_in_a_jail_whose_master_has_a_uid(open_masters):
         master = open_masters.begin(text, wrap_output=False, stdout=file, stderr=file)
     wait_text(out, r"(?ms)^one.*^two.*^three")
     assert master.stop() == 0
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"exec-as-root = {WRITE}; sleep 1000 &\n[daemon:web]\ncommand = sleep 1000\n",
+        f"unshare = uts\nexec-post-jail = {WRITE}\n[daemon:web]\ncommand = sleep 1000\n",
+        f"{DAEMON}pidfile = {{T}}/pid\ndaemonize = true\n",
+        f"{DAEMON}log = stdout\n",
+        f"{DAEMON}log = {{T}}/all\nquick_restart = true\n",
+        f"[daemon:web]\ncommand = false\nrestart = never\non_failure = {WRITE}\n",
+    ],
+    ids=["hook", "jail-hook", "smart", "stdout", "same-file", "alert"],
+)
+def test_nothing_truncates_the_log_of_the_master(masters, text):
+    masters.allow_survivors()
+    log = masters.directory / "all"
+    log.write_text("old\n")
+    masters.begin(f"[lowsuper]\nlogto = {log}\n{text}")
+    wait_text(log, "^three")
+    words = [each for each in log.read_text().splitlines() if " " not in each]
+    assert words == ["old", *LINES.split()]
+
+
+def test_smart_daemon_keeps_writing_to_the_log_of_a_master_that_has_exited(masters):
+    masters.allow_survivors()
+    log, gate = masters.directory / "all", masters.directory / "gate"
+    os.mkfifo(gate)
+    command = f"sh -c 'echo zero; cat {gate}; {WRITE}'"
+    keys = "pidfile = {T}/pid\ndaemonize = true\n"
+    master = masters.begin(f"[lowsuper]\nlogto = {log}\n[daemon:web]\ncommand = {command}\n{keys}")
+    wait_text(log, "^zero")
+    assert master.stop() == 0
+    gate.write_text("")
+    wait_text(log, r"(?s)^zero.*^three")

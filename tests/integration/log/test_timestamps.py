@@ -297,5 +297,6 @@ def test_relay_leaves_no_half_line_on_a_full_disk(open_masters, keys):
 def test_line_that_is_longer_than_the_relays_buffer_stays_whole(masters, tmp_path):
     command = "printf '%%0300000d\\n' 1 2"
     masters.start(stamped(daemon(command, "type = oneshot\nlog = {T}/log")))
-    lines = wait_text(tmp_path / "log", "2\n").splitlines()
+    wait_text(tmp_path / "log", "02$")
+    lines = (tmp_path / "log").read_text().splitlines()
     assert [re.fullmatch(f"{STAMP}(.*)", x)[1] for x in lines] == [f"{n:0300000}" for n in (1, 2)]
