@@ -28,12 +28,9 @@ _DEFAULT_HEALTH_INTERVAL = "30s"
 _HEALTH_REASONS = {"start_interval": "readiness is checked at increasing intervals"}
 _PROBE_TIMEOUT = 10 * SECOND
 _DATABASE_CLIENT = re.compile(r"(?<!which )\b(pg_isready|psql|mysql|mysqladmin|mariadb)\b")
-_IS_INITIALIZING = (
-    # The headers of head put each command line at the start of a line.
-    r"head /proc/[0-9]*/cmdline 2>/dev/null | tr '\0 ' ' _' | "
-    "grep -Eq '^[^ ]*bash [^ ]*docker-entrypoint.sh (postgres|mysqld|mariadbd|-)'"
-)
-"""A shell command that finds a database's entry point script in the daemon's PID namespace."""
+_NO_NETWORK = "listen_addresses=|--skip-networking"
+"""The arguments with which the official images start a temporary database server."""
+_IS_INITIALIZING = rf"cat /proc/[0-9]*/cmdline 2>&- | tr '\0' '\n' | grep -Eqx '{_NO_NETWORK}'"
 _TYPED_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "timestamp"))
 _REWRITTEN = re.compile(r"-?0[\dxb]|\+|.*_|.*\.(\d*0)?$|-?\.|.*\d[eE]|\d{4}-")
 """Matches the unquoted numbers and dates that Compose does not pass on as written."""
@@ -125,14 +122,14 @@ def convert_stdin(values: ServiceValues, value: Value) -> None:
 def _avoid_temporary_server(values: ServiceValues, words: list[str]) -> str:
     """Return the shell condition that must precede a database's check for readiness, or "".
 
-    The official entry point scripts initialize the data with a temporary server, and then execute
-    the real one. Compose misses the former because it waits for one interval, but a readiness probe
-    finds it. The check itself must not change: another server may answer at any other address.
+    The official entry point scripts initialize the data with a temporary server. Compose misses it
+    because it waits for one interval, but a readiness probe finds it. The check itself must not
+    change: another server may answer at any other address.
     """
-    if not _DATABASE_CLIENT.search(" ".join(words)):
+    is_ambiguous = re.search(rf"""({_NO_NETWORK})['"]*( |$)""", values.daemon.get("command"))
+    if is_ambiguous or not _DATABASE_CLIENT.search(" ".join(words)):
         return ""
-    reason = "readiness also waits until docker-entrypoint.sh has executed the server; requires sh"
-    values.report("healthcheck", None, reason)
+    values.daemon.note("The probe ignores the temporary server that initializes the database.")
     return f"! {_IS_INITIALIZING} && "
 
 

@@ -162,13 +162,18 @@ services:
 
 
 @needs_root
-@pytest.mark.parametrize("tcp_status", [0, 1], ids=["other-server", "socket-only"])
-def test_database_is_ready_only_after_its_initialization(tmp_path, tcp_status):
+@pytest.mark.parametrize(
+    ("option", "start"),
+    [("-c listen_addresses=", 'exec "$@"'), ("--skip-networking", '"$@"; exit')],
+    ids=["exec", "no-exec"],
+)
+def test_database_is_ready_only_after_its_initialization(tmp_path, option, start):
     files = {
-        "/bin/docker-entrypoint.sh": "#!/bin/bash\ntouch /tmp/socket /out/initializing\n"
-        'until test -e /out/go; do sleep 0.05; done; exec "$@"',
+        "/bin/docker-entrypoint.sh": f"#!/bin/bash\ntemporary {option}; {start}",
+        "/bin/temporary": "#!/bin/sh\ntouch /tmp/socket /out/initializing\n"
+        "until test -e /out/go; do sleep 0.05; done",
         "/bin/postgres": "#!/bin/sh\nexec sleep 1000",
-        "/bin/pg_isready": f"#!/bin/sh\ntest $# = 0 || exit {tcp_status}; test -e /tmp/socket",
+        "/bin/pg_isready": "#!/bin/sh\ntest $# = 0 && test -e /tmp/socket",
         "/bin/bash": {"type": tarfile.SYMTYPE, "linkname": require("bash")},
     }
     (tmp_path / "compose.yaml").write_text("""

@@ -160,12 +160,11 @@ def test_named_volume_is_shared_with_an_included_file(convert):
         "psql -c 'select 1'",
     ],
 )
-def test_database_check_is_kept_and_its_added_condition_is_reported(convert, test):
+def test_database_check_is_kept_behind_a_condition(convert, test):
     files = service("image: a", "restart: always", f"healthcheck:\n      test: {test}")
-    spec, text, _ = convert(files, images=True)
+    spec, _, _ = convert(files, images=True)
     (db,) = spec.daemons
     assert db.ready.target.endswith(f" && {db.health.target}")
-    assert re.search(r"healthcheck: .*docker-entrypoint.sh", text)
 
 
 def test_services_with_images_get_each_others_names_and_new_volumes(convert):
