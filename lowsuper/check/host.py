@@ -311,10 +311,6 @@ def check_pasta() -> ReportRow:
 def _check_runtime_directory() -> ReportRow:
     name = "runtime directory"
     path = find_directory(os.environ)
-    if not path:
-        effect = "no control socket: subcommands such as status cannot reach the master"
-        advice = "set XDG_RUNTIME_DIR, LOWSUPER_RUNTIME_DIR or the runtime-dir option"
-        return ReportRow(name, DEGRADED, "this user has no runtime directory", effect, advice)
     reason = _check_directory(path)
     if reason:
         effect = "no control socket: subcommands such as status cannot reach the master"

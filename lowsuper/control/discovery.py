@@ -42,25 +42,38 @@ FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
 def find_directory(environ: Mapping[str, str], configured: str | None = None) -> str:
-    """Return the runtime directory: `configured`, LOWSUPER_RUNTIME_DIR, the default, or ""."""
-    if configured is not None:
-        return configured
-    if environ.get(RUNTIME_DIR_VARIABLE):
-        return environ[RUNTIME_DIR_VARIABLE]
-    if os.geteuid() == 0:
-        return ROOT_RUNTIME_DIR
-    from lowsuper.linux.statedir import user_directories
-
-    return next(iter(user_directories(environ)), "")
+    """Return the runtime directory: `configured`, LOWSUPER_RUNTIME_DIR or the default."""
+    if directory := configured or environ.get(RUNTIME_DIR_VARIABLE):
+        return directory
+    return ROOT_RUNTIME_DIR if os.geteuid() == 0 else _list_user_directories(environ)[0]
 
 
 def find_other_directories(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
     """Return the other runtime directories in which a non-root user may have masters."""
-    if configured is not None or environ.get(RUNTIME_DIR_VARIABLE) or os.geteuid() == 0:
+    if configured or environ.get(RUNTIME_DIR_VARIABLE) or os.geteuid() == 0:
         return []
+    return _list_user_directories(environ)[1:]
+
+
+def _list_user_directories(environ: Mapping[str, str]) -> list[str]:
     from lowsuper.linux.statedir import user_directories
 
-    return user_directories(environ)[1:]
+    return [*user_directories(environ), last_resort_directory()]
+
+
+def last_resort_directory() -> str:
+    """Return the runtime directory of a user without a home. Any user can take this name."""
+    return f"/tmp/lowsuper-{os.geteuid()}"  # noqa: S108  # masters and clients check the owner
+
+
+def _is_private(directory: str) -> bool:
+    """Return whether a directory is this user's, and no other user can write to it."""
+    try:
+        status = os.lstat(directory)
+    except OSError:
+        return False
+    is_ours = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return is_ours and not status.st_mode & 0o022
 
 
 # Locks.
@@ -153,7 +166,7 @@ def find_instances(directory: str | None = None) -> list[RunningMaster]:
         KernelError: The directory exists but cannot be read.
     """
     directory = find_directory(os.environ) if directory is None else directory
-    if not directory:
+    if directory == last_resort_directory() and not _is_private(directory):
         return []
     try:
         dir_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -30,6 +30,7 @@ from lowsuper.control.discovery import (
     find_instances,
     find_other_directories,
     find_unresolved_path,
+    last_resort_directory,
     normalize_config_path,
     read_holder,
 )
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedInstance
     from lowsuper.core.spec.model import MasterSpec
 
-DIRECTORY_MODE, LOCK_MODE = 0o755, 0o600
+DIRECTORY_MODE, PRIVATE_MODE, LOCK_MODE = 0o755, 0o700, 0o600
 
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 LOCK_FLAGS = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
@@ -347,25 +348,23 @@ def lock_instance(
     lock = InstanceLock(
         spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
     )
-    directory = find_directory(environ, spec.runtime_dir)
-    if not directory:
-        lock.problem = (
-            "no control socket: XDG_RUNTIME_DIR is not set and HOME is not a directory "
-            "owned by this user; set runtime-dir"
-        )
-        return lock
-    try:
-        lock.acquire(directory, find_other_directories(environ, spec.runtime_dir))
-    except (OSError, safepath.UntrustedPathError) as error:
-        text = error.strerror if isinstance(error, OSError) else str(error)
-        lock.close()
-        lock.directory = ""
-        lock.problem = (
-            f"no control socket: {directory}: {text}; set runtime-dir to another directory"
-        )
-    except AlreadyRunningError:
-        lock.close()
-        raise
+    directories = [find_directory(environ, spec.runtime_dir)]
+    directories += find_other_directories(environ, spec.runtime_dir)
+    problem = ""
+    for directory in directories:
+        try:
+            lock.acquire(directory, [each for each in directories if each != directory])
+        except (OSError, safepath.UntrustedPathError) as error:
+            text = error.strerror if isinstance(error, OSError) else str(error)
+            problem = problem or f"{directory}: {text}"
+            lock.close()
+            lock.directory = ""
+        except AlreadyRunningError:
+            lock.close()
+            raise
+        else:
+            return lock
+    lock.problem = f"no control socket: {problem}; set runtime-dir to another directory"
     return lock
 
 
@@ -377,10 +376,13 @@ def _open_directory(path: str) -> int:
     parent, _, name = path.rstrip("/").rpartition("/")
     if name in ("", ".", ".."):
         raise safepath.UntrustedPathError("the path must end in a directory name")
-    parent_fd = safepath.open_trusted(parent or "/", sticky=True, create=True)
+    is_shared = path == last_resort_directory()
+    parent_fd = safepath.open_trusted(parent or "/", sticky=True, create=not is_shared)
     try:
         try:
-            fd = safepath.make_directory(name, parent_fd, DIRECTORY_MODE)
+            fd = safepath.make_directory(
+                name, parent_fd, PRIVATE_MODE if is_shared else DIRECTORY_MODE
+            )
         except FileExistsError:
             fd = os.open(name, DIRECTORY_FLAGS, dir_fd=parent_fd)
     except NotADirectoryError:

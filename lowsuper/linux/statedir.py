@@ -36,7 +36,7 @@ def user_directory(environ: Mapping[str, str] = os.environ) -> str:
 
 
 def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return the runtime directories of a non-root user; new masters use the first.
+    """Return the runtime directories of a non-root user; a new master uses the first that works.
 
     Clients search all of them, because XDG_RUNTIME_DIR is not set under cron or su.
     """

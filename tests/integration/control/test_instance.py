@@ -20,6 +20,7 @@ from lowsuper.control import instance_lock as instance
 from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
 from tests.support.events import FILE_RECREATED, Event
+from tests.support.guides import Shell, Step
 from tests.support.hostile_clients import mount
 from tests.support.masters import DEADLINE, NOBODY, needs_root, wait_gone
 from tests.support.polling import wait_until
@@ -279,14 +280,18 @@ def test_untrusted_directory_is_refused_and_the_master_runs(masters, what):
 
 
 @needs_root
-def test_master_runs_without_a_user_runtime_directory(open_masters):
-    open_masters.write("kill-domain = shim\n" + SLEEP)
-    become = ("env", "-u", "LOWSUPER_RUNTIME_DIR", "-u", "XDG_RUNTIME_DIR", "setpriv",
-              f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")  # fmt: skip
-    for _ in range(2):  # and they do not clash
-        master = open_masters.launch("test.ini", "--kill-domain=shim", prefix=become)
-        master.wait_line("no control socket: XDG_RUNTIME_DIR is not set")
-        master.wait_ready()
+def test_user_without_a_home_gets_a_directory_in_tmp_unless_another_user_has_it(tmp_path):
+    script = """mount -t tmpfs tmpfs /tmp && mkdir -p $PWD && mount -c --bind . $PWD; cd /tmp
+        user="setpriv --reuid=54321 --regid=54321 --clear-groups env -i HOME=/ $(type -p lowsuper)"
+        $user --kill-domain shim --attach-daemon '/bin/sleep 1000' >log 2>&1 &"""
+    with Shell(tmp_path, {}) as shell:
+        shell.run(script)
+        shell.check(Step("$user list && stat -c %a lowsuper-54321", "sleep 700", retry=True))
+        shell.check(
+            Step(f"chown {NOBODY} lowsuper-54321; chmod 777 lowsuper-54321; ! $user list", "...")
+        )
+        shell.run("kill $!; wait $!; chmod 755 lowsuper-54321")
+        shell.check(Step("$user --attach-control-daemon /bin/true", "...no control socket..."))
 
 
 @needs_root
