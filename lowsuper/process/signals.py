@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 PF_FORKNOEXEC = 0x40
 BATCH_SIZE = 64  # each process needs one pidfd
+_STOPPED = "TtZX"  # see proc_pid_stat(5)
 
 
 class ProcessSnapshot(Record):
@@ -106,14 +107,16 @@ def signal_remaining(
         signal_members(list_topmost, signal, None)
 
 
-def signal_snapshots(snapshots: dict[int, ProcessSnapshot], signal: int) -> None:
+def signal_snapshots(
+    snapshots: dict[int, ProcessSnapshot], signal: int, *, newest_first: bool = False
+) -> None:
     """Signal the processes that have not exited since their snapshots were taken."""
 
     def list_unchanged() -> list[int]:
         current = ((pid, _snapshot(pid)) for pid in snapshots)
         return [pid for pid, now in current if now and now.start == snapshots[pid].start]
 
-    signal_members(list_unchanged, signal, None)
+    signal_members(list_unchanged, signal, None, newest_first=newest_first)
 
 
 class Suspension:
@@ -125,25 +128,29 @@ class Suspension:
     def extend(self, list_members: Callable[[], Iterable[int]]) -> bool:
         """Send SIGSTOP to the members; return whether all of them had already stopped.
 
-        Repeat the call until it returns True, because a running process can fork.
+        Repeat the call until it returns True, because a running process can fork. A child is
+        stopped only after its parent, which must not notice: su(1) would stop itself, and a shell
+        with job control would go on to its next command.
         """
-        is_complete = all(map(_has_stopped, self._snapshots))
+        is_complete = all(_is_in_state(pid, _STOPPED) for pid in self._snapshots)
         found = {pid: snapshot for pid in list_members() if pid and (snapshot := _snapshot(pid))}
         is_complete = is_complete and found.keys() <= self._snapshots.keys()
         self._snapshots |= found
-        signal_members(lambda: found.keys() & list_members(), SIGSTOP, None)
+        running = {pid for pid in found if not _is_in_state(pid, _STOPPED + "D")}
+        due = {pid for pid in found if parent_of(pid) not in running}
+        signal_members(lambda: due.intersection(list_members()), SIGSTOP, None)
         return is_complete
 
     def resume(self) -> None:
-        """Send SIGCONT to the processes that still exist."""
-        signal_snapshots(self._snapshots, SIGCONT)
+        """Send SIGCONT to the processes that still exist, children before their parents."""
+        signal_snapshots(self._snapshots, SIGCONT, newest_first=True)
 
 
-def _has_stopped(pid: int) -> bool:
+def _is_in_state(pid: int, states: str) -> bool:
     try:
-        return proc.stat(pid).state in "TtZX"
+        return proc.stat(pid).state in states
     except (FileNotFoundError, ProcessLookupError):
-        return True
+        return "X" in states
 
 
 def _snapshot(pid: int) -> ProcessSnapshot | None:
@@ -164,19 +171,24 @@ def leads_group(pidfd: int) -> bool:
 
 
 def signal_members(
-    list_members: Callable[[], Iterable[int]], signal: int, recipients: SignalRecipients | None
+    list_members: Callable[[], Iterable[int]],
+    signal: int,
+    recipients: SignalRecipients | None,
+    *,
+    newest_first: bool = False,
 ) -> None:
     """Signal every process in a kill domain, except the earlier `recipients`.
 
     `list_members` returns the domain's pids, with 0 for a process outside this pid namespace.
-    Older processes come first, or a parent could replace a worker before its own signal arrives.
+    By default, older processes come first, or a parent could replace a worker before its own signal
+    arrives.
     """
     pids = [
         pid
         for pid in list_members()
         if pid > 0 and (recipients is None or not recipients.has_received(pid))
     ]
-    pids.sort(key=_start_order, reverse=True)
+    pids.sort(key=_start_order, reverse=not newest_first)
     while pids:
         _signal_batch(list_members, pids, signal)
 

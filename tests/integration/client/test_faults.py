@@ -39,6 +39,16 @@ def test_pause_covers_all_processes_and_ends_with_the_last_client():
         assert proc.stat(child).state != "T"
 
 
+def test_shell_with_job_control_does_not_notice_a_pause():
+    script = "set -m; sh -c 'echo ready; exec sleep 1000'; exit"
+    daemon = {"command": ["bash", "-c", script], "ready": "log:ready"}
+    with lowsuper.launch({"db": daemon}) as master:
+        for _ in range(20):
+            with master.paused("db"):
+                pass
+        assert (master.status()["db"].state, master.status()["db"].run) == ("ready", 1)
+
+
 def test_paused_daemon_stops_gracefully():
     script = "trap exit TERM; echo ready; sleep 1000 & wait"
     daemon = {"command": ["sh", "-c", script], "ready": "log:ready", "stop_timeout": 600}
