@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
-from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list
+from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
 from lowsuper.config.instance.parsers import UwsgiValueError
@@ -20,7 +20,7 @@ from lowsuper.core.base.signals import SIGHUP
 from lowsuper.core.base.units import parse_bool
 from lowsuper.core.spec.command import is_interactive
 from lowsuper.core.spec.model import MasterSpec, has_image_keys, uses_images
-from lowsuper.core.spec.values import EnvChange
+from lowsuper.core.spec.values import ConfigProblem, EnvChange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.option import Option, RawConfig
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+    from lowsuper.core.spec.values import ConfigOrigin
 
 DEFAULT_NAME = "lowsuper"
 _COMMAND_TARGETS = (options.DAEMON, options.CRON, options.HOOK)
@@ -102,6 +102,9 @@ class SpecBuilder:
 
     def _apply_daemon_defaults(self) -> None:
         """Pass on the options that complete daemon definitions."""
+        if reason := split_user(self._draft.fields):
+            origin = next(each for each in reversed(self._origins) if each.key == "uid")
+            self._draft.problems.append(ConfigProblem(origin, reason))
         if self._draft.cron_timeout:
             self._draft.daemons.set_cron_timeout(self._draft.cron_timeout)
         for row, option in reversed(self._draft.jail):

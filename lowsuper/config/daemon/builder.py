@@ -227,6 +227,8 @@ class DaemonBuilder:
                 draft.settings.append(draft.origins["restart"].replace(key="restart"))
             if draft.settings:
                 draft.origin = draft.origin.replace(settings=tuple(draft.settings))
+            if reason := split_user(draft.fields):
+                self._error(draft, draft.origins["user"], reason)
             self._merge_namespaces(draft)
             self._check_terminal(draft)
             self._check_schedule(draft)
@@ -390,6 +392,19 @@ class DaemonBuilder:
     ) -> None:
         draft.broken = True
         self._problems.append(ConfigProblem(origin, reason, _label(draft), advice))
+
+
+def split_user(fields: dict[str, Any]) -> str:
+    """Move the group of USER:GROUP to its own field; return an error, or ""."""
+    if ":" not in (fields.get("user") or ""):
+        return ""
+    user, _, group = fields.pop("user").partition(":")
+    if not (user and group) or ":" in group:
+        return "expected USER or USER:GROUP"
+    fields["user"] = user
+    if fields.setdefault("group", group) != group:
+        return "conflicts with gid; specify the group only once"
+    return ""
 
 
 def check_env_list(option: Option) -> list[ConfigProblem]:

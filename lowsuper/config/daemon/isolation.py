@@ -194,8 +194,8 @@ def parse_mounts(text: str) -> tuple[BindMount, ...]:
 def _parse_mount(text: str) -> BindMount:
     parts = text.split(":")
     options = set(parts[2].split(",")) if len(parts) == 3 else set()
-    if len(parts) not in (2, 3) or not options <= {"ro", "copy"}:
-        forms = "SOURCE:TARGET or SOURCE:TARGET:ro; with an image, also :copy or :ro,copy"
+    if len(parts) not in (2, 3) or options - {"copy"} not in (set(), {"ro"}, {"rw"}):
+        forms = "SOURCE:TARGET[:ro|:rw]; with an image, also :copy or :ro,copy"
         raise ValueError(f"invalid mount {text}; expected {forms}")
     for path in parts[:2]:
         if not path.startswith("/"):

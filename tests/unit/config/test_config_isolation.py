@@ -139,7 +139,7 @@ def test_mounts(text, mounts):
     [
         ("", "must not be empty"),
         ("/a", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
-        ("/a:/b:rw", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("/a:/b:ro,rw", "expected SOURCE:TARGET"),
         ("/a:/b:ro:x", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
         ("a:/b", "a is not an absolute path"),
         ("/a:", "/a: is not an absolute path"),
