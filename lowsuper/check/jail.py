@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.process.plan import UserIdentity
 
 
@@ -338,7 +337,7 @@ def find_network_problems(
         reason = "pyroute2 is required to create network interfaces, but is not installed"
         found.append(ConfigProblem(origins[LINK_OPTION], reason, "", "pip install pyroute2"))
     if spec.jail.published:
-        found += _check_pasta(spec.jail.published, origins["namespace-publish"], exists)
+        found += _check_pasta(spec, origins["namespace-publish"], exists)
     path = spec.jail.netns
     if path is not None and not exists(path):
         reason = f"network namespace {path} does not exist"
@@ -352,11 +351,12 @@ def find_network_problems(
 
 
 def _check_pasta(
-    ports: Sequence[PublishedPort], origin: ConfigOrigin, exists: Callable[[str], bool]
+    spec: MasterSpec, origin: ConfigOrigin, exists: Callable[[str], bool]
 ) -> list[ConfigProblem]:
+    assert spec.jail is not None
     try:
-        path = find_pasta(ports, exists)
-        faults = list_faults(path, ports, forwards_dns=bool(forwarded_server()))
+        path = find_pasta(spec.jail.published, exists)
+        faults = list_faults(path, spec, forwards_dns=bool(forwarded_server()))
     except UnsupportedError as error:
         return [ConfigProblem(origin, str(error))]
     except OSError as error:

@@ -191,6 +191,8 @@ def _enter(
             os.close(userns_fd)
     else:
         chroot.enter(jail, on_created, hold_lock, before_chroot)
+        if jail.net:
+            namespace.allow_ping()
     os.close(outer_pidfd)
 
 

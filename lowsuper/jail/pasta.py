@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Never
 
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.process.context import ProcessContext
 
@@ -57,10 +58,13 @@ class PastaSupervisor:
         `netns_fd` is borrowed until `stop`.
         """
         self._ports, self._netns_fd, self._on_done, self._delay = ports, netns_fd, on_done, 0
-        with suppress(LowsuperError, OSError):  # `_spawn` reports the error
-            for fault in list_faults(find_pasta(), ports, forwards_dns=bool(forwarded_server())):
-                self._log_line(f"warning: {OPTION}: {fault}")
         self._spawn()
+
+    def report_faults(self, spec: MasterSpec) -> None:
+        """Log the known faults of the installed pasta that affect a configuration."""
+        with suppress(LowsuperError, OSError):  # `_spawn` reports the error
+            for fault in list_faults(find_pasta(), spec, forwards_dns=bool(forwarded_server())):
+                self._log_line(f"warning: {OPTION}: {fault}")
 
     def stop(self, on_done: Callable[[str], None]) -> None:
         """Call `on_done` with "" once pasta has exited and its ports are free."""

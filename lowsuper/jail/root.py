@@ -24,6 +24,7 @@ from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
 from lowsuper.linux.primitives import _socket
 from lowsuper.log.reopen import share_pipe
+from lowsuper.network import namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -124,6 +125,8 @@ def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
         mount.unshare(flags)
         if jail.standard_mounts and jail.net:
             standard_mounts.refresh_sys(jail)
+    if jail.net:
+        namespace.allow_ping()  # while /proc/sys is writable
     if jail.standard_mounts:
         # In a user namespace, a locked mount below /proc would prevent a daemon's own /proc.
         standard_mounts.protect_kernel(jail)

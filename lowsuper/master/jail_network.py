@@ -12,6 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.jail.process import JailProcess
     from lowsuper.process.context import ProcessContext
 
@@ -25,13 +26,16 @@ class JailNetwork:
         self.pasta = PastaSupervisor(context)
         self._netns_fd = -1
 
-    def create(self, process: JailProcess, on_done: Callable[[str], None]) -> None:
+    def create(
+        self, process: JailProcess, spec: MasterSpec, on_done: Callable[[str], None]
+    ) -> None:
         """Connect a new jail. Call `remove` after it exits, even if this fails."""
 
         def publish(problem: str) -> None:
             if problem or not process.jail.published:
                 on_done(problem)
             else:
+                self.pasta.report_faults(spec)
                 self.pasta.start(process.jail.published, self._netns_fd, on_done)
 
         try:

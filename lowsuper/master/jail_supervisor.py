@@ -657,7 +657,7 @@ class JailSupervisor:
         if jail_process is None:
             on_done("the jail has exited")  # the exit event follows
         else:
-            self._network.create(jail_process, on_done)
+            self._network.create(jail_process, self._spec, on_done)
 
     # Hooks.
 

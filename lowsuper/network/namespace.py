@@ -10,7 +10,7 @@ from errno import EINVAL, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.linux import mount, pathpolicy
 from lowsuper.linux.primitives import _socket
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _GET_FLAGS, _SET_FLAGS = 0x8913, 0x8914  # SIOCGIFFLAGS, SIOCSIFFLAGS
 _UP = 1  # IFF_UP
 _REQUEST = Struct("16sh22x")  # struct ifreq
+_PING_GROUPS = "/proc/sys/net/ipv4/ping_group_range"
 
 
 def join_netns(jail: JailSpec) -> None:
@@ -67,6 +68,14 @@ def bring_up_loopback() -> None:
         raise KernelError("ioctl", error.errno or 0, "to bring up the loopback interface") from None
     finally:
         sock.close()
+
+
+def allow_ping() -> None:
+    """Let ping(8) work without CAP_NET_RAW in a new network namespace; see icmp(7)."""
+    for last_group in (2147483647, 65535, 0):  # a user namespace accepts only the IDs that it maps
+        with suppress(OSError), open(_PING_GROUPS, "r+b", buffering=0) as file:
+            file.write(b"0 %d" % last_group)
+            return
 
 
 def has_link(name: str) -> bool:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
 
 _BIND_ADVICE = {
@@ -33,6 +34,7 @@ _LOOPBACK_FAULT = (
     "shows clients on this host as 127.0.0.1 or ::1, so a daemon that trusts loopback addresses, "
     "such as the PostgreSQL image, admits every local user without a password"
 )
+_LOOPBACK_REMEDY = ", or set POSTGRES_INITDB_ARGS=--auth-host=scram-sha-256 for a new database"
 _GREETING_FAULT = "stalls connections from other hosts if the server sends first, as in SMTP"
 _DNS_FAULT = "cannot forward DNS over TCP to the host's name server, so large responses are lost"
 
@@ -73,23 +75,33 @@ def _read_version(path: str) -> str:
     return max((version for option, version in _NEW_OPTIONS.items() if option in data), default="")
 
 
-def list_faults(path: str, ports: Sequence[PublishedPort], *, forwards_dns: bool) -> list[str]:
+def list_faults(path: str, spec: MasterSpec, *, forwards_dns: bool) -> list[str]:
     """Return a warning for each known fault of a pasta program that affects a jail.
 
     `forwards_dns` means that the host's name server is on its loopback interface.
     """
+    ports = spec.jail.published if spec.jail else ()
     is_reachable = any(port.protocol == "tcp" and not port.is_loopback for port in ports)
     faults = (
-        (_OCTOBER_2024, True, _LOOPBACK_FAULT),
-        (_JUNE_2023, is_reachable, _GREETING_FAULT),
-        (_AUGUST_2024, forwards_dns, _DNS_FAULT),
+        (_OCTOBER_2024, not _authenticates_loopback(spec), _LOOPBACK_FAULT, _LOOPBACK_REMEDY),
+        (_JUNE_2023, is_reachable, _GREETING_FAULT, ""),
+        (_AUGUST_2024, forwards_dns, _DNS_FAULT, ""),
     )
     version = _read_version(path)
     return [
-        f"this pasta version {effect}; install passt {fixed} or later"
-        for fixed, applies, effect in faults
+        f"this pasta version {effect}; install passt {fixed} or later{remedy}"
+        for fixed, applies, effect, remedy in faults
         if applies and version < fixed
     ]
+
+
+def _authenticates_loopback(spec: MasterSpec) -> bool:
+    """Return whether the PostgreSQL image is configured to distrust loopback addresses."""
+    changes = (*spec.env, *(each for daemon in spec.daemons for each in daemon.env))
+    text = " ".join(each.value or "" for each in changes if each.name == "POSTGRES_INITDB_ARGS")
+    words = [word.strip("\"'") for word in text.replace("=", " ").split()]
+    options = dict(zip(words, words[1:], strict=False))  # noqa: RUF007  # itertools is not pinned
+    return options.get("--auth-host", options.get("--auth", "trust")) != "trust"
 
 
 def build_command(ports: Sequence[PublishedPort]) -> list[str]:

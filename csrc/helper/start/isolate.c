@@ -43,6 +43,20 @@ static int set_loopback_up(void)
 	return err ? -1 : 0;
 }
 
+/* Let ping(8) work without CAP_NET_RAW in a new network namespace, if possible. See icmp(7). */
+static void allow_ping(void)
+{
+	static const char all[] = "0 2147483647", root[] = "0 0";
+	const int fd = open("/proc/sys/net/ipv4/ping_group_range", O_WRONLY | O_CLOEXEC);
+
+	if (fd < 0)
+		return;
+	/* A user namespace accepts only the IDs that it maps. */
+	if (write(fd, all, sizeof all - 1) < 0 && write(fd, root, sizeof root - 1) < 0)
+		errno = 0;
+	close(fd);
+}
+
 /* Verify that the plan unshares every namespace that it modifies, to protect the host. */
 static int is_isolated(const struct task *task)
 {
@@ -97,6 +111,8 @@ int step_namespaces(struct task *task, int32_t *arg)
 		if (kinds[i] == CLONE_NEWNET && set_loopback_up())
 			return -1;
 	}
+	if (task->plan->namespaces & CLONE_NEWNET)
+		allow_ping();
 	return 0;
 }
 

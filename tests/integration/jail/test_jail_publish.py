@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from lowsuper.client import Client, ClientError
-from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER, PublishedPort
+from lowsuper.config.read.files import load_config
+from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.linux import mount
 from lowsuper.network.pasta_command import list_faults
 from tests.support.events import Event
@@ -213,9 +214,20 @@ def test_host_client_is_not_seen_as_loopback_unless_a_warning_says_so(site):
 )
 def test_faults_depend_on_the_pasta_version(tmp_path, option, address, forwards_dns, fixes):
     (tmp_path / "pasta").write_text(option)
-    ports = [PublishedPort(address, 2525, 25)]
-    faults = list_faults(str(tmp_path / "pasta"), ports, forwards_dns=forwards_dns)
+    spec = load_config(["--namespace=/srv", f"--namespace-publish={address}:2525:25"], {})
+    faults = list_faults(str(tmp_path / "pasta"), spec, forwards_dns=forwards_dns)
     assert re.findall(r"\d{4}_\d\d_\d\d", " ".join(faults)) == fixes
+
+
+@pytest.mark.parametrize(
+    ("arguments", "count"),
+    [("--auth-host=scram-sha-256", 0), ("--auth md5", 0), ("--auth=md5 --auth-host=trust", 1)],
+)
+def test_loopback_warning_ends_when_postgresql_authenticates(tmp_path, arguments, count):
+    (tmp_path / "pasta").touch()
+    options = ["--namespace=/srv", "--namespace-publish=5432:5432"]
+    spec = load_config([*options, f"--env=POSTGRES_INITDB_ARGS={arguments}"], {})
+    assert len(list_faults(str(tmp_path / "pasta"), spec, forwards_dns=False)) == count
 
 
 def test_busy_port_prevents_the_start(site):
