@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import BindMount
     from lowsuper.linux.loop import EventLoop
 
-_SUCCESS = b"\0"  # a worker's only message, unless that is an error
+_SUCCESS = b"\0"  # a worker's last message, unless that is an error
+_CREATED = b"\1"  # precedes the path in a message about a new volume
 
 
 class VolumeFiller:
@@ -55,6 +56,8 @@ class VolumeFiller:
         spec: MasterSpec,
         exposed: bytes,
         on_result: Callable[[str], None],
+        *,
+        log_line: Callable[[str], None],
     ) -> Callable[[], None]:
         """Fill a daemon's volumes and those that contain them; return a function that cancels this.
 
@@ -75,6 +78,10 @@ class VolumeFiller:
             return 0
 
         def on_message(message: bytes) -> None:
+            if message.startswith(_CREATED):
+                source, advice = os.fsdecode(message[1:]), "if it had data, stop and restore it"
+                log_line(f"warning: {daemon.name}: created the new volume {source}; {advice}")
+                return
             if message:  # otherwise the worker is closed already
                 worker.close()
             if message != _SUCCESS:
@@ -89,7 +96,7 @@ class VolumeFiller:
             send_signal(child.pidfd, SIGKILL, group=True)  # includes cp(1)
             worker.close()
 
-        child = fork(work)
+        child = fork(work, has_messages=True)
         worker = Worker(loop, child, on_message=on_message)
         return cancel
 
@@ -108,7 +115,8 @@ class VolumeFiller:
                 if self._is_new(source, volume, owner):
                     exposure.require_image(owner, exposed)
                     names = [name for at, name in map(os.path.split, outputs) if at == source]
-                    fill_volume(volume, owner.root, exposed, names)
+                    if fill_volume(volume, owner.root, exposed, names):
+                        os.write(CHANNEL_FD, _CREATED + os.fsencode(source))
             except (ImageError, OSError) as error:
                 return f"cannot create the volume {source}: {error}"
         return ""

@@ -56,17 +56,17 @@ def check_source(source: str, exposed: bytes) -> None:
         os.close(pathpolicy.open_path(source, "own", _DIRECTORY, exposed=exposed))
 
 
-def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collection[str]) -> None:
+def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collection[str]) -> bool:
     """Create a volume if it is missing, and fill it if it is empty and belongs to root.
 
     `exposed` is a result of `pathpolicy.pack_exposed`. Files whose names are in `outputs` do
-    not count as contents, and are not replaced.
+    not count as contents, and are not replaced. Return whether the volume was created or filled.
 
     Raises:
         ImageError, OSError: The volume cannot be created or filled.
     """
     if os.path.lexists(volume.source) and _is_complete(volume.source, exposed, outputs):
-        return
+        return False
     # Another worker may be filling it. Any user could hold a lock on the volume itself.
     fds = [os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY)]
     try:
@@ -74,12 +74,12 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
         is_missing = not os.path.lexists(volume.source)
         fds.append(_open_volume(volume.source, exposed))
         if not _is_new(fds[1], outputs):
-            return
+            return False
         try:
             fds.append(_open_target(volume, root))
         except OSError as error:
             if error.errno in (ENOENT, ENOTDIR):
-                return
+                return is_missing
             raise
         status, has_files = os.fstat(fds[2]), bool(os.listdir(fds[2]))
         if has_files:
@@ -90,6 +90,7 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
             os.fchown(fds[1], status.st_uid, status.st_gid)
         if has_files:
             os.rmdir(_STAGING, dir_fd=fds[1])  # last, because `_is_complete` takes no lock
+        return is_missing or has_files
     finally:
         close_all(fds)
 

@@ -307,7 +307,12 @@ class LifecycleCommands:
 
         try:
             job.cancel_fill = overlays.volumes.start(
-                self._loop, job.batch.spec, self._context.spec, overlays.exposed, on_result
+                self._loop,
+                job.batch.spec,
+                self._context.spec,
+                overlays.exposed,
+                on_result,
+                log_line=self._context.log_line,
             )
         except OSError as error:
             on_result(f"cannot fill the volumes: {error}")

@@ -35,8 +35,10 @@ def test_new_volume_gets_the_files_and_owner_of_the_image_once(host, before):
     host.write(VOLUME)
     host.output(f"lowsuper check app.ini && test ! -e /run/volumes && {before}")
     assert host.run_once(VOLUME) == "4321 4322 750 seed seed"
+    host.output("grep 'warning.* /run/volumes/data' log")
     host.output("echo changed >/run/volumes/data/seed; chown 0 /run/volumes/data")
     assert host.run_once(VOLUME) == "0 4322 750 new seed changed"
+    host.output("! grep /run/volumes/data log")
 
 
 def test_copy_that_does_not_fit_is_removed(host):
