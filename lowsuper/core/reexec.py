@@ -94,6 +94,8 @@ def busy_reason(
 
 def _is_unfinished(spec: DaemonSpec, state: State) -> bool:
     match state:
+        case Stopping(may_be_initializing=True):
+            return True  # its stop signal may still be held
         case Starting() | SpawnAborted() | Stopping():
             return spec.pidfile is not None
         case CheckingPidfile(locked=locked):

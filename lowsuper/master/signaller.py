@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
+from lowsuper.core.daemon.states import Stopping
 from lowsuper.core.events import ControlCommand, ResetFailures, Terminate
+from lowsuper.process import entry_point
 from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 
 TRANSIENT_ERRORS = (EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM)
 RETRY_DELAY: Ns = 100_000_000
+HOLD_INTERVAL: Ns = 50_000_000  # the kernel does not report an exec or a new signal handler
 
 
 class RunSignaller:
@@ -34,8 +37,11 @@ class RunSignaller:
     ) -> None:
         """Signal a daemon's main process, or its remaining processes if that has exited.
 
-        `group` includes the process group. `wakes` also continues processes stopped by SIGSTOP.
+        `group` includes the process group. `wakes` marks a stop request: it also continues
+        processes stopped by SIGSTOP, and waits for an image's entry point script.
         """
+        if wakes and signal and not group and self._hold(name, run, signal):
+            signal = 0
 
         def send(daemon_run: DaemonRun | SmartDaemonRun) -> None:
             if signal:  # 0 is `stopsignal = none`
@@ -44,6 +50,32 @@ class RunSignaller:
                 daemon_run.wake()
 
         self._apply_with_retry(name, run, "signal", send)
+
+    def _hold(self, name: str, run: RunId, signal: int) -> bool:
+        """Postpone a stop signal if it would interrupt an entry point; return whether it does."""
+        state, daemon_run = self._context.supervisor.states.get(name), self._table.current.get(name)
+        if not (isinstance(state, Stopping) and state.may_be_initializing):
+            return False
+        if not isinstance(daemon_run, DaemonRun):
+            return False
+        # A script that stays the parent of its server leaves it the last eighth of the time.
+        until = state.deadline - (state.deadline - self._loop.now()) // 8
+
+        def is_held() -> bool:
+            pid, now = daemon_run.main_pid, self._loop.now()
+            if not (pid and now < until and entry_point.would_interrupt(pid, signal)):
+                return False
+            self._loop.set_timer(("hold", pid), min(now + HOLD_INTERVAL, until), poll)
+            return True
+
+        def poll() -> None:
+            if daemon_run.main_pid and not is_held():
+                self.signal(daemon_run.name, run, signal, group=False)
+
+        if not is_held():
+            return False
+        self._context.log_line(f"{name}: the stop signal waits for the entry point script")
+        return True
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""

@@ -130,6 +130,18 @@ def find_script(argv: tuple[str, ...], program: str) -> str:
     return _find_operand(argv[1:], _find_syntax(name) or _PLAIN)
 
 
+def split_shell(argv: tuple[str, ...]) -> tuple[str, str]:
+    """Return the script file and the -c command of a shell's command line, or "" for each."""
+    if argv and base_name(argv[0]).startswith(_MULTI_CALL):
+        argv = argv[1:]
+    if not argv or _find_syntax(base_name(argv[0])) is not _SHELL:
+        return "", ""
+    script = _find_operand(argv[1:], _SHELL)
+    options = argv[1 : argv.index(script, 1)] if script else ()
+    is_inline = any(word[0] == "-" and word[1:2] != "-" and "c" in word for word in options if word)
+    return ("", script) if is_inline else (script, "")
+
+
 def _find_applet(argv: tuple[str, ...]) -> str:
     """Return the applet of a multi-call program, or the script of an applet that is a shell."""
     applet = base_name(argv[0].removeprefix("-"))

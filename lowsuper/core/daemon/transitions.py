@@ -325,6 +325,8 @@ def stop_run(
     stopping = Stopping(
         state.run, now, now + timeout, started_at, 0, state.pid, then, main_exited=main_exited
     )
+    if spec.image_env and isinstance(state, Up) and not (spec.ready and state.ready):
+        stopping = stopping.replace(may_be_initializing=True)
     if signal is None and spec.stop_command and isinstance(state, Up):
         if spec.legion is not None:
             timeout //= 2  # leaves time for the stop signal
