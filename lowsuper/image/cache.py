@@ -4,6 +4,7 @@
     roots/DIGEST/config.json   its OCI configuration
     roots/DIGEST/sources       the digests that its sources have for it, one per line, latest last
     references/HASH            JSON: a reference, its current digest and its earlier digests
+    configurations/HASH        JSON: the images that a master last used; see `image.usage`
     scratch/[DIGEST-]RANDOM    a run's overlay, a pull in progress, or a root being deleted
 
 DIGEST is that of the image's OCI manifest. A source has another digest for the same image if it
@@ -30,9 +31,13 @@ from lowsuper.linux import mount, safepath
 from lowsuper.linux.statedir import DIRECTORY
 from lowsuper.process.plan import DEFAULT_PATH
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 DEFAULT_DIRECTORY = "/var/lib/lowsuper/images"
 UNKNOWN_DIGEST = "no cached image has this digest; see lowsuper image list"
-_SUBDIRECTORIES = ("roots", "references", "scratch")
+_SUBDIRECTORIES = ("roots", "references", "configurations", "scratch")
 
 
 class ImageError(LowsuperError):
@@ -269,15 +274,14 @@ class ImageCache:
         """Return whether a running master needs an image."""
         return _is_locked(self.path_of(digest)) or self._is_running(digest)
 
-    def _is_update_pending(self, reference: str) -> bool:
-        """Return whether a running master needs an earlier image of a reference."""
-        _, _, earlier = _read_record(self._record_path(reference))
-        return any(map(self.is_used, earlier))
+    def list_earlier(self, reference: str) -> list[str]:
+        """Return the images that a reference has named before its current one."""
+        return _read_record(self._record_path(reference))[2]
 
-    def prune(self) -> dict[str, list[str]]:
-        """Delete the images that no running master needs; return their references by source digest.
+    def prune(self, is_wanted: Callable[[str, list[str]], bool]) -> dict[str, list[str]]:
+        """Delete the images that are not in use; return their references by source digest.
 
-        A master also needs the image that its next reload or start will switch to.
+        `is_wanted` receives the digest and references of such an image, and can keep it.
         """
         removed = {}
         for digest, references in self.list_images().items():
@@ -285,7 +289,7 @@ class ImageCache:
             if fd < 0:
                 continue
             try:
-                if self._is_running(digest) or any(map(self._is_update_pending, references)):
+                if self._is_running(digest) or is_wanted(digest, references):
                     continue
                 for reference in references:
                     path = self._record_path(reference)

@@ -4,39 +4,48 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+from datetime import UTC, datetime
+from functools import partial
 
-from lowsuper.config.daemon.images import SHORT_DIGEST_SIZE, parse_reference
+from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
+from lowsuper.image import usage
 from lowsuper.image.cache import DEFAULT_DIRECTORY, ImageCache, ImageError, normalize
 from lowsuper.image.pull import print_progress, pull
 from lowsuper.linux import stdio
 from lowsuper.process.exposure import pack_for_import
+from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
+    from typing import Any
 
 USAGE = f"""\
 Usage: lowsuper image pull REFERENCE|FILE.ini...
        lowsuper image list [--json]
-       lowsuper image prune
+       lowsuper image prune [--all]
 
 Manage the cache of OCI images.
 
   pull   fetch an image, or all images of a configuration, even if it is cached;
          running daemons keep their image until lowsuper apply or reload
-  list   show the cached images, and whether a running master uses them
-  prune  delete all images that no running master uses or will use after a reload
+  list   show the cached images; USED is yes for those of running masters,
+         kept for others that prune keeps, and no for those that it deletes
+  prune  delete the images that no master, running or stopped, last used or will use
 
+  --all            with prune: ignore stopped masters
   --image-dir DIR  the cache (default: $LOWSUPER_IMAGE_DIR or {DEFAULT_DIRECTORY})
 
 A REFERENCE is docker://NAME[:TAG], oci-archive:FILE or any other source of skopeo(1).
 pull prints the source's digest. sha256:DIGEST and REFERENCE@sha256:DIGEST name a cached image.
 Exit status: 0 on success, 1 on failure, 2 for a usage error, 78 if FILE is invalid.
 """
-_OPTIONS = (HELP, OptionSpec("json"), OptionSpec("image-dir", metavar="DIR"))
+_OPTIONS = (HELP, OptionSpec("json"), OptionSpec("all"), OptionSpec("image-dir", metavar="DIR"))
 EXIT_USAGE, EXIT_INTERRUPTED = 2, 130
 
 
@@ -70,11 +79,12 @@ def _dispatch(operands: list[str], options: dict[str, str]) -> int:
                     _pull(cache, source, b"")
         case ["list"]:
             cache.open(create=False)
-            stdio.write(_format_json(cache) if "json" in options else _format_table(cache))
+            images = list(_describe(cache))
+            document = json.dumps({"schema": 1, "images": images}) + "\n"
+            stdio.write(document if "json" in options else _format_table(images))
         case ["prune"]:
             cache.open(create=False)
-            for digest, references in cache.prune().items():
-                stdio.write(" ".join(("removed", digest[:SHORT_DIGEST_SIZE], *references)) + "\n")
+            _prune(cache, counts_stopped="all" not in options)
         case _:
             stdio.write(USAGE, 2)
             return EXIT_USAGE
@@ -100,22 +110,51 @@ def _pull(cache: ImageCache, reference: str, exposed: bytes) -> None:
     stdio.write(f"sha256:{cache.source_digest(digest)}\n")
 
 
-def _format_table(cache: ImageCache) -> str:
-    lines = ["DIGEST        USED  REFERENCE\n"]
-    for digest, references in sorted(cache.list_images().items(), key=lambda item: item[1]):
-        used = "yes" if cache.is_used(digest) else "no"
-        short = cache.source_digest(digest)[:SHORT_DIGEST_SIZE]
-        lines += [f"{short}  {used:4}  {each}\n" for each in references or ["-"]]
-    return "".join(lines)
+def _prune(cache: ImageCache, *, counts_stopped: bool) -> None:
+    removed = cache.prune(partial(usage.is_wanted, cache, counts_stopped=counts_stopped))
+    for digest, references in removed.items():
+        stdio.write(" ".join(("removed", digest[:SHORT_DIGEST_SIZE], *references)) + "\n")
+    usage.remove_stale_usage(cache)
 
 
-def _format_json(cache: ImageCache) -> str:
-    images = [
-        {
+def _describe(cache: ImageCache) -> Iterator[dict[str, Any]]:
+    for digest, references in cache.list_images().items():
+        is_used = cache.is_used(digest)
+        yield {
             "digest": f"sha256:{cache.source_digest(digest)}",
             "references": references,
-            "used": cache.is_used(digest),
+            "used": is_used,
+            "kept": is_used or usage.is_wanted(cache, digest, references, counts_stopped=True),
+            "size": _measure(cache.root_of(digest)),
+            "created": _read_created(cache.path_of(digest)),
         }
-        for digest, references in cache.list_images().items()
-    ]
-    return json.dumps({"schema": 1, "images": images}) + "\n"
+
+
+def _measure(root: str) -> int:
+    """Return the disk space of a tree in bytes, or 0 if it is missing."""
+    command = ("du", "-sk", root)
+    result = subprocess.run(command, capture_output=True, check=False, env={"PATH": DEFAULT_PATH})
+    return int(result.stdout.partition(b"\t")[0] or 0) * 1024
+
+
+def _read_created(directory: str) -> str | None:
+    """Return when an image was built, or else when it was pulled, in UTC as in RFC 3339."""
+    path, moment = f"{directory}/config.json", None
+    with (
+        suppress(OSError, ValueError, KeyError, TypeError, OverflowError),
+        open(path, "rb") as file,
+    ):
+        moment = datetime.fromtimestamp(os.stat(path).st_mtime, UTC)
+        moment = datetime.fromisoformat(json.load(file)["created"]).astimezone(UTC)
+    return None if moment is None else f"{moment.isoformat()[:19]}Z"
+
+
+def _format_table(images: list[dict[str, Any]]) -> str:
+    rows = [("DIGEST", "USED", "REFERENCE", "SIZE", "CREATED")]
+    for image in sorted(images, key=lambda each: each["references"]):
+        short = image["digest"].removeprefix(DIGEST_PREFIX)[:SHORT_DIGEST_SIZE]
+        used = "yes" if image["used"] else "kept" if image["kept"] else "no"
+        size, date = f"{image['size'] / 1e6:.1f}MB", (image["created"] or "-")[:10]
+        rows += [(short, used, each, size, date) for each in image["references"] or ["-"]]
+    width = max(len(row[2]) for row in rows)
+    return "".join(f"{a:12}  {b:4}  {c:{width}}  {d:>8}  {e}\n" for a, b, c, d, e in rows)

@@ -15,6 +15,7 @@ from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
 from lowsuper.image.filler import VolumeFiller
+from lowsuper.image.usage import record_usage
 from lowsuper.linux import mount
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -71,6 +72,8 @@ class OverlayManager:
                     self._pins[root] = move_high(fd)
         close_all([fd for root, fd in previous.items() if self._pins[root] != fd])
         self._unpin_unused()
+        with suppress(OSError):  # the pins still protect the images while this master runs
+            record_usage(spec)
 
     def _unpin_unused(self) -> None:
         if (unused := self._pins.keys() - self._roots) and not self.may_revert():

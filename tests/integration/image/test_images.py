@@ -64,6 +64,53 @@ def test_keys_override_the_image(host):
 
 
 @in_both_layouts
+def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layout):
+    script = """#!/bin/sh
+        touch /out/began; until test -e /out/go; do sleep 0.05; done
+        touch /out/initialized; exec sleep 1000"""
+    host.build(files={"/entry": script}, Entrypoint=["/entry"])
+    host.start(f"{layout}stop_timeout = 1h")
+    host.wait("test -e /run/out/began")
+    host.output("lowsuper stop --no-block app")
+    host.wait("grep 'entry point' log")
+    host.output("touch /run/out/go; lowsuper stop app && test -e /run/out/initialized")
+    host.stop()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "command = sh /server\nready = exec:cat /out/began",
+        "command = sh /server trap",
+        "command = sh -c 'touch /out/began; sleep 1000; exit'",
+    ],
+)
+def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, keys):
+    script = "test -z $1 || trap exit TERM; touch /out/began; sleep 1000 & wait"
+    host.build(files={"/server": script})
+    host.start(f"{LAYOUTS['daemon']}stop_timeout = 1h\n{keys}")
+    host.wait("test -e /run/out/began")
+    host.stop()
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        f"{LAYOUTS['daemon']}namespaces = net\n",
+        f"namespace-net = true\n{LAYOUTS['jail']}",
+        f"namespace-net = true\nnamespace-user = true\n{LAYOUTS['jail']}",
+    ],
+)
+def test_private_network_permits_ping_and_user_may_include_a_group(host, layout):
+    script = "echo $(id -u) $(id -G) $(cat /proc/sys/net/ipv4/ping_group_range) >/out/result"
+    host.build(Cmd=["sh", "-c", script])
+    keys = f"{layout.replace(':/out', ':/out:rw')}user = 1000:1001"
+    uid, gid, first, last = map(int, host.run_once(keys).split())
+    assert (uid, gid) == (1000, 1001)
+    assert first == 0 < gid < last
+
+
+@in_both_layouts
 def test_root_is_confined(host, layout):
     script = """exec >/out/result; grep -E 'Cap(Inh|Eff)|Seccomp:' /proc/self/status
         unshare -U id || echo no-userns; cat /null || echo no-device; cat /dev/null"""
@@ -92,6 +139,26 @@ def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
     assert host.images() == [(1, True)]
     host.stop()
     host.output("lowsuper image prune")
+    assert host.images() == [(1, False)]
+    host.output("lowsuper image prune --all")
+    assert host.images() == []
+
+
+@in_both_layouts
+def test_prune_after_a_rollback_keeps_the_image_while_its_file_exists(host, layout):
+    host.build_service("1")
+    old = host.output(f"lowsuper image pull {IMAGE} 2>/dev/null").strip()
+    host.build_service("2")
+    host.output(f"lowsuper image pull {IMAGE}")
+    host.start(layout)
+    host.write(layout.replace(IMAGE, old))
+    host.output("lowsuper reload" if layout == LAYOUTS["jail"] else "lowsuper apply")
+    host.wait("cat /run/out/runs", "2 1")
+    host.wait("lowsuper image prune", "removed ...app.tar")
+    host.stop()
+    assert host.output("lowsuper image prune") == ""
+    host.wait("lowsuper image list | tail -n +2", f"{old[7:19]} kept - ...MB 2...-...")
+    host.output("rm app.ini; lowsuper image prune")
     assert host.images() == []
 
 
