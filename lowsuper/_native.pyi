@@ -64,6 +64,7 @@ class Refusal(Pointer):
     id: int
     user: Chars
     component: Chars
+    lacks: int
 
 class Path(Pointer):
     root_fd: int
@@ -241,6 +242,12 @@ class _Lib(Protocol):
     LOWSUPER_PATH_OUTPUT: int
     LOWSUPER_PATH_TRUSTED: int
     LOWSUPER_PATH_STRICT: int
+    LOWSUPER_LACKS_CREATION: int
+    LOWSUPER_LACKS_OWNERSHIP: int
+    LOWSUPER_LACKS_READ: int
+    LOWSUPER_LACKS_REPLACEMENT: int
+    LOWSUPER_LACKS_SEARCH: int
+    LOWSUPER_LACKS_WRITE: int
     LOWSUPER_REFUSED_LINK: int
     LOWSUPER_REFUSED_MOVABLE_LINK: int
     LOWSUPER_REFUSED_HARD_LINK: int

@@ -145,9 +145,10 @@ int path_refuse(struct lowsuper_refusal *refusal, enum lowsuper_path_reason reas
 	return -EPERM;
 }
 
-static int refuse(struct walk *walk, const struct suspect *suspect)
+static int refuse(struct walk *walk, const struct suspect *suspect, enum lowsuper_path_lack lacks)
 {
 	walk->result->refusal = suspect->refusal;
+	walk->result->refusal.lacks = (int32_t)(suspect->is_locked_out ? LOWSUPER_LACKS_SEARCH : lacks);
 	return fail(EPERM);
 }
 
@@ -362,15 +363,16 @@ static int is_team_output(const struct walk *walk, const struct suspect *suspect
 	       may(suspect, &walk->directory, W_OK | X_OK);
 }
 
-/* Return whether a directory is at or below the link's directory, or one that the suspect owns. */
-static int is_in_territory(const struct suspect *suspect, const struct file *directory)
+/* Return whether a directory is at or below one that the suspect owns, or `other` if not NULL. */
+static int is_below_own(const struct suspect *suspect, const struct file *directory,
+			const struct stat *other)
 {
 	struct file current = *directory, parent;
 	int found = 0, is_top = 0;
 
 	while (!found && !is_top) {
 		found = current.status.st_uid == suspect->account.uid ||
-			is_same(&current.status, &suspect->home);
+			(other && is_same(&current.status, other));
 		is_top = hold(&parent, openat(current.fd, "..", LOOKUP_FLAGS)) ||
 			 is_same(&parent.status, &current.status);
 		if (current.fd != directory->fd)
@@ -391,7 +393,10 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 		return 0;
 	/* Root chose this target. Moving the link only selects another part of the user's own tree. */
 	if (suspect->refusal.reason == LOWSUPER_REFUSED_MOVABLE_LINK &&
-	    is_in_territory(suspect, is_directory ? file : &walk->directory))
+	    is_below_own(suspect, is_directory ? file : &walk->directory, &suspect->home))
+		return 1;
+	/* Without root at stake, a link may choose among the directories in its owner's tree. */
+	if (walk->euid && is_directory && *walk->next && is_below_own(suspect, file, NULL))
 		return 1;
 	if (suspect->is_locked_out)
 		return 0;
@@ -402,7 +407,7 @@ static int is_cleared(const struct walk *walk, const struct suspect *suspect,
 	if (!is_directory || may(suspect, file, X_OK))
 		return 1;
 	/* A release that the deploying user has handed over, as opposed to a private one of root's. */
-	return is_in_territory(suspect, &walk->directory) &&
+	return is_below_own(suspect, &walk->directory, &suspect->home) &&
 	       (file->status.st_uid || file->status.st_mode & S_IXGRP);
 }
 
@@ -489,7 +494,7 @@ static int add_suspect(struct walk *walk, const struct file *link)
 	if (!suspect.refusal.component[0])
 		strcpy(suspect.refusal.component, walk->result->name);
 	if (walk->suspect_count == SUSPECTS_MAX)
-		return refuse(walk, &suspect);
+		return refuse(walk, &suspect, LOWSUPER_LACKS_NOTHING);
 	walk->suspects[walk->suspect_count++] = suspect;
 	walk->result->trust = LOWSUPER_PATH_SHARED;
 	return 0;
@@ -515,7 +520,7 @@ static int follow(struct walk *walk, const struct file *link, int is_last)
 	/* Do not circumvent protected_symlinks; see proc_sys_fs(5). */
 	if (is_last && is_sticky(walk) && !is_trusted(walk, link->status.st_uid) &&
 	    fstatat(walk->directory.fd, walk->result->name, &status, 0) && errno == EACCES)
-		return refuse(walk, &walk->suspects[walk->suspect_count - 1]);
+		return refuse(walk, &walk->suspects[walk->suspect_count - 1], LOWSUPER_LACKS_NOTHING);
 	walk->needs_directory |= is_last && target[size - 1] == '/';
 	if (walk->link_end < walk->next)
 		walk->link_end = walk->next;
@@ -575,24 +580,35 @@ int path_has_other_name(int dir_fd, int fd)
 
 /* The last component. */
 
-/* Return whether the account can do with a file what the caller is about to do. */
-static int may_use(const struct walk *walk, const struct account *account, const struct file *file)
+/* Return what keeps the account from doing with a file what the caller is about to do. */
+static enum lowsuper_path_lack find_lack(const struct walk *walk, const struct account *account,
+					 const struct file *file)
 {
+	const struct file *const parent = &walk->directory;
+	const int is_owner = file->fd >= 0 && file->status.st_uid == account->uid;
 	int wanted = walk->use & PERMISSIONS;
 
-	if (file->fd < 0)
-		return !(walk->use & CHANGES) || account_may(account, walk->directory.fd,
-							     &walk->directory.status, W_OK | X_OK);
-	if (walk->use & LOWSUPER_PATH_ENTRY)
-		return file->status.st_uid == account->uid && is_sticky(walk) &&
-		       account_may(account, walk->directory.fd, &walk->directory.status, W_OK);
+	if (file->fd < 0) {
+		if (walk->use & CHANGES && !account_may(account, parent->fd, &parent->status, W_OK | X_OK))
+			return LOWSUPER_LACKS_CREATION;
+		return LOWSUPER_LACKS_NOTHING;
+	}
+	if (walk->use & LOWSUPER_PATH_ENTRY) {
+		if (is_owner && is_sticky(walk) && account_may(account, parent->fd, &parent->status, W_OK))
+			return LOWSUPER_LACKS_NOTHING;
+		return LOWSUPER_LACKS_REPLACEMENT;
+	}
 	if (walk->use & LOWSUPER_PATH_OWN)
-		return file->status.st_uid == account->uid;
+		return is_owner ? LOWSUPER_LACKS_NOTHING : LOWSUPER_LACKS_OWNERSHIP;
 	if (S_ISDIR(file->status.st_mode) && wanted & W_OK)
-		return 0; /* a suspect who controls the directory has been cleared */
+		return LOWSUPER_LACKS_REPLACEMENT; /* a suspect who controls it has been cleared */
 	if (S_ISDIR(file->status.st_mode))
 		wanted |= X_OK;
-	return account_may(account, file->fd, &file->status, wanted);
+	if (account_may(account, file->fd, &file->status, wanted))
+		return LOWSUPER_LACKS_NOTHING;
+	if (!account_may(account, file->fd, &file->status, wanted & R_OK))
+		return LOWSUPER_LACKS_READ;
+	return wanted & W_OK ? LOWSUPER_LACKS_WRITE : LOWSUPER_LACKS_SEARCH;
 }
 
 static int is_own_output(const struct file *file)
@@ -615,9 +631,10 @@ static int check_suspects(struct walk *walk, const struct file *file)
 		return 0;
 	for (int i = 0; i < walk->suspect_count; i++) {
 		const struct suspect *const suspect = &walk->suspects[i];
+		const enum lowsuper_path_lack lacks = find_lack(walk, &suspect->account, file);
 
-		if (suspect->is_locked_out || !may_use(walk, &suspect->account, file))
-			return refuse(walk, suspect);
+		if (suspect->is_locked_out || lacks)
+			return refuse(walk, suspect, lacks);
 	}
 	return 0;
 }
@@ -631,7 +648,7 @@ static int check_hard_link(struct walk *walk, const struct file *file)
 	    S_ISDIR(file->status.st_mode) || !path_has_other_name(walk->directory.fd, file->fd))
 		return 0;
 	account = find_account(walk, walk->writer);
-	if (may_use(walk, &account, file))
+	if (!find_lack(walk, &account, file))
 		return 0;
 	describe(&walk->result->refusal, LOWSUPER_REFUSED_HARD_LINK, file->fd, &account);
 	return fail(EPERM);
@@ -686,7 +703,7 @@ static int look_up(struct walk *walk, struct file *file, int is_last)
 		if (walk->next <= walk->link_end)
 			return fail(ENOENT);
 		if (walk->suspect_count)
-			return refuse(walk, walk->suspects);
+			return refuse(walk, walk->suspects, LOWSUPER_LACKS_CREATION);
 		if (!(walk->use & LOWSUPER_PATH_PARENTS))
 			return fail(ENOENT);
 		if (check_bounds(walk, NULL) || (mkdirat(dir_fd, name, 0755) && errno != EEXIST))
@@ -755,7 +772,7 @@ int lowsuper_path_resolve(const char *path, int use, struct lowsuper_path *resul
 	/* Do not reveal what exists where a suspect cannot look. */
 	for (int i = 0; i < walk.suspect_count && !result->refusal.reason; i++)
 		if (walk.suspects[i].is_locked_out)
-			refuse(&walk, &walk.suspects[i]);
+			refuse(&walk, &walk.suspects[i], LOWSUPER_LACKS_SEARCH);
 	err = errno;
 	/* Nor where a container cannot. */
 	if (result->fd < 0 && check_bounds(&walk, NULL))

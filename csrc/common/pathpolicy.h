@@ -26,7 +26,7 @@ enum lowsuper_path_use {
 
 enum lowsuper_path_reason {
 	LOWSUPER_REFUSED_NONE,		/* errno is the only information */
-	LOWSUPER_REFUSED_LINK,		/* a user's link leads where that user has no such access */
+	LOWSUPER_REFUSED_LINK,		/* a user's link leads where that user lacks access */
 	LOWSUPER_REFUSED_MOVABLE_LINK,	/* the same for root's link in a user's directory */
 	LOWSUPER_REFUSED_HARD_LINK,	/* the file has another name, or had one a moment ago */
 	/* The further checks of logfile.c: */
@@ -35,6 +35,17 @@ enum lowsuper_path_reason {
 	LOWSUPER_REFUSED_NO_READER,
 	/* The rule for containers. The component is the exposed directory. */
 	LOWSUPER_REFUSED_EXPOSED
+};
+
+/* What the user of a refused link cannot do with its target. */
+enum lowsuper_path_lack {
+	LOWSUPER_LACKS_NOTHING,		/* or unknown */
+	LOWSUPER_LACKS_SEARCH,		/* in the target or on the way to it */
+	LOWSUPER_LACKS_READ,
+	LOWSUPER_LACKS_WRITE,
+	LOWSUPER_LACKS_OWNERSHIP,
+	LOWSUPER_LACKS_CREATION,	/* of a missing file or directory */
+	LOWSUPER_LACKS_REPLACEMENT	/* of the file, or of those in the directory */
 };
 
 /* Who else can change the meaning of a name in a directory. The logger's protocol has these. */
@@ -49,7 +60,8 @@ struct lowsuper_refusal {
 	int32_t is_group;		/* `id` is a group */
 	uint32_t id;			/* the user or group in control; UINT32_MAX: every user */
 	char user[36];			/* that user's name, or "" */
-	char component[464];		/* the path of the refused link or file; may be truncated */
+	char component[460];		/* the path of the refused link or file; may be truncated */
+	int32_t lacks;			/* for a link: enum lowsuper_path_lack */
 };
 
 struct lowsuper_path {

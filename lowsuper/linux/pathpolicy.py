@@ -46,14 +46,22 @@ _LOG_ACCESS: dict[PathUse, int] = {
 }
 
 _NO_ID = 0xFFFFFFFF
-_LINK_REMEDY = "who has no such access to its target; specify the target in the configuration"
+_LINK_REMEDY = "{lacks}; specify the link's target in the configuration"
+_LACKS = {
+    lib.LOWSUPER_LACKS_SEARCH: ", who cannot enter a directory to which it leads",
+    lib.LOWSUPER_LACKS_READ: ", who cannot read the file to which it leads",
+    lib.LOWSUPER_LACKS_WRITE: ", who cannot write to the file to which it leads",
+    lib.LOWSUPER_LACKS_OWNERSHIP: ", who does not own the file to which it leads",
+    lib.LOWSUPER_LACKS_CREATION: ", who cannot create files where it leads",
+    lib.LOWSUPER_LACKS_REPLACEMENT: ", who cannot replace files where it leads",
+}
 LEADS_OUT = "a link leads out of {path}, which root in a container can modify"
 LEADS_OUT_ADVICE = "remove the link, or specify its target"
 _SHARED = "in a directory that other users can modify"
 _REFUSALS = {
-    lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}, {_LINK_REMEDY}",
+    lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}{_LINK_REMEDY}",
     lib.LOWSUPER_REFUSED_MOVABLE_LINK: (
-        f"the symbolic link {{path}} can be replaced by {{user}}, {_LINK_REMEDY}"
+        f"the symbolic link {{path}} can be replaced by {{user}}{_LINK_REMEDY}"
     ),
     lib.LOWSUPER_REFUSED_HARD_LINK: (
         f"{{path}} is a hard link {_SHARED} ({{user}}); replace it with a copy"
@@ -284,7 +292,8 @@ def _describe(refusal: Refusal) -> str:
     elif name:
         user = f"{name} ({user})"
     path = os.fsdecode(ffi.string(refusal.component))
-    return _REFUSALS[refusal.reason].format(path=path, user=user)
+    lacks = _LACKS.get(refusal.lacks, "")
+    return _REFUSALS[refusal.reason].format(path=path, user=user, lacks=lacks)
 
 
 def _check(result: int, path: str, refusal: Refusal) -> int:

@@ -349,7 +349,8 @@ class ProbeManager:
                 prober, self._loop, view, target, conflicts=conflicts, http_worker=http_worker
             )
         path = target if target.startswith("@") else resolve(spec, directory, target)
-        return UnixProbe(prober, self._watcher, view, path, target, conflicts=conflicts)
+        _, uid = self._find_output(spec)
+        return UnixProbe(prober, self._watcher, view, path, target, conflicts=conflicts, uid=uid)
 
     def _ensure_http_worker(self) -> HttpWorker:
         if self._http_worker is None:

@@ -17,7 +17,6 @@ from errno import (
     EINPROGRESS,
     EPROTOTYPE,
 )
-from stat import S_ISSOCK
 from struct import pack
 
 from lowsuper.core.base.errors import KernelError
@@ -64,9 +63,10 @@ class UnixProbe:
         title: str,
         *,
         conflicts: AddressConflicts | None,
+        uid: int,
     ) -> None:
-        """Start probing; results are reported to `prober`."""
-        self._prober, self._view = prober, view
+        """Start probing a daemon that runs as `uid`; results are reported to `prober`."""
+        self._prober, self._view, self._uid = prober, view, uid
         self._conflicts, self._path, self._title = conflicts, path, title
         self._watch = None if path.startswith("@") else PathWatch(watcher, view, path)
         self._start()
@@ -87,7 +87,7 @@ class UnixProbe:
             return
         errno = 0
         for kind in (_socket.SOCK_STREAM, _socket.SOCK_DGRAM, _socket.SOCK_SEQPACKET):
-            errno = self._connect(kind, path)
+            errno = self._connect(kind)
             if errno != EPROTOTYPE:
                 break
         if errno in (0, EAGAIN):  # EAGAIN: listening, but the backlog is full
@@ -102,21 +102,15 @@ class UnixProbe:
         self._prober.fail(f"{self._title}: {reason}")
         self._prober.retry(self._start)
 
-    def _connect(self, kind: int, located: str) -> int:
+    def _connect(self, kind: int) -> int:
         sock = self._view.open_socket(_socket.AF_UNIX, kind)
         try:
             if self._path.startswith("@"):
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
-            return self._view.connect(sock, self._path)
+            return self._view.connect(sock, self._path, self._uid)
         except (FileNotFoundError, NotADirectoryError):
             return MISSING_ERRNOS[0]
         except pathpolicy.PathRefusedError as error:
-            # The master must not connect, but it can tell that no client could.
-            try:
-                if not S_ISSOCK(os.stat(located).st_mode):
-                    return ECONNREFUSED
-            except (FileNotFoundError, NotADirectoryError):
-                return MISSING_ERRNOS[0]
             raise pathpolicy.wrap("connect", self._title, error) from None
         finally:
             discard.close_connection(sock)

@@ -12,13 +12,15 @@ namespace for the duration of one call, which is safe because the master is sing
 from __future__ import annotations
 
 import os
-from errno import ELOOP, EPERM
+from errno import ECONNREFUSED, ELOOP, EPERM
+from stat import S_ISSOCK
 
 from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc
 from lowsuper.linux.mount import NEWIPC, NEWNET, NEWNS, NEWPID, NEWUTS
+from lowsuper.linux.native import openat2
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, encode
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
 DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
 MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
+_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS; see openat2(2)
 MAX_LINKS = 40  # in one path, as in path_resolution(7)
 
 
@@ -153,8 +156,10 @@ class NamespaceView:
         root = self._find_root(path)
         return _follow_links(path, lambda each: root + each) if root else path
 
-    def connect(self, sock: _socket.socket, path: str) -> int:
+    def connect(self, sock: _socket.socket, path: str, uid: int) -> int:
         """Connect to the Unix socket at a daemon's absolute path; return 0 or an errno value.
+
+        Any link may lead to a socket of the daemon's user `uid`, unless that is root.
 
         Raises:
             OSError: The path is missing or refused.
@@ -167,6 +172,18 @@ class NamespaceView:
             ) as file:
                 is_usable = len(os.fsencode(file.path)) <= MAX_UNIX_PATH and not root
                 return sock.connect_ex(file.path if is_usable else f"/proc/self/fd/{file.fd}")
+        except pathpolicy.PathRefusedError:
+            flags = os.O_PATH | os.O_CLOEXEC
+            fd = openat2(root_fd, path, flags, resolve=_IN_ROOT) if root else os.open(path, flags)
+            try:
+                status = os.fstat(fd)
+                if not S_ISSOCK(status.st_mode):
+                    return ECONNREFUSED  # as for any client
+                if not uid or status.st_uid != uid:
+                    raise
+                return sock.connect_ex(f"/proc/self/fd/{fd}")
+            finally:
+                os.close(fd)
         finally:
             if root:
                 os.close(root_fd)

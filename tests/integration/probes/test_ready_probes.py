@@ -92,6 +92,31 @@ def test_unix_socket_that_is_bound_is_ready_when_it_listens(masters, puppet):
     expect_idle(master)
 
 
+@needs_root
+@pytest.mark.parametrize(("owner", "is_ready"), [(4321, True), (4323, False)])
+@pytest.mark.parametrize("keys", ["", "private_tmp = true\nmounts = {T}:{T}"])
+def test_unix_socket_of_the_daemons_user_behind_a_link(open_masters, keys, owner, is_ready):
+    shared, link = open_masters.directory / "shared", open_masters.directory / "link"
+    shared.mkdir(0o700)
+    os.chown(shared, 4321, 4321)
+    link.symlink_to("shared")
+    os.lchown(link, 4322, 4322)
+    master = open_masters.begin(
+        "[daemon:web]\ncommand = echo up; exec sleep 1000\nuid = 4321\ngid = 4321\n"
+        f"ready = unix:{link}/sock\n{keys}"
+    )
+    master.wait_output("up$")
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(f"{shared}/new")
+        server.listen()
+        os.chown(shared / "new", owner, owner)
+        os.rename(shared / "new", shared / "sock")
+        if is_ready:
+            expect_ready(master, "web")
+        else:
+            master.wait_line(f"{link}/sock.*uid 4322")
+
+
 def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as old:

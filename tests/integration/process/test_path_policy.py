@@ -15,6 +15,7 @@ import pytest
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.pathpolicy import PathRefusedError, ResolvedPath
 from tests.support.masters import needs_root
+from tests.support.spawning import in_child
 
 pytestmark = needs_root
 
@@ -354,3 +355,35 @@ def test_release_that_was_handed_over_in_a_directory_of_the_group(tree, owner, i
     tree.add("app/release/", owner, mode=0o700)
     tree.link("app/current", "release")
     assert (tree.refusal("/app/current", "enter") == "") == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("path", "target", "is_allowed"),
+    [("link/file", "/home/shared/log", True), ("link", "/home/shared/log/file", False),
+     ("link/file", "/private", False)],
+)  # fmt: skip
+def test_unprivileged_master_lets_a_link_choose_a_directory_of_its_owners_tree(
+    tree, path, target, is_allowed
+):
+    for name in ("home/shared/", "home/shared/log/", "private/"):
+        tree.add(name, OTHER, mode=0o700)
+    tree.add("home/shared/log/file", OTHER)
+    tree.link("home/link", target)
+    root_fd = os.open(tree.path, os.O_PATH)
+    tree.path = Path(f"/proc/self/fd/{root_fd}")  # the user cannot enter its parents
+    try:
+        refusal = in_child(lambda: tree.refusal(f"/home/{path}", "master-log"), uid=OTHER)
+        assert (not refusal) == is_allowed
+        assert tree.refusal(f"/home/{path}", "master-log")
+    finally:
+        os.close(root_fd)
+
+
+@pytest.mark.parametrize(
+    ("path", "use", "lack"),
+    [("/etc", "replace", "replace"), ("/etc/new", "log", "create"), ("/etc/group", "log", "write"),
+     ("/etc/group", "own", "own"), ("/vault/file", "read", "enter")],
+)  # fmt: skip
+def test_refusal_names_the_access_that_is_lacking(tree, path, use, lack):
+    tree.link("home/link", path)
+    assert f" {lack} " in tree.refusal("/home/link", use).partition(", who ")[2]
