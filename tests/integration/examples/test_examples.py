@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -229,11 +230,10 @@ def test_celery_runs_scheduled_tasks_and_flower_shows_them(open_masters):
 
 
 SERVER = """
-const http = require("http");
-http.createServer((request, answer) => {
+const server = require("http").createServer((request, answer) => {
   if (request.url == "/fail") throw new Error("failed as asked");
   answer.end(process.env.NODE_ENV + " " + process.env.SECRET);
-}).listen(process.env.PORT, "127.0.0.1");
+});
 """
 
 
@@ -241,7 +241,8 @@ def test_node_service_restarts_after_failure(open_masters):
     if shutil.which("node") is None:
         pytest.skip("needs: node")
     directory, port = open_masters.directory, free_port()
-    (directory / "server.js").write_text(SERVER)
+    snippet = re.findall(r"^;   (.*)", read_example("node"), re.MULTILINE)
+    (directory / "server.js").write_text(SERVER + "\n".join(snippet))
     (directory / ".env").write_text("SECRET='a b'\n")
     text = read_example(
         "node", site=str(directory), port_of_node=str(port), log=f"{directory}/site.log"
@@ -250,8 +251,7 @@ def test_node_service_restarts_after_failure(open_masters):
     assert get(f"http://127.0.0.1:{port}/") == "production a b"
     with pytest.raises(OSError, match=r"closed|reset"):
         get(f"http://127.0.0.1:{port}/fail")
-    master.wait_started("site")
-    master.wait_event("DaemonReady", name="site")
+    master.wait_event("DaemonDied")
     assert get(f"http://127.0.0.1:{port}/") == "production a b"
     wait_text(directory / "site.log", "failed as asked")
 
