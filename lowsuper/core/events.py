@@ -439,6 +439,7 @@ class SignalReceived(Record):
     """The master received a signal."""
 
     signal: int
+    is_hangup: bool = False  # the terminal in whose foreground the master ran has hung up
 
 
 class FifoCommand(Record):

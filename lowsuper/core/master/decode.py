@@ -64,6 +64,9 @@ def decode_request(
         dropped: The master has dropped its privileges.
     """
     match event:
+        case SignalReceived(is_hangup=True):
+            # It never counts as a second request: both the shell and the kernel report a hangup.
+            return None if is_stopping else ShutdownRequest("terminal hangup", signal=SIGINT)
         case SignalReceived(signal=signal):
             return _decode_signal(signal, stops_on_term=spec.die_on_term or is_stopping)
         case FifoCommand(command=command):
