@@ -74,6 +74,9 @@ class Daemon(_JsonObject):
     words: str = ""  # human-readable description of the state
     leaf: str | None = None  # cgroup directory
     status_text: str | None = None  # last STATUS= text sent through sd_notify
+    has_stderr_log: bool = False  # `log_stderr` separates standard error from the other output
+    watch_loop: str | None = None  # a watched file that has changed during each recent run
+    watch_loop_until: float = 0.0  # when that loop counts as over
 
     def __init__(self, fields: Fields) -> None:
         """Wrap a daemon object from a status response."""

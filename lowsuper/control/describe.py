@@ -19,6 +19,7 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.report import messages
+from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -172,41 +173,24 @@ def describe_daemon(
     spec: DaemonSpec, state: State, history: DaemonHistory | None, info: DaemonRuntimeInfo
 ) -> dict[str, object]:
     """Return a daemon's status as a JSON object. No field depends on the current time."""
-    pid = pid_of(state)
     last_exit = None if history is None else history.exit
-    is_running = pid != 0 and history is not None
     confirm_at = state.confirm_at if isinstance(state, Up) else 0
     since = getattr(state, "since", None)
     if since is None and last_exit is not None:
         since = last_exit.at
-    description = describe(state, waiting=info.waiting)
-    dependencies = info.missing or (*spec.requires, *spec.wants, *spec.after)
-    waits = isinstance(state, Down) or (isinstance(state, Backoff) and state.awaits_dependencies)
-    if waits and info.waiting and dependencies:
-        description = f"waiting for {', '.join(dependencies)}"
-    if info.idle_state and isinstance(state, Down) and not info.waiting:
-        description = (
-            "waiting for a connection" if info.listens else "waiting for its scheduled time"
-        )
-    if isinstance(state, Down) and spec.legion is not None:
-        description += f"; runs only on the lord of legion {spec.legion}"
-    if isinstance(state, Down) and info.disabled:
-        description = "disabled"
+    retries = isinstance(state, Backoff) and not state.awaits_dependencies
     return {
         "name": spec.name,
         "state": state_name(spec, state, waiting=info.waiting, idle_state=info.idle_state),
         "ready": (isinstance(state, Up) and state.ready)
         or (isinstance(state, Finished) and state.outcome == "done"),
-        "pid": pid or None,
-        "uid": history.uid if is_running and history is not None and history.uid >= 0 else None,
-        "gid": history.gid if is_running and history is not None and history.gid >= 0 else None,
-        "kill_domain": (history.domain_type or None) if history is not None else None,
+        **_describe_process(pid_of(state), history),
         "run": run_of(state),
         "since": None if since is None else seconds(since),
         "restarts": 0 if history is None else history.restarts,
         "short_runs": max(0, state.spawns - 1) if isinstance(state, Up) else 0,
         "exit": describe_exit(last_exit),
-        "next_try": seconds(state.until) if isinstance(state, Backoff) and not waits else None,
+        "next_try": seconds(state.until) if isinstance(state, Backoff) and retries else None,
         "next_run": None if info.next_run is None else seconds(info.next_run),
         "failed_checks": state.failed_checks if isinstance(state, Up) else 0,
         "blocked_by": list(info.blocked_by),
@@ -218,11 +202,54 @@ def describe_daemon(
         "type": spec.kind,
         "requires": [name for name in spec.requires if name not in spec.devices],
         "command": spec.command.text,
-        "words": description,
+        "words": _describe_situation(spec, state, info),
         "leaf": info.leaf,
         "status_text": info.status_text,
         "disabled": info.disabled,
+        **_describe_optional(spec, history),
     }
+
+
+def _describe_process(pid: int, history: DaemonHistory | None) -> dict[str, object]:
+    """Return the fields that identify a daemon's main process, which is `pid` or 0."""
+    uid, gid = (history.uid, history.gid) if pid and history is not None else (-1, -1)
+    return {
+        "pid": pid or None,
+        "uid": uid if uid >= 0 else None,
+        "gid": gid if gid >= 0 else None,
+        "kill_domain": None if history is None else history.domain_type or None,
+    }
+
+
+def _describe_situation(spec: DaemonSpec, state: State, info: DaemonRuntimeInfo) -> str:
+    """Return the description of a state, with what an inactive daemon is waiting for."""
+    text = describe(state, waiting=info.waiting)
+    dependencies = info.missing or (*spec.requires, *spec.wants, *spec.after)
+    waits = isinstance(state, Down) or (isinstance(state, Backoff) and state.awaits_dependencies)
+    if waits and info.waiting and dependencies:
+        text = f"waiting for {', '.join(dependencies)}"
+    if not isinstance(state, Down):
+        return text
+    if info.disabled:
+        return "disabled"
+    if info.idle_state and not info.waiting:
+        text = "waiting for a connection" if info.listens else "waiting for its scheduled time"
+    if spec.legion is not None:
+        text += f"; runs only on the lord of legion {spec.legion}"
+    return text
+
+
+def _describe_optional(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str, object]:
+    """Return the fields that most daemons lack."""
+    fields: dict[str, object] = {}
+    if spec.log_stderr not in (None, spec.log):
+        fields["has_stderr_log"] = True
+    for at, event in history.events if spec.watch and history is not None else ():
+        if isinstance(event, WatchLoopDetected):
+            # The loop is over once the next change is clearly overdue.
+            until = at + 2 * event.period + 2 * SECOND
+            fields |= {"watch_loop": event.path, "watch_loop_until": seconds(until)}
+    return fields
 
 
 def describe_start(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str, object]:

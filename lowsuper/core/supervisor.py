@@ -78,6 +78,7 @@ from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.reload import changes, substitutes, succession
+from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 
 TYPE_CHECKING = False
@@ -94,6 +95,7 @@ if TYPE_CHECKING:
         MasterAction,
         MasterEvent,
     )
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     # A queued event and its recipient: a daemon name, or None for the master or the supervisor.
@@ -308,6 +310,14 @@ class Supervisor:
         elif is_scheduled(spec):
             self._effects.runs.check_failure(spec.replace(name=owner), actions)
 
+    def _log_master_event(self, event: LogEvent) -> None:
+        """Log an event of the master's state machine. A missed run also calls for an alert."""
+        self._effects.log_event(event)
+        if type(event) is ScheduledRunBlocked:
+            spec = self.table.specs[event.name]
+            if spec.on_failure or self.spec.on_failure:
+                self._check_failure(spec, (Log(event),))
+
     def _queue_state_change(self, *names: str) -> None:
         """Queue DaemonStateChanged, to be handled once the current event is complete."""
         if self._changed is not None:
@@ -441,7 +451,7 @@ class Supervisor:
             case KillHook():
                 effects.kill_hook()
             case Log(event=log_event):
-                effects.log_event(log_event)
+                self._log_master_event(log_event)
             case LogStats():
                 effects.log_stats(self.table.states)
             case SetTimer(run=run, at=at):

@@ -7,10 +7,12 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import DaemonDown, DaemonFinished, Log, StartOutcome
 from lowsuper.core.report.log_events import (
     DaemonDied,
+    DaemonStarted,
     DaemonStopping,
     HealthCheckFailed,
     PidfileProblem,
     PidfileWaitFailed,
+    ScheduledRunBlocked,
     StartFailed,
     StartTimedOut,
     WatchdogExpired,
@@ -35,12 +37,13 @@ if TYPE_CHECKING:
 DEFAULT_START_TIMEOUT = 90 * SECOND  # as in systemd
 
 FAILED, CRASH_LOOP, UNHEALTHY, JOB_FAILED = "failed", "crash-loop", "unhealthy", "job-failed"
+JOB_MISSED = "job-missed"
 """The values of FAILED_REASON."""
 
 CRASH_LOOP_FAILURES = 5
 CRASH_LOOP_WINDOW = 60 * SECOND
 CRASH_LOOP_STREAK = 3  # consecutive failed starts, or runs that fail within CRASH_LOOP_WINDOW
-ALERT_INTERVAL = 60 * SECOND  # between a daemon's alerts with the same reason, except FAILED
+ALERT_INTERVAL = 60 * SECOND  # between a daemon's alerts with the same recurring reason
 ALERT_SPACING = SECOND  # between any of a daemon's alerts
 ALERT_DELAY = SECOND // 5  # lets the daemon's last output reach its log
 ALERT_TIMEOUT = 30 * SECOND
@@ -115,6 +118,7 @@ class FailureHistory(Record):
     last_start: Ns = 0  # when the most recent alert was due
     streak: int = 0  # see CRASH_LOOP_STREAK
     ready_at: Ns | None = None  # None: no run is in progress, or it has not become ready
+    has_missed_run: bool = False  # since the job last ran
 
 
 class FailureAlert(Record):
@@ -149,8 +153,19 @@ def decide_alert(
                     reason = UNHEALTHY
             case Log(event=DaemonStopping()) if history.ready_at is not None:
                 history = history.replace(streak=0, ready_at=None)  # the run has not failed
+            case Log(event=ScheduledRunBlocked() | DaemonStarted() as event):
+                is_missed = isinstance(event, ScheduledRunBlocked)
+                reason = JOB_MISSED if is_missed and not history.has_missed_run else reason
+                history = history.replace(has_missed_run=is_missed)
+    return _limit_alert(history, reason, status, now) if reason else (history, None)
+
+
+def _limit_alert(
+    history: FailureHistory, reason: str, status: int | None, now: Ns
+) -> tuple[FailureHistory, FailureAlert | None]:
+    """Schedule an alert, unless it repeats a recent one."""
     recent = {each: at for each, at in history.alerts if now - at < ALERT_INTERVAL}
-    if not reason or (reason in recent and reason != FAILED):
+    if reason in recent and reason not in (FAILED, JOB_MISSED):
         return history, None
     at = max(now + ALERT_DELAY, history.last_start + ALERT_SPACING)
     history = history.replace(alerts=tuple((recent | {reason: now}).items()), last_start=at)

@@ -24,21 +24,22 @@ from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
     find_serving_old_instances,
+    find_waiting,
     is_stopped,
     select_autostart,
     select_enabled,
 )
 from lowsuper.core.master.states import START, TERMINATE, MasterState
-from lowsuper.core.report.log_events import ScheduledRunSkipped
+from lowsuper.core.report.log_events import ScheduledRunBlocked, ScheduledRunSkipped
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def handle_command(
@@ -192,11 +193,34 @@ def _start_due(
     overlapping = overlap.find_overlapping_jobs(state, names, daemons)
     state, renames, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
     state = state.with_order(background=state.order.background.union(started, overlapping))
-    logs = tuple(
-        Log(ScheduledRunSkipped(each.name)) for each in busy if each.name not in overlapping
-    )
-    state, more = start_order.start_waiting(spec, state, daemons, started.union(overlapping))
+    launched = started.union(overlapping)
+    state, more = start_order.start_waiting(spec, state, daemons, launched)
+    jobs = [each for each in selected if is_scheduled(each)]
+    logs = _log_missed_runs(spec, state, jobs, launched, daemons)
     return state, (*logs, *actions, *renames, *more)
+
+
+def _log_missed_runs(
+    spec: MasterSpec,
+    state: MasterState,
+    jobs: list[DaemonSpec],
+    launched: Collection[str],
+    daemons: Daemons,
+) -> Iterator[Log]:
+    """Explain why due jobs do not run. A new run may wait for a daemon that is starting."""
+    waiting = find_waiting(spec, state).intersection(each.name for each in jobs)
+    unmet = dependencies.find_unmet(spec, state, waiting, daemons)
+    for job in jobs:
+        name = job.name
+        obstacles: Names = ()
+        if name in unmet and name in launched:
+            obstacles = (*unmet[name].lost, *dependencies.find_unmet_devices(job, state))
+        elif name in unmet:
+            obstacles = unmet[name].names or job.after
+        if obstacles:
+            yield Log(ScheduledRunBlocked(name, ", ".join(obstacles)))
+        elif name not in launched:
+            yield Log(ScheduledRunSkipped(name))
 
 
 def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:

@@ -231,6 +231,26 @@ class ScheduledRunSkipped(Record):
     name: str
 
 
+class ScheduledRunBlocked(Record):
+    """A scheduled run is due, but cannot start because of its dependencies."""
+
+    wire_name = "DaemonBlocked"
+
+    name: str
+    dependencies: str
+
+
+class WatchLoopDetected(Record):
+    """A watched file has changed soon after each of a daemon's recent starts."""
+
+    wire_name = "DaemonWatchLoop"
+
+    name: str
+    path: str
+    count: int  # consecutive runs
+    period: Ns  # since the change during the previous run
+
+
 class DaemonInBackground(Record):
     """A plain daemon forked into the background; its remaining processes are supervised."""
 
@@ -555,6 +575,8 @@ PolicyLogEvent = (
     | DependencyUnavailable
     | StartRefusedNotLord
     | ScheduledRunSkipped
+    | ScheduledRunBlocked
+    | WatchLoopDetected
 )
 PidfileLogEvent = (
     DaemonAdopted

@@ -154,7 +154,7 @@ def _format_process(event: log_events.DaemonStarted | log_events.DaemonAdopted) 
     return f"pid {event.pid}{user}{domain_type}"
 
 
-def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one case per event
+def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  # one case per event
     match event:
         case log_events.DaemonReady(pid=pid, elapsed=elapsed):
             return f"{_pid_prefix(pid)}is ready after {format_duration(elapsed)}"
@@ -184,6 +184,13 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one cas
             return f"not started: this node is not the lord of legion {legion}"
         case log_events.ScheduledRunSkipped():
             return "scheduled run skipped: previous run is still active"
+        case log_events.ScheduledRunBlocked(dependencies=dependencies):
+            return f"scheduled run missed: dependency not ready: {dependencies}"
+        case log_events.WatchLoopDetected(path=path, count=count):
+            return (
+                f"restart loop: watched files changed during {count} runs in a row, now {path}; "
+                "if the daemon writes this file, add it to watch_ignore"
+            )
         case _:
             assert_never(event)
 

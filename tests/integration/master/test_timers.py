@@ -47,6 +47,22 @@ def test_active_run_skips_schedule_until_harakiri(masters):
     assert master.stop() == 0
 
 
+def test_job_whose_dependency_is_stopped_raises_one_alert_per_outage(masters):
+    job = f"{BEAT}true\nrequires = db\non_failure = echo alert $FAILED_REASON\n"
+    master = masters.start(f"[daemon:db]\ncommand = sleep 1000\n{job}")
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "db")
+        for _ in range(2):
+            master.wait_event("ScheduledRunBlocked", name="beat", dependencies="db")
+        master.wait_output("^alert job-missed$")
+        client.done("start", "db")
+        master.wait_event("DaemonCompleted", name="beat")
+        assert master.text.count("alert job-missed") == 1
+        client.done("stop", "db")
+        master.wait_output("^alert job-missed$")
+    assert master.stop() == 0
+
+
 def test_overlap_allows_concurrent_runs(masters):
     text = f"[uwsgi]\nmetrics = {masters.directory}/m\n{BEAT}sleep 1000\noverlap = true\n"
     text += "start_timeout = 3500ms\n"

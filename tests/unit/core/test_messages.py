@@ -56,6 +56,7 @@ from lowsuper.core.report.log_events import (
     ReloadFailed,
     ReloadStarted,
     RequestIgnored,
+    ScheduledRunBlocked,
     ScheduledRunSkipped,
     ShutdownCompleted,
     ShutdownForced,
@@ -67,6 +68,7 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
     WaitingForPidfile,
     WatchdogExpired,
+    WatchLoopDetected,
 )
 from lowsuper.core.report.messages import (
     describe_state,
@@ -243,6 +245,17 @@ LINES = [
     (
         StartRefusedNotLord("web", "l"),
         "web: not started: this node is not the lord of legion l",
+    ),
+    (
+        ScheduledRunBlocked("backup", "db"),
+        "backup: scheduled run missed: dependency not ready: db",
+    ),
+    (
+        WatchLoopDetected("web", "/srv/app.log", 3, SECOND),
+        (
+            "web: restart loop: watched files changed during 3 runs in a row, now /srv/app.log; "
+            "if the daemon writes this file, add it to watch_ignore"
+        ),
     ),
     (
         ScheduledRunSkipped("backup"),
