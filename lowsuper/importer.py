@@ -47,6 +47,7 @@ DEFERRED = {
     "lowsuper.core.spec": ("hook",),
     "lowsuper.linux": ("files", "pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "streams"),
+    "lowsuper.master": ("exec_commands",),
     "lowsuper.process": ("entry_point", "listen"),
 }
 """The modules of each package that a master does not need to start a plain daemon.

@@ -45,14 +45,18 @@ def execute(call: Invocation) -> int:
     if "terminal" in streams:
         columns, rows = os.get_terminal_size(streams.index("terminal"))
         fields |= {"term": os.environ.get("TERM"), "rows": rows, "columns": columns}
+    if call.has("user"):
+        fields["user"] = call.options["user"]
     deadline = call.deadline
     try:
         with call.connect((name,)) as master:
             connection = ControlConnection(master.path, master.name, deadline)
-        connection.send("exec", fields, None)
+        connection.send("exec-as" if "user" in fields else "exec", fields, None)
         channel_fd, *fds = connection.read_descriptors(1 + len(streams))
         connection.socket.close()
     except ClientError as error:
+        if error.code == "unknown-verb":
+            error.message = "the running master does not support this; run lowsuper reexec"
         report_error(call.replace(names=(name,)), error)
         default = TIMED_OUT if error.code == "timeout" else EXIT_INTERNAL_ERROR
         return int(error.answer.get("code", default))

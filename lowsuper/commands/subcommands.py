@@ -46,6 +46,7 @@ SPECIFIC_OPTIONS = (
     OptionSpec("stderr", "", "", "show the log_stderr file"),
     OptionSpec("rolling", "", "", "restart one daemon at a time; stop at the first failure"),
     OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),
+    OptionSpec("user", "u", "USER", "run as this user, or USER:GROUP; only for root"),
     OptionSpec("running", "", "", "wait until the daemons are running"),
     OptionSpec("ready", "", "", "wait until the daemons are ready (default)"),
     OptionSpec("stable", "", "TIME", "wait until the daemons have stayed ready for TIME"),

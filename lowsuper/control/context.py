@@ -46,9 +46,9 @@ if TYPE_CHECKING:
             spec: DaemonSpec,
             request: ControlRequest,
             client: UserIdentity,
-            on_outcome: Callable[[], None],
-        ) -> ExecSession:
-            """Start a command for a client in a running daemon's context."""
+            wake: Callable[[], None],
+        ) -> Generator[int, None, ExecSession]:
+            """Start a command for a client in a daemon's context."""
 
         def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
             """Start a daemon's command."""

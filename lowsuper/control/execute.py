@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.control import describe
 from lowsuper.control.permissions import read_user
 from lowsuper.control.protocol import (
     FAILED,
@@ -40,7 +39,7 @@ def execute(
     spec = _choose(request.name, names, context.supervisor)
     commands = context.master.runs.get_commands()
     client = read_user(connection.socket, connection.peer)
-    session = commands.execute(spec, request, client, connection.wake)
+    session = yield from commands.execute(spec, request, client, connection.wake)
     try:
         while session.is_pending:
             yield PARK
@@ -56,7 +55,7 @@ def execute(
 
 
 def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpec:
-    """Return the selected daemon or, for a replica set, its first running replica."""
+    """Return the selected daemon or, for a replica set, preferably a running replica."""
     specs, states = supervisor.specs, supervisor.states
     if len(names) != 1 and {replica_set_of(specs[name]) for name in names} != {pattern}:
         raise RequestError(NOT_POSSIBLE, f"{quote(pattern)} must select exactly one daemon")
@@ -67,8 +66,7 @@ def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpe
     for name in names:
         if name in old_instances:  # it serves in place of a new instance that has failed
             return specs[old_instances[name]]
-    state = describe.describe(states[names[0]])
-    raise RequestError(NOT_POSSIBLE, f"{pattern} is not running: {state}")
+    return specs[names[0]]
 
 
 def image_env(request: ControlRequest, supervisor: Supervisor) -> ResponseJob:

@@ -39,6 +39,7 @@ SCHEMA = 1
 
 MAX_REQUEST_BYTES = 64 * 1024
 """The maximum size of a request, including the newline."""
+MAX_USER_LENGTH = 256
 MAX_NAMES = 1000
 MAX_LINES = 10_000
 MAX_TIMEOUT = 1e9  # seconds
@@ -97,6 +98,7 @@ class ControlRequest(Record):
     stored: bool = False  # the process outside the jail has updated the disabled daemons
     argv: tuple[str, ...] = ()  # this and the following fields: see `process.exec_session`
     streams: tuple[str, ...] = ()
+    user: str = ""  # USER[:GROUP]
     term: str = ""
     size: tuple[int, int] = (0, 0)
 
@@ -142,7 +144,7 @@ def parse_request(line: bytes) -> ControlRequest:
         input=_parse_string(fields, "input"),
         stored=_parse_bool(fields, "stored"),
     )
-    if command == "exec":
+    if command in ("exec", "exec-as"):
         request = _parse_exec(request, fields)
     for field in REQUESTS[command].required:
         if not getattr(request, field):
@@ -160,7 +162,9 @@ def _invalid_field(key: str, reason: str) -> RequestError:
 
 def _parse_exec(request: ControlRequest, fields: dict[str, object]) -> ControlRequest:
     argv, streams = fields.get("argv", []), fields.get("streams", ["pipe"] * 3)
-    term = _parse_string(fields, "term")
+    term, user = _parse_string(fields, "term"), _parse_string(fields, "user")
+    if user and (user.startswith(":") or len(user) > MAX_USER_LENGTH or not user.isprintable()):
+        raise _invalid_field("user", "expected USER or USER:GROUP")
     if not isinstance(argv, list) or not all(isinstance(word, str) for word in argv):
         raise _invalid_field("argv", "expected a list of strings")
     try:
@@ -176,7 +180,7 @@ def _parse_exec(request: ControlRequest, fields: dict[str, object]) -> ControlRe
         raise _invalid_field("streams", "expected pipe or terminal for each of three descriptors")
     rows, columns = (_parse_integer(fields, key, 0xFFFF) or 0 for key in ("rows", "columns"))
     return request.replace(
-        argv=tuple(argv), streams=tuple(streams), term=term, size=(rows, columns)
+        argv=tuple(argv), streams=tuple(streams), user=user, term=term, size=(rows, columns)
     )
 
 
@@ -317,7 +321,7 @@ def image_env_response(changes: Collection[EnvChange]) -> bytes:
     variables = {each.name: each.value for each in changes}
     if sum(each.name == "HOME" for each in changes) == 1:
         del variables["HOME"]
-    return success_response(env=variables)
+    return success_response(env=variables, image=bool(changes))
 
 
 def error_response(error: RequestError, **fields: object) -> bytes:

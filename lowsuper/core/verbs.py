@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     Access = Literal["read", "write", "owner"]
     OperandCount = Literal["none", "any", "some", "one"]
-    RequiredField = Literal["names", "name", "pid", "signal", "argv"]
+    RequiredField = Literal["names", "name", "pid", "signal", "argv", "user"]
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -108,9 +108,12 @@ DAEMON_VERBS = (
     Verb("adopt", "act.adopt", "adopt a running process as a smart (pidfile) daemon",
          ONE_OR_MORE, synopsis="NAME PID",
          handler="commands.adopt", required=("name", "pid")),
-    Verb("exec", "execute.execute", "run a command in the context of a running daemon",
-         ONE_OR_MORE, synopsis="NAME [-- COMMAND...]",
+    Verb("exec", "execute.execute", "run a command in the context of a daemon",
+         ONE_OR_MORE, ("user",), synopsis="NAME [-- COMMAND...]",
          handler="commands.execute", access=OWNER, required=("name", "argv"), uses_files=True),
+    # An earlier release would ignore the field `user` of "exec".
+    Verb("exec-as", handler="commands.execute", access=OWNER, required=("name", "argv", "user"),
+         uses_files=True),
     Verb("image-env", handler="commands.image_env", access=OWNER, required=("pid",),
          outside_jail=True),
 )  # fmt: skip

@@ -58,6 +58,7 @@ CLONE_FLAGS = (
 """Names in /proc/PID/ns, and the flags of setns(2)."""
 NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not log in
 DEFAULT_SHELL = "/bin/sh"
+CONTAINER_MASK = sum(1 << number for number in CONTAINER_CAPS)
 
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _NEEDS_ROOT = "entering a jail requires root (CAP_SYS_ADMIN, CAP_SYS_CHROOT and CAP_SYS_PTRACE)"
@@ -479,7 +480,7 @@ def _build_filter(dropped_caps: int) -> bytes:
     caps = [number for number in range(len(CAPABILITIES)) if not dropped_caps >> number & 1]
     remaining = int(proc.status()["CapBnd"], 16) & ~dropped_caps
     policy = SECCOMP_DEFAULT
-    if remaining == sum(1 << number for number in CONTAINER_CAPS):
+    if remaining == CONTAINER_MASK:
         policy, caps = SECCOMP_STRICT, [*CONTAINER_CAPS]
     try:
         return build_filter((policy,), caps, os.uname().machine)

@@ -15,6 +15,7 @@ from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.procfs import is_descendant
+from lowsuper.linux.unix import peer_credentials
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
 from lowsuper.process.terminal import EXIT_FAILED, TerminalJob
@@ -127,8 +128,8 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
     raise enter.NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
 
 
-def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:
-    """Return the variables of the image in which a process runs, if its master reports any.
+def _query_image_env(pid: int, directory: str | None) -> dict[str, str] | None:
+    """Return the variables of the image in which a process runs, or None if no master reports one.
 
     /proc/PID/environ would not do: servers overwrite it, and a jail's first process has the host's.
     """
@@ -141,15 +142,20 @@ def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:
             connection.sendall(f"{encode({'do': 'image-env', 'pid': pid})}\n".encode())
             connection.shutdown(_socket.SHUT_WR)
             response = b"".join(iter(lambda: connection.recv(1 << 16), b""))
-            if variables := decode(response.decode()).get("env"):
-                return dict(variables)
-    return {}
+            fields = decode(response.decode())
+            if (fields.get("image") or fields.get("env")) and not peer_credentials(connection)[1]:
+                return dict(fields["env"])
+    return None
 
 
 def _enter(target: str, command: Sequence[str], user: str) -> int:
     process, directory = _find_jail(target)
     try:
         variables = _query_image_env(process.pid, directory)
+        if variables is None:
+            variables = {}
+        else:  # as with a container engine, root can repair what the image's user cannot
+            process = process.replace(unheld_caps=process.unheld_caps & ~enter.CONTAINER_MASK)
         if term := os.environ.get("TERM"):
             variables["TERM"] = term
         return _run(process, enter.prepare(process, command, user, variables))

@@ -21,13 +21,17 @@ if TYPE_CHECKING:
 
 
 def require_access(
-    master: MasterSpec, client: UserIdentity, name: str, pid: int, get_plan: Callable[[], SpawnPlan]
+    master: MasterSpec,
+    client: UserIdentity,
+    name: str,
+    pid: int | None,
+    get_plan: Callable[[], SpawnPlan],
 ) -> None:
     """Raise RequestError if a client would gain privileges through a daemon.
 
     Args:
         client: The client's IDs outside any jail.
-        pid: The daemon's main process, or 0 if it has none.
+        pid: The daemon's main process, 0 if it has none, or None if the command does not join it.
         get_plan: Returns the plan that started the daemon, and from which its commands start.
     """
     if client.uid == 0:
@@ -38,7 +42,8 @@ def require_access(
         return
     else:
         try:
-            excess = _check_process(client, pid) or _check_plan(client, get_plan())
+            excess = "" if pid is None else _check_process(client, pid)
+            excess = excess or _check_plan(client, get_plan())
         except OSError:
             excess = "has no main process whose privileges can be verified"
     if excess:

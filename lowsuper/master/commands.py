@@ -30,16 +30,15 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.linux.pidfd import has_exited
-from lowsuper.master import access
+from lowsuper.master import access, exec_commands
 from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
 from lowsuper.master.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
-from lowsuper.process.exec_session import ExecOptions, ExecSession
-from lowsuper.process.namespaces import NamespaceView, find_reaper
+from lowsuper.process.namespaces import find_reaper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Generator, Iterable
 
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.core.base.units import Ns, RunId
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandResult
     from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.exec_session import ExecSession
     from lowsuper.process.plan import UserIdentity
 
 STOP_GRACE_PERIOD = 2 * SECOND  # how long alerts may delay a requested shutdown
@@ -134,10 +134,10 @@ class LifecycleCommands:
         job = self._jobs.get(name)
         return job if job is not None and job.batch.key == RELOAD_COMMAND else None
 
-    def is_running(self, name: str) -> bool:
-        """Return whether a command or an alert of a daemon is running."""
+    def uses_overlay(self, name: str) -> bool:
+        """Return whether a command or an alert needs the overlay of this name."""
         alerts = (job.batch.spec.name for job in self._running_alerts)
-        return name in self._jobs or name in alerts
+        return name in self._jobs or name in alerts or exec_commands.uses_overlay(name)
 
     def interrupt_start(self, name: str, run: RunId, signal: int) -> None:
         """Signal a daemon's `pre_start` command, if one is running, and skip the following ones."""
@@ -184,29 +184,18 @@ class LifecycleCommands:
         spec: DaemonSpec,
         request: ControlRequest,
         client: UserIdentity,
-        on_outcome: Callable[[], None],
-    ) -> ExecSession:
-        """Start the command of `lowsuper exec` for a client. The caller closes the session.
-
-        Raises:
-            RequestError: The user is not permitted, or the daemon has no main process.
-            OSError: No process was started.
-        """
-        self.require_access(spec, client)
-        daemon_run = self._table.current.get(spec.name)
-        pid = 0 if daemon_run is None else _find_context(spec, daemon_run)
-        if not pid:
-            raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")
-        options = ExecOptions(request.argv, request.streams, request.term, request.size)
-        view = NamespaceView(spec, pid)
-        session = ExecSession(self._context, on_outcome)
-        try:
-            session.start(self._preparer.plan_of(spec), view, options, spec.legion)
-        except BaseException:
-            session.close()
-            raise
-        self._context.log_line(f"{spec.name}: running a command for uid {client.uid}")
-        return session
+        wake: Callable[[], None],
+    ) -> Generator[int, None, ExecSession]:
+        """Start the command of `lowsuper exec` for a client; see `ExecCommand.start`."""
+        pid = 0
+        if isinstance(self._context.supervisor.states[spec.name], Up | AwaitingPidfile):
+            self.require_access(spec, client)
+            daemon_run = self._table.current.get(spec.name)
+            pid = 0 if daemon_run is None else _find_context(spec, daemon_run)
+            if not pid:
+                raise RequestError(NOT_POSSIBLE, f"{spec.name} has no main process")
+        command = exec_commands.ExecCommand(self._context, self._preparer, self._planner, spec, pid)
+        return command.start(request, client, wake)
 
     # Alerts.
 

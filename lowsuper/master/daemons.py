@@ -349,7 +349,7 @@ class DaemonRunner:
             self.preparer.overlays.collect(
                 lambda each: (
                     (each.is_current and each.name in self.table.current)
-                    or (self.commands is not None and self.commands.is_running(each.name))
+                    or (self.commands is not None and self.commands.uses_overlay(each.name))
                 )
             )
 

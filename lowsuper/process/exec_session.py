@@ -1,4 +1,4 @@
-"""The master's half of `lowsuper exec`: start a command in a running daemon's context.
+"""The master's half of `lowsuper exec`: start a command in a daemon's context.
 
 The master creates the command's pipes and pseudoterminal, so that no descriptor of the client
 reaches the daemon. Once the command runs, the client gets their other ends and the channel of the
@@ -63,6 +63,7 @@ class ExecSession:
         self._context, self._on_outcome = context, on_outcome
         self._stack = ExitStack()
         self.fds: list[int] = []  # for the client: the shim's channel, then each distinct stream
+        self.pid = 0  # of the shim
         self.is_pending = True
         self.failure: tuple[int, str] | None = None  # exit code and message
 
@@ -74,7 +75,8 @@ class ExecSession:
         fence = fences.prepare(legion) if fences and legion else (0, -1)
         variables = (f"TERM={options.term}",) if options.term else ()
         command = view.plan_command(plan, options.argv, variables)
-        if plan.new_pid_ns and not command.joins & mount.NEWPID and view.is_in_own_pid_namespace():
+        is_outside = view.pid and plan.new_pid_ns and not command.joins & mount.NEWPID
+        if is_outside and view.is_in_own_pid_namespace():
             raise KernelError("setns", EPERM, plan.name, "the master needs CAP_SYS_PTRACE")
         with ExitStack() as theirs:
             fds = self._open_streams(view.pid, options, theirs)
@@ -86,6 +88,7 @@ class ExecSession:
         if fences and legion:
             fences.track(legion, child.pid)
         os.close(child.pidfd)  # the master reaps the shim like an orphan
+        self.pid = child.pid
         self.fds.insert(0, child.channel_fd)
         self._stack.callback(os.close, child.channel_fd)
         self._stack.callback(os.close, child.error_fd)

@@ -253,25 +253,29 @@ AS_OWNER = "uid = 4321\ngid = 4321\n"
 SWITCH_USER = "setpriv --reuid 4321 --regid 4321 --clear-groups"
 
 
-def permitted_verbs(masters) -> list[str]:
-    """Return which of exec and attach are permitted to uid 4321, a member of gid 77."""
-    script = """import json, os, socket
+def permitted_verbs(masters, *verbs) -> list[str]:
+    """Return which verbs (default: exec, attach) are permitted to uid 4321, a member of gid 77."""
+    script = """import json, os, socket, sys
 os.chdir(os.environ["LOWSUPER_RUNTIME_DIR"])
 path = f"/proc/self/fd/{os.open('test.sock', os.O_PATH)}"
 os.setgroups([77])
 os.setegid(4321)
 os.seteuid(4321)
-for verb in ("exec", "attach"):
+for verb in sys.argv[1:] or ("exec", "attach"):
     client = socket.socket(socket.AF_UNIX)
     client.connect(path)
-    client.send(json.dumps({"do": verb, "name": "web", "argv": ["true"]}).encode() + b"\\n")
+    request = {"do": verb, "name": "web", "argv": ["true"], "user": "4321" * (verb == "exec-as")}
+    client.send(json.dumps(request).encode() + b"\\n")
     response = client.recv(999)
     if b'"ok":true' in response:
         print(verb)
     else:
         assert b"not-permitted" in response, response"""
     return subprocess.check_output(
-        [sys.executable, "-c", script], env=environment(masters), text=True, timeout=DEADLINE
+        [sys.executable, "-c", script, *verbs],
+        env=environment(masters),
+        text=True,
+        timeout=DEADLINE,
     ).split()
 
 
@@ -342,3 +346,36 @@ post_stop = ls /var/tmp >>/mnt/trace"""
         assert lowsuper(masters, *words).returncode == 0
     assert (tmp_path / "trace").read_text().split() == ["before", "during", "before"]
     wait_fds(master.pid, lambda fds: not any(each.startswith("mnt:") for each in fds.values()))
+
+
+@needs_root
+@pytest.mark.parametrize("is_contained", [False, True])
+def test_daemon_that_is_down_lends_the_context_of_its_next_start(masters, tmp_path, is_contained):
+    text = f"{DAEMON}{AS_OWNER}chdir = /tmp\nstopsignal = 9\n"
+    text += container(tmp_path) if is_contained else ""
+    masters.start(f"{text}env = MODE=old")
+    assert lowsuper(masters, "stop", "web").returncode == 0
+    masters.write(f"{text}env = MODE=new\nlog = {{T}}/log")
+    assert lowsuper(masters, "apply").returncode == 0
+    script = "read a; echo $(id -u) $PWD $MODE $a $MAINPID; exit 3"
+    result = lowsuper(masters, "exec", "web", "--", "sh", "-c", script, text="input\n")
+    assert (result.returncode, result.stdout) == (3, "4321 /tmp new input\n"), result.stderr
+
+
+@needs_root
+@pytest.mark.parametrize(("keys", "verbs"), [("", []), (AS_OWNER, ["exec"])])
+def test_owner_gains_nothing_while_the_daemon_is_down(masters, keys, verbs):
+    master = masters.start(f"{OWNER}{DAEMON}{keys}start = manual")
+    assert permitted_verbs(masters, "exec", "exec-as") == verbs
+    master.stop()
+
+
+@needs_root
+def test_root_gets_neither_capabilities_nor_variables_from_the_daemons_user(masters, tmp_path):
+    for name in ("own", "safe"):
+        (tmp_path / name).write_text(f"{name}=1\n")
+    os.chown(tmp_path / "own", 4321, 4321)
+    masters.start(f"{DAEMON}{AS_OWNER}chdir = /\nenvfile = {{T}}/own\nenvfile = {{T}}/safe")
+    script = "echo $(id -u) $own-$safe $(grep CapPrm /proc/self/status)"
+    result = lowsuper(masters, "exec", "--user", "root", "web", "--", "sh", "-c", script)
+    assert result.stdout == f"0 -1 CapPrm: {0:016}\n", result.stderr

@@ -13,6 +13,7 @@ from tests.support.control import Client, socket_of
 from tests.support.images import build_image, require
 from tests.support.jails import own_mounts
 from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, needs_root, status_of, wait_text
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -137,3 +138,34 @@ def test_small_limits_leave_room_for_the_setup_of_commands(masters, tmp_path):
     master = start_image(masters, f"{keys}\n{probe}")
     run_client(masters, "wait", "app")
     assert master.stop() == 0
+
+
+def test_root_of_the_host_can_repair_a_container_that_has_a_user(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"], User="4321:4321")
+    master = start_image(masters, "")
+    script = "touch /file && chown 7 /file && grep -E 'CapEff|Seccomp:' /proc/self/status"
+    expected = ["CapEff:", status_of(master.pid_of("app"))["CapBnd"], "Seccomp:", "2"]
+    for verb, target in (("exec", "app"), ("enter", str(master.pid_of("app")))):
+        output = run_client(masters, verb, "--user", "root", target, "--", "sh", "-c", script)
+        assert output.decode().split() == expected
+    assert run_client(masters, "exec", "-u", "7", "app", "id", "-u") == b"7\n"
+    master.stop()
+
+
+def test_command_of_a_stopped_container_keeps_its_files_across_a_run(masters, tmp_path):
+    build_image(tmp_path / "app.tar", files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
+    master = start_image(masters, "start = manual\nmounts = {T}/data:/data:copy")
+    script = "cat /data/seed >/copy; echo up; read a; cat /copy"
+    with subprocess.Popen(
+        [sys.executable, "-m", "lowsuper", "exec", "app", "sh", "-c", script],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={RUNTIME: f"{masters.directory}/.run"},
+    ) as command:
+        assert command.stdout.readline() == b"up\n"
+        for verb in ("start", "stop"):
+            run_client(masters, verb, "app")
+        wait_until(lambda: len(list(tmp_path.glob("images/scratch/*"))) == 1)
+        assert command.communicate(b"\n", DEADLINE)[0] == b"seed\n"
+    wait_until(lambda: not list(tmp_path.glob("images/scratch/*")))
+    master.stop()

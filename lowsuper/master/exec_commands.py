@@ -1,0 +1,205 @@
+"""Starts the commands of `lowsuper exec`; see `process.exec_session`.
+
+A command joins a running daemon. Otherwise it gets the context of a `pre_start`, but an overlay of
+its own, which the daemon's restarts leave alone.
+"""
+
+from __future__ import annotations
+
+import os
+from errno import ENOENT
+
+from lowsuper.control.protocol import FAILED, NOT_PERMITTED, NOT_POSSIBLE, RequestError
+from lowsuper.control.server import PARK
+from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.spec.values import EnvChange, OutputTarget
+from lowsuper.linux import passwd
+from lowsuper.master import access
+from lowsuper.process import envfile
+from lowsuper.process.exec_session import ExecOptions, ExecSession
+from lowsuper.process.namespaces import NamespaceView
+from lowsuper.process.user import identity_in_image, resolve_identity
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator
+
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.command_spawn import CommandPlanner
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.prepare import StartPreparer
+    from lowsuper.process.plan import SpawnPlan, UserIdentity
+
+OVERLAY_PREFIX = "exec~"  # precedes the PID of a command's shim in the name of its overlay
+
+
+class ExecCommand:
+    """One request to run a command."""
+
+    def __init__(
+        self,
+        context: MasterContext,
+        preparer: StartPreparer,
+        planner: CommandPlanner,
+        spec: DaemonSpec,
+        pid: int,
+    ) -> None:
+        """`pid` is the process whose context the command joins, or 0 if the daemon is down."""
+        self._context, self._preparer, self._planner = context, preparer, planner
+        self._spec, self._pid = spec, pid
+
+    def start(
+        self, request: ControlRequest, client: UserIdentity, wake: Callable[[], None]
+    ) -> Generator[int, None, ExecSession]:
+        """Start the command. `wake` resumes the request, and the caller closes the session.
+
+        Raises:
+            RequestError: The command is not permitted or not possible.
+            OSError: No process was started.
+        """
+        spec, fences = self._spec, self._context.command_fences
+        if request.user and client.uid:
+            raise RequestError(NOT_PERMITTED, "only root can choose the user of a command")
+        if not self._pid:
+            if spec.legion is not None and not (fences and fences.is_held(spec.legion)):
+                text = f"{spec.name}: this node is not the lord of legion {spec.legion}"
+                raise RequestError(NOT_POSSIBLE, text)
+            yield from self._fill_volumes(wake)
+            self._context.exec_context.directory.follow()
+        session = ExecSession(self._context, wake)
+        try:
+            self._context.exec_context.directory.visit(
+                spec, lambda: self._spawn(session, request, client)
+            )
+        except BaseException:
+            session.close()
+            self._discard_overlay(OVERLAY_PREFIX)
+            raise
+        if spec.image is not None and not self._pid:
+            self._keep_overlay(session.pid)
+        user = request.user and f" as user {request.user}"
+        self._context.log_line(f"{spec.name}: running a command{user} for uid {client.uid}")
+        return session
+
+    def _spawn(self, session: ExecSession, request: ControlRequest, client: UserIdentity) -> None:
+        spec = self._spec
+        if self._pid:
+            plan = self._preparer.plan_of(spec)
+        else:
+            plan = self._build_plan(spec)
+            access.require_access(self._context.spec, client, spec.name, None, lambda: plan)
+        if request.user:
+            plan = self._change_user(plan, request.user)
+        options = ExecOptions(request.argv, request.streams, request.term, request.size)
+        session.start(plan, NamespaceView(spec, self._pid), options, spec.legion)
+
+    def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
+        name = OVERLAY_PREFIX if spec.image is not None and not self._pid else spec.name
+        bare = spec.replace(name=name, log=OutputTarget("null"), log_stderr=None)
+        return self._planner._build_plan(bare).replace(name=spec.name)
+
+    def _change_user(self, plan: SpawnPlan, text: str) -> SpawnPlan:
+        """Return the daemon's plan with the identity and the environment of USER[:GROUP]."""
+        user, _, group = text.partition(":")
+        spec = _with_user(self._spec, user, group or None)
+        uid, own_uid = self._context.users.uid_of(spec), self._context.users.uid_of(self._spec)
+        if own_uid not in (0, uid):
+            overlays = self._preparer.overlays
+            spec = _without_exposed_files(spec, b"" if overlays is None else overlays.untrusted)
+        if own_uid and not uid and plan.caps is None:
+            plan = plan.replace(caps=0)  # outside an image, root gets only what the daemon holds
+        other = self._build_plan(spec)
+        return plan.replace(uid=other.uid, gid=other.gid, groups=other.groups, envp=other.envp)
+
+    # The files of an image.
+
+    def _fill_volumes(self, wake: Callable[[], None]) -> Iterator[int]:
+        context, overlays, errors = self._context, self._preparer.overlays, list[str]()
+        if overlays is None or not overlays.volumes.is_due(self._spec):
+            return
+
+        def on_result(error: str) -> None:
+            errors.append(error)
+            wake()
+
+        cancel = overlays.volumes.start(
+            context.loop,
+            self._spec,
+            context.spec,
+            overlays.exposed,
+            on_result,
+            log_line=context.log_line,
+        )
+        try:
+            while not errors:
+                yield PARK
+        finally:
+            if not errors:
+                cancel()
+        if errors[0]:
+            raise RequestError(FAILED, f"{self._spec.name}: {errors[0]}")
+
+    def _keep_overlay(self, pid: int) -> None:
+        """Keep the command's overlay until its shim exits; see also `uses_overlay`."""
+        name, previous = f"{OVERLAY_PREFIX}{pid}", self._context.children.get(pid)
+        self._preparer.get_overlays().rename(OVERLAY_PREFIX, name)
+
+        def on_exit() -> None:
+            self._discard_overlay(name)
+            if previous is not None:
+                previous()
+
+        self._context.children[pid] = on_exit
+
+    def _discard_overlay(self, name: str) -> None:
+        if self._preparer.overlays is not None:
+            self._preparer.overlays.collect(lambda each: each.name != name)
+
+
+def uses_overlay(name: str) -> bool:
+    """Return whether an overlay belongs to a running command, even one from before a re-exec."""
+    pid = name.removeprefix(OVERLAY_PREFIX)
+    with suppress(ChildProcessError):
+        flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
+        return pid != name and pid.isdecimal() and os.waitid(os.P_PID, int(pid), flags) is None
+    return False
+
+
+def _with_user(spec: DaemonSpec, user: str, group: str | None) -> DaemonSpec:
+    """Return a daemon as if it had these `uid` and `gid` keys, or raise KernelError."""
+    if spec.image is None or spec.root is None:
+        return spec.replace(user=user, group=group, image_env=())
+    user = "0" if user == "root" else user  # the image may have no user database
+    passwd.use_files(passwd.read_files(spec.root))
+    try:
+        if group is None and user.isdecimal():
+            entry = passwd.find_user_by_uid(int(user))
+            user, group = (user, "0") if entry is None else (entry.pw_name, None)
+        identity = resolve_identity(user, group, spec.origin)
+    except SpawnPlanError as error:
+        reason = f"{error.problem.reason} in the image"
+        raise KernelError("user", ENOENT, error.problem.origin.value, reason) from None
+    finally:
+        passwd.use_files(None)
+    assert identity is not None
+    ids = identity_in_image(identity)
+    # The last variable is the HOME of the daemon's user.
+    variables = (EnvChange("HOME", identity.home or "/"), *spec.image_env[:-1])
+    return spec.replace(image_ids=(ids.uid, ids.gid, *ids.groups), image_env=variables)
+
+
+def _without_exposed_files(spec: DaemonSpec, untrusted: bytes) -> DaemonSpec:
+    """Return a daemon without the variables that its user could choose."""
+
+    def is_protected(path: str) -> bool:
+        with suppress(KernelError):
+            if envfile.require_protected(path, untrusted, is_other_user=True):
+                envfile.read_bytes(path, os.geteuid())  # checks the mode
+                return True
+        return False
+
+    envfiles = tuple(filter(is_protected, spec.envfile))
+    if envfiles == spec.envfile and all(map(is_protected, spec.expand_file)):
+        return spec
+    return spec.replace(envfile=envfiles, expand_file=(), env_default=(), env_expand=())
