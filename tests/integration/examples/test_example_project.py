@@ -13,11 +13,7 @@ import lowsuper
 from tests.support.masters import DEADLINE, NOBODY, ROOT, find_program, needs_root
 
 
-@needs_root
-def test_example_passes_its_own_tests(tmp_path):
-    find_program("redis-server")
-    find_program("psql")
-    project = shutil.copytree(ROOT / "tests" / "example", tmp_path / "my shöp")
+def run_pytest(project):
     env = {name: text for name, text in os.environ.items() if not name.startswith("PYTEST_")}
     plugins = ("-p", "lowsuper.pytest_plugin", "-p", "no:cacheprovider")
     done = subprocess.run(
@@ -30,6 +26,14 @@ def test_example_passes_its_own_tests(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@needs_root
+def test_example_passes_its_own_tests(tmp_path):
+    find_program("redis-server")
+    find_program("psql")
+    run_pytest(shutil.copytree(ROOT / "tests" / "example", tmp_path / "my shöp"))
 
 
 @needs_root
@@ -42,12 +46,31 @@ def test_example_runs_for_an_ordinary_user_too(open_masters):
 
 
 @needs_root
-def test_example_file_in_the_manual_runs():
+def test_example_file_in_the_manual_runs(monkeypatch):
+    monkeypatch.setenv("LC_ALL", "C")
     page = (ROOT / "docs" / "lowsuper-python.7.rst").read_text()
     (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n|\n)+)", page)
     with lowsuper.launch(textwrap.dedent(block)) as master:
         states = {name: each.state for name, each in master.status().items()}
         assert states == {"cluster": "done", "postgres": "ready", "redis": "ready"}
-        query = ["psql", master.environ["DATABASE"], "-Atc", "select 6 * 7"]
-        assert subprocess.run(query, capture_output=True, check=True).stdout == b"42\n"
+        query = ["psql", master.environ["DATABASE"], "-Atc", "show server_encoding"]
+        assert subprocess.run(query, capture_output=True, check=True).stdout == b"UTF8\n"
         assert master.environ["REDIS"] == f"redis://{master.address}:6379"
+
+
+@needs_root
+def test_fixture_in_the_guide_gives_each_test_a_clean_database(tmp_path):
+    guide = (ROOT / "docs" / "integration-tests.rst").read_text()
+    page = (ROOT / "docs" / "lowsuper-python.7.rst").read_text()
+    for name, text, start in (
+        ("services.ini", page, r"\[lowsuper"),
+        ("test_a.py", guide, "import sub"),
+    ):
+        (block,) = re.findall(rf"code-block:: \w+\n\n(    {start}.*\n(?:    .*\n|\n)+)", text)
+        (tmp_path / name).write_text(textwrap.dedent(block))
+    with (tmp_path / "test_a.py").open("a") as file:
+        file.write("def test_1(database): psql(database, '-c', 'insert into t values (1)')\n")
+        file.write("test_2 = test_1\n")
+    (tmp_path / "schema.sql").write_text("create table t (id int primary key)")
+    (tmp_path / "pytest.ini").touch()
+    assert "2 passed" in run_pytest(tmp_path)
