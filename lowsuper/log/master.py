@@ -14,7 +14,7 @@ from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import LowsuperError, escape_unprintable, suppress
-from lowsuper.core.spec.model import is_rotated, master_log_use
+from lowsuper.core.spec.model import RFC3339, is_rotated, master_log_use
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
@@ -228,12 +228,30 @@ def open_log(path: str, use: PathUse = "master-log") -> int:
     return pathpolicy.open_path(path, use, flags, MODE)
 
 
+def make_log_directory(path: str) -> None:
+    """Create the missing directories of a log file with mode 0755, or raise KernelError."""
+    umask = os.umask(0o022)
+    try:
+        with pathpolicy.ResolvedPath(path, "inspect", parents=True):
+            pass
+    except OSError as error:
+        if not os.path.isdir(directory := os.path.dirname(path)):  # else the open reports it
+            raise pathpolicy.wrap("mkdir", directory, error) from None
+    finally:
+        os.umask(umask)
+
+
 PREFIX = "lowsuper: "
 
 
 def _format_text(message: str) -> str:
     """Return a message as exactly one line, whatever untrusted text it quotes. Tabs are kept."""
     return PREFIX + "\t".join(map(escape_unprintable, message.split("\t")))
+
+
+def _format_rfc3339() -> str:
+    seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
+    return time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds:03}Z", time.gmtime(seconds))
 
 
 class MasterLog:
@@ -250,6 +268,7 @@ class MasterLog:
         self._set_format(date_format, line_format)
         self.path: str | None = None  # absolute path of the log file
         self._use: PathUse = "master-log"
+        self._makes_directories = False
         self._mode: int | None = None  # of `logfile-chmod`
         self._owner: tuple[str, str] | None = None  # of `logfile-chown`
         self.tap: list[str] | None = None  # if set, receives a copy of every message
@@ -294,17 +313,17 @@ class MasterLog:
 
     def _format(self, line: str, **fields: str) -> str:
         if self._encode is not None:
-            now = time.time_ns()
-            timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now // 1_000_000_000))
             line = self._encode(
                 {
-                    "time": f"{timestamp}.{now // 1_000_000 % 1000:03}Z",
+                    "time": _format_rfc3339(),
                     "monotonic": time.monotonic_ns() / 1e9,
                     "pid": os.getpid(),
                     **fields,
                     "message": line,
                 }
             )
+        elif self.date_format == RFC3339:
+            line = f"{_format_rfc3339()} {_format_text(line)}"
         elif self.date_format is not None:
             line = f"{time.strftime(self.date_format)} - {_format_text(line)}"
         else:
@@ -325,7 +344,8 @@ class MasterLog:
         self._writer.drain(drain)
 
     def set_access(self, spec: MasterSpec) -> None:
-        """Apply `logfile-chmod` and `logfile-chown` to each file that is opened from now on."""
+        """Apply `log-mkdir`, `logfile-chmod` and `logfile-chown` to files opened from now on."""
+        self._makes_directories = spec.log_mkdir
         values = {hook.origin.key: hook.origin.value for hook in spec.hooks}
         self._use, self._mode, self._owner = master_log_use(spec), None, None
         with suppress(KeyError, ValueError):
@@ -363,6 +383,8 @@ class MasterLog:
             KernelError: The file cannot be opened. The current log stays in use.
         """
         path = locate_file(path)
+        if self._makes_directories:
+            make_log_directory(path)
         try:
             fd = open_log(path, self._use)
         except OSError as error:

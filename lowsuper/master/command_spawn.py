@@ -15,7 +15,7 @@ from lowsuper.core.spec.lifecycle import (
     RELOAD_COMMAND,
     parse_lifecycle_command,
 )
-from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.model import DaemonSpec, without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.process.namespaces import (
@@ -68,12 +68,13 @@ class CommandPlanner:
         spec = _select_settings(batch, master, self._preparer, privileged=privileged).replace(
             command=line.command
         )
+        self._logs.make_directories(spec)
         if privileged:
             plan = self._build_plan(spec).replace(uid=None, gid=None, groups=None)
         elif batch.environment is None:
             plan = self._build_plan(spec)
         else:
-            plan = self._build_plan(spec.replace(envfile=(), env_default=(), env_expand=()))
+            plan = self._build_plan(without_templates(spec))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
         directories, is_in_run = (
             self._preparer.directories,
@@ -168,7 +169,7 @@ def _select_settings(
         # The log files may be the cause of the failure.
         spec = spec.replace(log=OutputTarget("stdout"), log_stderr=None)
     if batch.is_fallback:
-        spec = spec.replace(chdir="/", envfile=(), env_default=(), env_expand=(), credentials=())
+        spec = without_templates(spec).replace(chdir="/", credentials=())
     if not privileged:
         return spec
     identity = (EnvChange(name, os.environ.get(name)) for name in ("HOME", "USER", "LOGNAME"))
@@ -180,6 +181,8 @@ def _select_settings(
         bare = bare.replace(seccomp=master.jail.default_seccomp, caps=caps)
     if batch.is_global:
         return bare
+    if spec.image is not None:  # the command does not get the variables of the image
+        spec = spec.replace(env=without_templates(spec).env)
     return bare.replace(
         chdir=_find_host_directory(spec),
         # The daemon's user must not control the environment of a privileged command.

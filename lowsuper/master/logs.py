@@ -6,10 +6,12 @@ import os
 from resource import RLIMIT_NOFILE, getrlimit
 from stat import S_ISREG
 
-from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output
-from lowsuper.linux.inotify import FileWatcher
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output, is_rotated
+from lowsuper.linux.inotify import FileWatcher, locate_file
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
+from lowsuper.log.master import make_log_directory
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 from lowsuper.process.plan import LOG_FD
 
@@ -37,6 +39,7 @@ class LogManager:
     tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
     relays: LogRelays | None = None
     _is_jailed = False  # in a jail with a separate root
+    _makes_directories = False
     _late_stop_requests = 0  # received during `wait_for_syslog`
 
     def __init__(
@@ -57,6 +60,7 @@ class LogManager:
     def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
         self._is_jailed = spec.jail is not None and spec.jail.has_separate_root
+        self._makes_directories = spec.log_mkdir
         self._configure_tee(spec)
         self._reopen_relayed()
         if self.logger is None:
@@ -71,6 +75,10 @@ class LogManager:
 
             runtime = self._runtime
             self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
+        for daemon in spec.daemons:
+            if daemon.pidfile is not None and is_rotated(daemon):  # it may be running already
+                with suppress(OSError):  # the logger reports the missing directory
+                    self.make_directories(daemon)
         self.logger.configure(spec, self._users.identities)
 
     def _configure_tee(self, spec: MasterSpec) -> None:
@@ -140,8 +148,15 @@ class LogManager:
         targets = self.select_relayed(spec, plan)
         return self.get_relays().add(spec, plan, targets, opened) if targets else plan
 
+    def make_directories(self, spec: DaemonSpec) -> None:
+        """Apply `log-mkdir` to a daemon's log files, or raise KernelError."""
+        for each in (spec.log, spec.log_stderr) if self._makes_directories else ():
+            if each is not None and each.kind == "file":
+                make_log_directory(locate_file(each.path))
+
     def reopen_moved(self, spec: DaemonSpec) -> None:
         """Before a start, reopen the daemon's rotated logs if they were moved or deleted."""
+        self.make_directories(spec)
         if self.logger is not None:
             for each in streams.logger_specs(spec):
                 self.logger.reopen_if_moved(each.name)

@@ -9,7 +9,13 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import has_private_mounts, master_of, needs_monitoring
+from lowsuper.core.spec.model import (
+    has_private_mounts,
+    master_of,
+    needs_monitoring,
+    without_templates,
+)
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     EXEC,
@@ -31,7 +37,6 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import EnvChange
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_directories import RunDirectories
@@ -101,10 +106,9 @@ class StartPreparer:
         """
         if spec.name not in self.started:
             saved = self._resumed.get(spec.name)
-            envfile = spec.envfile if saved is None else ()
-            bare = spec.replace(envfile=envfile, log=None, log_stderr=None)
+            bare = spec.replace(log=None, log_stderr=None)
             if saved is not None:
-                bare = bare.replace(env_default=(), env_expand=(), expand_command="")
+                bare = without_templates(bare).replace(expand_command="")
             try:
                 plan = self._prepare(bare, refresh=True).plan
             except KernelError:  # an adopted daemon holds sockets that this master cannot bind
@@ -209,7 +213,7 @@ class StartPreparer:
             limits=self._find_limits(spec),
             settings=find_settings(spec, SETTINGS),
             log=log_path,
-            env_overrides=self.find_env_changes(spec),
+            env_overrides=(*self._name_credentials(spec), *self.find_env_changes(spec)),
         )
         if spec.listen:
             names = [each.name or spec.name for each in spec.listen]
@@ -233,6 +237,14 @@ class StartPreparer:
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start
         return start
+
+    def _name_credentials(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
+        """Return CREDENTIALS_DIRECTORY, to which the daemon's variables may refer."""
+        if not spec.credentials:
+            return ()
+        return (
+            EnvChange("CREDENTIALS_DIRECTORY", f"{self._context.runtime_directory}/credentials"),
+        )
 
     def _expand_command(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         from lowsuper.process.variables import expand_command, read_variables

@@ -17,6 +17,7 @@ from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.model import FILES_ONLY
 from lowsuper.linux.native import lib
 from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.relay import OutputRelays, only_option, wait_for_hangup
@@ -47,15 +48,17 @@ class LogRelays(OutputRelays):
     def select_processed(self, spec: DaemonSpec) -> dict[int, RelayArguments]:
         """Return the relay's arguments for each descriptor that needs timestamps or syslog."""
         survives = lib.LOWSUPER_RELAY_SURVIVES if spec.pidfile is not None else 0
-        options = survives | (lib.LOWSUPER_RELAY_STAMPS if spec.log_timestamps else 0)
         selected: dict[int, RelayArguments] = {}
         for target, log in ((1, spec.log), (2, spec.log_stderr or spec.log)):
+            is_file = log is not None and log.kind == "file"
+            has_stamps = is_file if spec.log_timestamps == FILES_ONLY else spec.log_timestamps
+            options = survives | (lib.LOWSUPER_RELAY_STAMPS if has_stamps else 0)
             if log is not None and log.is_syslog:
                 journal = lib.LOWSUPER_RELAY_JOURNAL if log.kind == "journal" else 0
                 stderr = lib.LOWSUPER_RELAY_STDERR if target == 2 else 0
                 address, port = log.host or os.path.abspath(log.path), str(log.port or "")
                 selected[target] = str(options | journal | stderr), spec.name, address, port
-            elif spec.log_timestamps and (log is None or log.kind != "null"):
+            elif has_stamps and (log is None or log.kind != "null"):
                 selected[target] = only_option(options)
         return selected
 

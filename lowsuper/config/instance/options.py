@@ -221,6 +221,7 @@ OPTIONS = (
     _row("log-reopen", parse_bool, "", values.BOOLEAN),
     _row("log-date logdate", parse_log_date, "log_date", "BOOLEAN|FORMAT"),
     _row("log-timestamps", parse_bool, "log_timestamps", values.BOOLEAN),
+    _row("log-mkdir", parse_bool, "log_mkdir", values.BOOLEAN),
     _row("log-prefix", parse_log_prefix, "log_prefix", values.BOOLEAN),
     _row(
         "touch-reload fs-reload fs-brutal-reload",

@@ -54,6 +54,11 @@ HOOK_PHASES = (
 )
 """The hook phases in execution order; `touch` hooks run whenever their file changes."""
 
+FILES_ONLY = "files"
+"""The value of `log_timestamps` that exempts the destinations which are not files."""
+RFC3339 = "rfc3339"
+"""The value of `log-date` that selects the format of `log_timestamps`."""
+
 LOG_FILE_HOOKS = ("logfile-chmod", "logfile-chown")
 
 
@@ -122,7 +127,7 @@ class DaemonSpec(Record):
     quick_restart: bool | None = None  # keep a spare process; None: see `core.daemon.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error
     log_stderr: OutputTarget | None = None  # None: standard error follows `log`
-    log_timestamps: bool | None = None  # start each line with the time; None: no
+    log_timestamps: bool | str | None = None  # start each line with the time; or FILES_ONLY
     log_direct: bool = False  # give the daemon its log files instead of a relay's pipes
     log_maxsize: int | None = None  # rotate the log file at this size in bytes
     log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
@@ -161,6 +166,7 @@ class DaemonSpec(Record):
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
     stop_first: bool = False  # `apply` stops it before it starts what the new version requires
+    exponential_backoff: bool | None = None  # without `backoff`; see `core.daemon.backoff`
     auto_revert: bool | None = None  # undo an `apply` whose trial fails; None: as in MasterSpec
     replica: int = 0  # the number of this replica, from 1; 0: the daemon has no `replicas`
     idle_stop: Ns | None = None  # stop after this long without connections; None: never
@@ -220,6 +226,7 @@ class MasterSpec(Record):
     die_on_term: bool = True  # False: SIGTERM forces a reload, as in uWSGI 2.0
     exit_on_reload: bool = False
     auto_revert: bool = False  # the default for the daemons' key of that name
+    log_mkdir: bool = False  # create the missing directories of log files
     exit_when_done: bool = False  # exit when no daemon is running or due to start
     pidfile: str | None = None  # written before privileges are dropped
     pidfile2: str | None = None  # written after privileges are dropped
@@ -377,6 +384,12 @@ def master_log_use(spec: MasterSpec) -> PathUse:
     """Return what the master does with its log file."""
     changes_access = any(hook.origin.key in LOG_FILE_HOOKS for hook in spec.hooks)
     return "owned-log" if changes_access else "master-log"
+
+
+def without_templates(daemon: DaemonSpec) -> DaemonSpec:
+    """Return a daemon whose own variables depend on no file and no other variable."""
+    env = tuple(each for each in daemon.env if not each.expands)
+    return daemon.replace(env=env, envfile=(), env_default=(), env_expand=())
 
 
 def has_volumes(daemon: DaemonSpec) -> bool:

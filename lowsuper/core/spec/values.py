@@ -149,6 +149,7 @@ class EnvChange(Record):
 
     name: str
     value: str | None  # None: unset the variable
+    expands: bool = False  # `value` is a template of the variables that are set before it
 
 
 class ListenSocket(Record):
