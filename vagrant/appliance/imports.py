@@ -92,7 +92,7 @@ def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[s
         package: the base of relative imports.
         deep: whether to search function bodies too.
     """
-    for node in ast.iter_child_nodes(tree):
+    for node in (node for block in _BLOCKS for node in getattr(tree, block, ())):
         match node:
             case ast.Import():
                 yield from ((alias.name, []) for alias in node.names)
@@ -106,6 +106,9 @@ def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[s
             case _:
                 yield from list_imports(node, package, deep=deep)
 
+
+_BLOCKS = ("body", "cases", "handlers", "orelse", "finalbody")
+"""The fields of a statement that contain other statements."""
 
 _NEVER_TRUE = frozenset(("TYPE_CHECKING", "__main__", "win32"))
 """Conditions that mention these names are assumed to be false for an import on Linux."""
