@@ -6,6 +6,7 @@ from the test environment.
 
 from __future__ import annotations
 
+import compileall
 import fcntl
 import os
 import re
@@ -131,6 +132,7 @@ def find_source(commit: str, place: Path) -> Path:
             partial = place / f"partial-{commit}"
             shutil.rmtree(partial, ignore_errors=True)  # left by an interrupted build
             build_release(read_release(commit, partial))
+            compileall.compile_dir(partial / "lowsuper", quiet=1)  # or every installation would
             partial.rename(source)
     return source
 
