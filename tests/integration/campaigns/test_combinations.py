@@ -1,4 +1,4 @@
-"""The combination campaign: its tables, its plan, its checker, and a two-minute slice."""
+"""The combination campaign: its tables, its plan, its checker, and a slice."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from lowsuper.config.daemon.keys import KEYS
 from tests.integration.combinations import features, output, plan, runner, testbed
 from tests.integration.combinations.report import Coverage
 from tests.integration.combinations.subject import Run, Subject
+from tests.support.effort import times
 from tests.support.masters import needs_root
 from tests.support.releases import find_place
 
@@ -121,7 +122,7 @@ def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, ne
 
 
 @needs_root
-def test_two_minute_slice(tmp_path, previous):
+def test_slice_of_the_campaign(tmp_path, previous):
     campaign = runner.Campaign(tmp_path, runner.PROGRAM, previous)
-    campaign.run(plan.scenarios(0), seconds=120, jobs=4)
+    campaign.run(plan.scenarios(0), seconds=times(120), jobs=4)
     assert not campaign.violations, "replay with life.py --only combinations --seed N"
