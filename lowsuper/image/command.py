@@ -36,14 +36,17 @@ Manage the cache of OCI images.
          running daemons keep their image until lowsuper apply or reload
   list   show the cached images; USED is yes for those of running masters,
          kept for others that prune keeps, and no for those that it deletes
-  prune  delete the images that no master, running or stopped, last used or will use
+  prune  delete the images that no master, running or stopped, needs
 
   --all            with prune: ignore stopped masters
-  --image-dir DIR  the cache (default: $LOWSUPER_IMAGE_DIR or {DEFAULT_DIRECTORY})
+  --image-dir DIR  the cache (default: $LOWSUPER_IMAGE_DIR or
+                   {DEFAULT_DIRECTORY})
 
-A REFERENCE is docker://NAME[:TAG], oci-archive:FILE or any other source of skopeo(1).
-pull prints the source's digest. sha256:DIGEST and REFERENCE@sha256:DIGEST name a cached image.
-Exit status: 0 on success, 1 on failure, 2 for a usage error, 78 if FILE is invalid.
+A REFERENCE is docker://NAME[:TAG], oci-archive:FILE or any other source of
+skopeo(1). pull prints the source's digest. sha256:DIGEST and
+REFERENCE@sha256:DIGEST name a cached image.
+Exit status: 0 on success, 1 on failure, 2 for a usage error, 78 if FILE is
+invalid.
 """
 _OPTIONS = (HELP, OptionSpec("json"), OptionSpec("all"), OptionSpec("image-dir", metavar="DIR"))
 EXIT_USAGE, EXIT_INTERRUPTED = 2, 130
