@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64", "386": "i386", "loong64": "loongarch64"}
 """The architectures of the OCI specification for which the kernel and QEMU have another name."""
+BINFMT = "/proc/sys/fs/binfmt_misc"
 _COMPATIBLE = {"x86_64": "i386", "i586": "i386", "i686": "i386", "aarch64": "arm"}
 
 
@@ -24,6 +25,7 @@ def describe_mismatch(settings: ImageSettings, machine: str) -> str:
 
 
 def is_emulated(settings: ImageSettings) -> bool:
-    """Return whether QEMU is registered to run the programs of an image."""
+    """Return whether an emulator is registered to run the programs of an image."""
     name = _MACHINES.get(settings.architecture, settings.architecture)
-    return settings.system == "linux" and os.path.exists(f"/proc/sys/fs/binfmt_misc/qemu-{name}")
+    entries = (f"qemu-{name}", f"FEX-{name}", *(("rosetta",) if name == "x86_64" else ()))
+    return settings.system == "linux" and any(os.path.exists(f"{BINFMT}/{x}") for x in entries)
