@@ -126,7 +126,7 @@ def run_script(script, *arguments):
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
 
 
-@pytest.fixture(params=["b5ba00f", "e581b87"])
+@pytest.fixture(params=["b5ba00f", "e581b87", "443500bb"])
 def old_script(request, tmp_path):
     return read_release(request.param, tmp_path / "release") / "vagrant/update-root.sh"
 
