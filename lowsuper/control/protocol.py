@@ -321,7 +321,7 @@ def image_env_response(changes: Collection[EnvChange]) -> bytes:
     variables = {each.name: each.value for each in changes}
     if sum(each.name == "HOME" for each in changes) == 1:
         del variables["HOME"]
-    return success_response(env=variables, image=bool(changes))
+    return success_response(env=variables)
 
 
 def error_response(error: RequestError, **fields: object) -> bytes:

@@ -128,8 +128,8 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
     raise enter.NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
 
 
-def _query_image_env(pid: int, directory: str | None) -> dict[str, str] | None:
-    """Return the variables of the image in which a process runs, or None if no master reports one.
+def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:
+    """Return the variables of the image in which a process runs, if root's master reports any.
 
     /proc/PID/environ would not do: servers overwrite it, and a jail's first process has the host's.
     """
@@ -142,19 +142,17 @@ def _query_image_env(pid: int, directory: str | None) -> dict[str, str] | None:
             connection.sendall(f"{encode({'do': 'image-env', 'pid': pid})}\n".encode())
             connection.shutdown(_socket.SHUT_WR)
             response = b"".join(iter(lambda: connection.recv(1 << 16), b""))
-            fields = decode(response.decode())
-            if (fields.get("image") or fields.get("env")) and not peer_credentials(connection)[1]:
-                return dict(fields["env"])
-    return None
+            variables = decode(response.decode()).get("env")
+            if variables and not peer_credentials(connection)[1]:
+                return dict(variables)
+    return {}
 
 
 def _enter(target: str, command: Sequence[str], user: str) -> int:
     process, directory = _find_jail(target)
     try:
         variables = _query_image_env(process.pid, directory)
-        if variables is None:
-            variables = {}
-        else:  # as with a container engine, root can repair what the image's user cannot
+        if variables:  # an image has at least PATH; as in Docker, its root keeps capabilities
             process = process.replace(unheld_caps=process.unheld_caps & ~enter.CONTAINER_MASK)
         if term := os.environ.get("TERM"):
             variables["TERM"] = term

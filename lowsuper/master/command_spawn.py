@@ -70,11 +70,11 @@ class CommandPlanner:
         )
         self._logs.make_directories(spec)
         if privileged:
-            plan = self._build_plan(spec).replace(uid=None, gid=None, groups=None)
+            plan = self.build_plan(spec).replace(uid=None, gid=None, groups=None)
         elif batch.environment is None:
-            plan = self._build_plan(spec)
+            plan = self.build_plan(spec)
         else:
-            plan = self._build_plan(without_templates(spec))
+            plan = self.build_plan(without_templates(spec))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
         directories, is_in_run = (
             self._preparer.directories,
@@ -98,7 +98,8 @@ class CommandPlanner:
             plan = self.shared_tmp.add(spec, plan, opened)
         return self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
 
-    def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
+    def build_plan(self, spec: DaemonSpec) -> SpawnPlan:
+        """Return the plan of a daemon without what only its main process gets, or raise OSError."""
         spec = spec.replace(listen=(), tty=None, pidfile=None, expand_command="")
         spec = spec.replace(ns_pid=uses_pid_namespace(spec))
         spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")

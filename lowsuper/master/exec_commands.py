@@ -12,6 +12,7 @@ from errno import ENOENT
 from lowsuper.control.protocol import FAILED, NOT_PERMITTED, NOT_POSSIBLE, RequestError
 from lowsuper.control.server import PARK
 from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.spec.model import without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.linux import passwd
 from lowsuper.master import access
@@ -97,7 +98,7 @@ class ExecCommand:
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
         name = OVERLAY_PREFIX if spec.image is not None and not self._pid else spec.name
         bare = spec.replace(name=name, log=OutputTarget("null"), log_stderr=None)
-        return self._planner._build_plan(bare).replace(name=spec.name)
+        return self._planner.build_plan(bare).replace(name=spec.name)
 
     def _change_user(self, plan: SpawnPlan, text: str) -> SpawnPlan:
         """Return the daemon's plan with the identity and the environment of USER[:GROUP]."""
@@ -202,4 +203,4 @@ def _without_exposed_files(spec: DaemonSpec, untrusted: bytes) -> DaemonSpec:
     envfiles = tuple(filter(is_protected, spec.envfile))
     if envfiles == spec.envfile and all(map(is_protected, spec.expand_file)):
         return spec
-    return spec.replace(envfile=envfiles, expand_file=(), env_default=(), env_expand=())
+    return without_templates(spec).replace(envfile=envfiles, expand_file=())
