@@ -5,21 +5,11 @@ from __future__ import annotations
 import os
 from importlib.util import find_spec
 
-from lowsuper.check import facts as machine
-from lowsuper.check import host_support
-from lowsuper.check.devices import check_devices
-from lowsuper.check.effects import effect_warnings
-from lowsuper.check.facts import read_privileges
-from lowsuper.check.jail import (
-    JailSystemFacts,
-    find_jail_problems,
-    find_jail_refusals,
-    find_network_problems,
-    split_jailed,
-)
-from lowsuper.check.privileges import privilege_warnings
-from lowsuper.check.problems import find_problems
-from lowsuper.check.timing import timing_warnings
+from lowsuper.check.file_tree import FileTree
+from lowsuper.check.jail import check_jail
+from lowsuper.check.outlook import START_PHASES, Outlook
+from lowsuper.check.privileges import privilege_warnings, read_privileges
+from lowsuper.check.problems import deduplicate, find_problems
 from lowsuper.check.users import find_user_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
@@ -31,16 +21,17 @@ from lowsuper.core.base.errors import (
     EXIT_INTERNAL_ERROR,
     ConfigError,
     UnsupportedError,
+    suppress,
 )
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 from lowsuper.linux import stdio
 from lowsuper.linux.capabilities import find_unavailable
-from lowsuper.linux.mount import list_mounts
-from lowsuper.network.namespace import has_link
 from lowsuper.process import exposure
+from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import build_environment
 from lowsuper.process.user import missing_caps_problem
 
@@ -48,8 +39,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.check.facts import HostFacts as RealFacts
-    from lowsuper.check.problems import SystemFacts
     from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import MasterSpec
 
@@ -109,49 +98,49 @@ def read_and_check(
         problems = list(spec.notices if spec else ())
     except ConfigError as error:
         spec, problems = error.spec, list(error.problems)
-    if spec is not None and uses_images(spec):
-        from lowsuper.check.images import check_images, shared_mount_warnings
+    if spec is None:
+        return None, sort_problems(problems)
+    found: list[ConfigProblem] = []
+    if uses_images(spec):
+        from lowsuper.check.images import apply_images
 
-        problems += shared_mount_warnings(spec)
-        spec, image_problems = check_images(spec)
-        problems += image_problems
-    if spec is not None:
-        problems += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
-        problems += exposure.check_files(spec)
-        facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
-        reported = {(problem.origin, problem.reason) for problem in problems}
-        invalid_origins = {problem.origin for problem in problems if problem.is_error}
-        found = _check_host(spec, facts) if spec.jail is None else _check_with_jail(spec, facts)
-        if spec.caps or any(daemon.caps for daemon in spec.daemons):
-            found += _check_capabilities(spec)
-        found += timing_warnings(spec)
-        if any(daemon.devices for daemon in spec.daemons):
-            found = check_devices(spec, found)
-        if spec.legions:
-            found += _check_legion_support(spec)
-        # In a container, even root may be unable to raise a hard limit.
-        if os.geteuid() or any(daemon.limits for daemon in spec.daemons):
-            found += _check_privileges(spec, facts)
-        if spec.machine is not None and not machine.is_booted_by_lowsuper():
-            found = [_downgrade_to_warning(each) for each in found]
-        problems += [
-            each
-            for each in found
-            if each.origin not in invalid_origins and (each.origin, each.reason) not in reported
-        ]
-        if not spec.daemons and spec.machine is None:
-            problems = _add_no_daemon_error(spec, problems)
-    return spec, sort_problems(problems)
+        spec, image_problems = apply_images(spec)
+        found += image_problems
+    found += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
+    found += exposure.check_files(spec) + _check_host(spec)
+    invalid = {problem.origin for problem in problems if problem.is_error}
+    problems += [each for each in deduplicate(found, spec.daemons) if each.origin not in invalid]
+    if not spec.daemons and spec.machine is None:
+        problems = _add_no_daemon_error(spec, problems)
+    return spec, sort_problems(list(dict.fromkeys(problems)))
 
 
-def _check_privileges(spec: MasterSpec, facts: RealFacts) -> list[ConfigProblem]:
-    """Return warnings about settings that need privileges the current user lacks."""
+def _check_host(spec: MasterSpec) -> list[ConfigProblem]:
+    """Return the problems that a master would have if this process started it now."""
+    directory, environment = current_directory(), build_environment(os.environ, spec.env)
+    if spec.jail is None:
+        hooks = find_hooks(spec, *START_PHASES)
+        found = find_problems(Outlook(spec, FileTree(), directory, environment, hooks))
+    else:
+        found = check_jail(spec, directory, lambda name: find_spec(name) is not None)
+        if spec.jail.users is not None:
+            found += find_user_problems(spec, read_privileges())
+    if spec.caps and (missing := find_unavailable(spec.caps)):
+        found.append(missing_caps_problem(spec, missing))
+    if spec.legions:
+        found += _check_legion_support(spec)
+    if os.geteuid() or spec.jail is None or spec.jail.users is None:
+        found += privilege_warnings(spec, read_privileges())
+    if spec.machine is not None and not _is_booted_by_lowsuper():
+        found = [_downgrade_to_warning(each) for each in deduplicate(found, spec.daemons)]
+    return found
 
-    def check_writable(path: str) -> str:
-        path = os.path.abspath(path)
-        return facts.check_writable(path if os.path.exists(path) else os.path.dirname(path), None)
 
-    return list(privilege_warnings(spec, read_privileges(), check_writable))
+def _is_booted_by_lowsuper() -> bool:
+    """Return whether PID 1 is lowsuper-init, so that the [machine] section applies here."""
+    with suppress(OSError), open("/proc/1/comm", "rb") as file:
+        return file.read() == b"lowsuper-init\n"
+    return False
 
 
 def _add_no_daemon_error(
@@ -166,16 +155,6 @@ def _add_no_daemon_error(
         return others  # the part that could not be read may define daemons
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     return [*others, ConfigProblem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]
-
-
-def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return errors for configured capabilities that are unavailable on this host."""
-    missing = find_unavailable(spec.caps or ())
-    found = [missing_caps_problem(spec, missing)] if missing else []
-    for daemon in spec.daemons:
-        if daemon.caps != spec.caps:
-            found += host_support.check_capabilities(daemon)
-    return found
 
 
 def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
@@ -209,36 +188,6 @@ def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
         advice="the problem may not exist on the system that boots this configuration",
         is_error=False,
     )
-
-
-def _check_host(spec: MasterSpec, facts: SystemFacts) -> list[ConfigProblem]:
-    """Check a configuration without a jail."""
-    return [*find_problems(spec, facts), *effect_warnings(spec, facts)]
-
-
-def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigProblem]:
-    """Check a configuration with a jail, both on the host and inside the jail's root."""
-    assert spec.jail is not None
-    found = find_jail_problems(spec, os.path.exists, tuple(list_mounts()))
-    found += find_jail_refusals(spec)
-    if spec.jail.needs_network_setup or spec.jail.netns is not None:
-        found += find_network_problems(spec, os.path.exists, has_link, _can_import)
-    if spec.jail.users is not None:
-        found += find_user_problems(spec, read_privileges())
-    outer, inner = split_jailed(spec)
-    inner = inner.replace(control_owner=None, control_allow=())  # they name users of the host
-    found += find_problems(outer, host_facts)
-    facts = host_facts
-    if not spec.jail.has_separate_root:
-        found += find_problems(inner, host_facts)
-    elif spec.jail.root is not None and host_facts.is_directory(spec.jail.root):
-        facts = JailSystemFacts(build_environment(os.environ, inner.env).variables, spec.jail)
-        found += find_problems(inner, facts)
-    return [*found, *effect_warnings(spec, facts)]
-
-
-def _can_import(name: str) -> bool:
-    return find_spec(name) is not None
 
 
 def sort_problems(problems: Sequence[ConfigProblem]) -> list[ConfigProblem]:

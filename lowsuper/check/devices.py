@@ -2,32 +2,23 @@
 
 from __future__ import annotations
 
-from lowsuper.core.spec.devices import LINK, MOUNT
+from lowsuper.core.spec.devices import LINK
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import devices, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.spec.model import MasterSpec
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-def check_devices(spec: MasterSpec, problems: list[ConfigProblem]) -> list[ConfigProblem]:
-    """Add warnings for absent devices. Errors about files on an absent mount become warnings."""
-    for daemon in spec.daemons:
-        for name in daemon.devices:
-            reason = _explain_absence(name, spec) if name in daemon.requires else ""
-            if not reason:
-                continue
-            directory = f"{name.removeprefix(MOUNT)}/"
-            problems = [
-                each.replace(is_error=False)
-                if each.daemon == daemon.name and directory in f"{each.origin.value}/ {each.reason}"
-                else each
-                for each in problems
-            ]
+def device_warnings(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    """Warn about the absent devices that a daemon requires."""
+    for name in daemon.devices:
+        if name in daemon.requires and (reason := _explain_absence(name, spec)):
             origin, advice = daemon.origin.of_key("requires", name), "the daemon will wait for it"
-            problems.append(ConfigProblem(origin, reason, daemon.name, advice, is_error=False))
-    return problems
+            yield ConfigProblem(origin, reason, daemon.name, advice, is_error=False)
 
 
 def _explain_absence(name: str, spec: MasterSpec) -> str:

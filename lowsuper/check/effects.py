@@ -1,39 +1,51 @@
-"""Find daemon settings that are valid but cannot do what they seem to do. Performs no I/O."""
+"""Find daemon settings that are valid but cannot do what they seem to do."""
 
 from __future__ import annotations
 
-from os.path import normpath
+from os.path import join, normpath
 
-from lowsuper.check.problems import join_path
 from lowsuper.core.base.units import format_duration
+from lowsuper.core.reload.succession import find_exclusive_mounts
+from lowsuper.core.spec.command import ends_with_exec
 from lowsuper.core.spec.lifecycle import RELOAD_COMMAND, STOP_COMMAND
 from lowsuper.core.spec.patterns import select, split_pattern
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.check.problems import SystemFacts
+    from lowsuper.check.outlook import Outlook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     Finding = tuple[str, str, str, str]  # key, value, reason, advice
 
-UNKNOWN_DIRECTORY = "/(working directory)"  # keeps relative paths apart from absolute ones
+
+def effect_warnings(outlook: Outlook, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    """Yield a warning for each setting of a daemon that can have no effect."""
+    findings = (
+        *_check_compound(daemon),
+        *_check_oneshot(daemon),
+        *_check_restart_policy(daemon),
+        *_check_touch(daemon, outlook),
+        *_check_watch(daemon, outlook),
+    )
+    for key, value, reason, advice in findings:
+        origin = daemon.origin.of_key(key, value)
+        yield ConfigProblem(origin, reason, daemon.name, advice, is_error=False)
 
 
-def effect_warnings(spec: MasterSpec, facts: SystemFacts) -> Iterator[ConfigProblem]:
-    """Yield a warning for each daemon setting that can have no effect."""
-    for daemon in spec.daemons:
-        findings = (
-            *_check_oneshot(daemon),
-            *_check_restart_policy(daemon),
-            *_check_touch(daemon, spec.chdir or "", facts),
-            *_check_watch(daemon, spec.chdir or "", facts),
-        )
-        for key, value, reason, advice in findings:
-            origin = daemon.origin.of_key(key, value)
-            yield ConfigProblem(origin, reason, daemon.name, advice, is_error=False)
+def _check_compound(daemon: DaemonSpec) -> Iterator[Finding]:
+    # A template is split without a shell.
+    if not daemon.command.compound or daemon.kind == "oneshot" or daemon.expand_command:
+        return
+    if not ends_with_exec(daemon.command):
+        reason, advice = "compound command: the daemon's main process will be a shell", ""
+        if daemon.daemonize:
+            reason += ", and the pidfile will contain the shell's pid"
+            advice = "use a single command"
+        yield "command", daemon.command.text, reason, advice
 
 
 def _check_oneshot(daemon: DaemonSpec) -> Iterator[Finding]:
@@ -61,24 +73,25 @@ def _check_restart_policy(daemon: DaemonSpec) -> Iterator[Finding]:
         yield "on_give_up", daemon.on_give_up, reason, "add max_restarts or restart = never"
 
 
-def _check_touch(daemon: DaemonSpec, directory: str, facts: SystemFacts) -> Iterator[Finding]:
+def _check_touch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
     for value in daemon.touch:
-        path = join_path(directory, value)
-        if facts.is_directory(path):
+        path = join(outlook.base, value)
+        if outlook.files.is_directory(path):
             reason = "edits to the files in a directory are not detected"
             yield "touch", value, reason, f"use watch = {value.rstrip('/')}/**"
-        elif not set(value).isdisjoint("*?[") and not facts.exists(path):
+        elif not set(value).isdisjoint("*?[") and outlook.files.lacks(path):
             yield "touch", value, "patterns are not expanded", f"use watch = {value}"
 
 
-def _check_watch(daemon: DaemonSpec, directory: str, facts: SystemFacts) -> Iterator[Finding]:
+def _check_watch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
+    directory = outlook.base
     if daemon.watch_ignore and not daemon.watch:
         yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"
     for value in daemon.watch:
-        root = join_path(directory, split_pattern(value)[0])
-        if _is_list(value) and not facts.exists(join_path(directory, value)):
+        root = join(directory, split_pattern(value)[0])
+        if _is_list(value) and outlook.files.lacks(join(directory, value)):
             yield "watch", value, "lists are not supported", "repeat watch for each pattern"
-        elif not facts.exists(root):
+        elif outlook.files.lacks(root):
             advice = "a relative pattern starts at the master's working directory"
             yield "watch", value, f"{root} does not exist yet", advice
         logs = (
@@ -97,7 +110,7 @@ def _is_list(pattern: str) -> bool:
 
 def _is_watched(path: str, pattern: str, daemon: DaemonSpec, directory: str) -> bool:
     def locate(each: str) -> str:
-        return normpath(join_path(UNKNOWN_DIRECTORY, join_path(directory, each)))
+        return normpath(join(directory, each))
 
     root, top = select(pattern, daemon.watch_ignore, locate)
     if not f"{locate(path)}/".startswith(f"{root.rstrip('/')}/"):
@@ -108,3 +121,18 @@ def _is_watched(path: str, pattern: str, daemon: DaemonSpec, directory: str) -> 
             return False
         selection = entered
     return selection.has_file
+
+
+def shared_mount_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Warn about each mount that two runs or replicas of a container write to simultaneously."""
+    writers: dict[tuple[str, str], list[DaemonSpec]] = {}
+    for daemon in spec.daemons:
+        for source in sorted(find_exclusive_mounts(daemon)):
+            writers.setdefault((replica_set_of(daemon) or daemon.name, source), []).append(daemon)
+    for (name, source), (daemon, *others) in writers.items():
+        if others or daemon.overlap:
+            key = "replicas" if others else "overlap"
+            reason = f"with {key}, several containers write here, and lock files may not work"
+            advice = f"for a database, remove {key}"
+            origin = daemon.origin.of_key("mounts", source)
+            yield ConfigProblem(origin, reason, name, advice, is_error=False)

@@ -9,13 +9,15 @@ import os
 import resource
 from importlib.util import find_spec
 
-from lowsuper.check.facts import HostFacts
+from lowsuper.check.file_tree import UnusableError
 from lowsuper.check.kernel_features import DEGRADED, MISSING, OK, ReportRow, read_number
+from lowsuper.check.smart import check_state_directory
 from lowsuper.control.discovery import find_directory
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES
 from lowsuper.linux import proc
 from lowsuper.linux.capabilities import read_securebits
+from lowsuper.linux.statedir import default_directory
 from lowsuper.network.pasta_command import find_pasta
 
 TYPE_CHECKING = False
@@ -325,7 +327,7 @@ def _check_runtime_directory() -> ReportRow:
 
 def _check_state_directory() -> ReportRow:
     name = "state directory"
-    path = HostFacts(os.environ).find_state_directory(None, None)
+    path = default_directory(os.geteuid())
     reason = _check_directory(path)
     if not reason:
         return ReportRow(name, OK, path)
@@ -335,10 +337,13 @@ def _check_state_directory() -> ReportRow:
 
 
 def _check_directory(path: str) -> str:
-    reason = HostFacts(os.environ).check_state_directory(path, None)
-    if reason or os.access(_find_existing(path), os.W_OK):
-        return reason
-    return "not writable"  # read-only mount
+    try:
+        check_state_directory(path, os.geteuid())
+    except UnusableError as error:
+        return error.reason
+    except OSError as error:
+        return str(error.strerror)
+    return "" if os.access(_find_existing(path), os.W_OK) else "not writable"
 
 
 def _find_existing(path: str) -> str:

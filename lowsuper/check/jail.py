@@ -1,317 +1,147 @@
-"""Validate a jail's configuration from the host, before the jail is created.
-
-Jail paths, including symbolic links, are resolved inside the jail's root directory or in the source
-of the bind mount that will cover them.
-"""
+"""Validate a jail and its contents from the host, before the jail is created."""
 
 from __future__ import annotations
 
 import os
-import stat
-from errno import ENOENT
 
-from lowsuper.check import facts, host_support
-from lowsuper.check.jail_root import require_ids
-from lowsuper.check.mount_points import find_mount_problems
-from lowsuper.config.paths import ConfiguredPath, chdir_use, find_origin, list_jail_paths
-from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
+from lowsuper.check.changes import judge_change, select_new
+from lowsuper.check.file_tree import FileTree
+from lowsuper.check.jail_tree import build_jail_tree
+from lowsuper.check.outlook import START_PHASES, Findings, Outlook, find_refusal
+from lowsuper.check.problems import check_options, find_problems
+from lowsuper.config.paths import find_origin, list_jail_paths
+from lowsuper.core.base.errors import UnsupportedError
+from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
 from lowsuper.core.spec.model import MANUAL, has_private_mounts, is_scheduled
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
-from lowsuper.linux import native, passwd
+from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
-from lowsuper.process.namespaces import host_path
-from lowsuper.process.plan import DEFAULT_PATH, build_environment
-from lowsuper.process.user import read_own_identity, resolve_identity
+from lowsuper.process.plan import build_environment
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from lowsuper.check.problems import EnvFile
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.process.plan import UserIdentity
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
 
-
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 _STANDARD_DIRECTORIES = ("/dev", "/dev/pts", "/dev/shm", "/run", "/sys", "/tmp")  # noqa: S108
 
 
-def validate_replacement(
-    before: MasterSpec, after: MasterSpec, temporary: Collection[tuple[int, int]]
-) -> None:
-    """Verify a new jail's mounts and network before a reload stops the running jail.
-
-    The check is skipped if a hook runs before the jail is entered, because it may provide them.
-
-    Args:
-        temporary: Device and inode of the mount points that the running jail has created.
-
-    Raises:
-        LowsuperError: The new jail could not be created.
-    """
-    old, new = before.jail, after.jail
-    if old is None or new is None or any(hook.phase in OUTER_PHASES for hook in after.hooks):
-        return
-    for bind_mount in new.keeps:
-        if not bind_mount.optional and not os.path.exists(bind_mount.source):
-            raise KernelError("namespace-keep-mount", ENOENT, bind_mount.source, "create it first")
-    problems = find_jail_refusals(after)
-    if after.chdir is not None and new.root is not None:
-        origin = find_origin(after, ("chdir",), after.chdir)
-        chdir = ConfiguredPath(origin, after.chdir, chdir_use(after))
-        if reason := JailSystemFacts({}, new).find_refusal(chdir, 0, 0)[0]:
-            problems.append(ConfigProblem(origin, reason))
-    problems += find_mount_problems(after, temporary, with_chdir=not after.hooks)
-    if new.needs_network_setup or new.netns is not None:
-        problems += find_network_problems(after, os.path.exists, has_link, lambda _: True)
-    if errors := [each for each in problems if each.is_error]:
-        raise ConfigError(errors)
-    if new.published:
-        check_replacement(old, new.published)
+def check_jail(
+    spec: MasterSpec, directory: str, can_import: Callable[[str], bool]
+) -> list[ConfigProblem]:
+    """Return the problems of a jail whose master is started in `directory`."""
+    outer = _look_outside(spec, FileTree(), directory)
+    inner, problems = _look_inside(spec, outer)
+    problems += check_options(outer) + _check_network(spec, can_import)
+    return problems if inner is None else problems + find_problems(inner)
 
 
-def validate_daemons(
-    before: MasterSpec, after: MasterSpec, sources: Mapping[str, str], stopped: Collection[str]
-) -> None:
-    """Refuse a new jail in which a daemon of the running jail could not start.
-
-    A missing program is accepted if a hook, `pre_start` or a dependency may create it.
+def judge_replacement(
+    before: MasterSpec,
+    after: MasterSpec,
+    directory: str,
+    *,
+    sources: Mapping[str, str],
+    temporary: Collection[tuple[int, int]],
+    stopped: Collection[str],
+) -> list[ConfigProblem]:
+    """Like `judge_change`, for a reload that stops the running jail.
 
     Args:
         sources: The running jail's host directories; see `jail.root.locate_sources`.
+        temporary: Device and inode of the mount points that the running jail has created.
         stopped: The daemons that the new jail will not start.
-
-    Raises:
-        ConfigError: A program is missing, or the host does not support a changed key.
     """
-    previous = {each.name: each for each in before.daemons if each.name not in stopped}
-    has_host_caps = after.jail is None or after.jail.users is None
-    may_mount = bool(before.hooks or after.hooks)
-    problems: list[ConfigProblem] = []
-    for daemon in after.daemons:
-        if daemon.name in previous and daemon.start != MANUAL and not is_scheduled(daemon):
-            problems += host_support.check_change(
-                previous[daemon.name], daemon, may_mount=may_mount, has_host_caps=has_host_caps
-            )
-        has_dependencies = daemon.requires or daemon.wants or daemon.after
-        if after.hooks or daemon.pre_start or has_dependencies or daemon.name not in previous:
-            continue
-        had_program = _has_program(before, previous[daemon.name], sources)
-        if had_program and _has_program(after, daemon, {}) is False:
-            reason = f"program {daemon.command.argv[0]} not found in the new jail"
-            origin = daemon.origin.replace(key="", value="")
-            problems.append(ConfigProblem(origin, reason, daemon.name))
-    if problems:
-        raise ConfigError(problems)
-
-
-def _has_program(spec: MasterSpec, daemon: DaemonSpec, sources: Mapping[str, str]) -> bool | None:
-    """Return whether a daemon's program exists in a `namespace` jail, or None if it is unknown."""
-    jail = spec.jail
-    if jail is None or jail.root is None or jail.way != NAMESPACE or daemon.root or daemon.mounts:
-        return None
-    program = daemon.command.argv[0]
-    has_unknown_path = daemon.envfile or daemon.env_default or daemon.env_expand
-    if daemon.expand_command or ("/" not in program and has_unknown_path):
-        return None
-    changes = (*jail.image_env, *spec.env, *daemon.env)
-    candidates = build_environment({} if jail.image else os.environ, changes).locate(program)
-    directory = os.path.join("/", spec.chdir or "", daemon.chdir or "")
-    view = daemon.replace(
-        root=sources.get(jail.root, jail.root),
-        mounts=tuple(x.replace(source=sources.get(x.source, x.source)) for x in jail.keeps),
+    jail = before.jail
+    if jail is None or after.jail is None:
+        return []
+    keeps = tuple(each.replace(source=sources.get(each.source, each.source)) for each in jail.keeps)
+    before = before.replace(
+        jail=jail.replace(root=sources.get(jail.root or "", jail.root), keeps=keeps)
     )
-    paths = (host_path(view, os.path.join(directory, os.fsdecode(x))) for x in candidates)
-    return any(map(os.path.exists, paths))
+    old, known = _look_inside(before, _look_outside(before, FileTree(), directory))
+    new, problems = _look_inside(after, _look_outside(after, FileTree(temporary), directory))
+    problems = select_new(problems, (each for each in known if not each.is_error))
+    problems += (each for each in _check_network(after, lambda _: True) if each.is_error)
+    if old is None or new is None:
+        return problems
+    old.is_master = new.is_master = True
+    # Only the jailed master knows which daemons are serving.
+    starting = {x.name for x in after.daemons if x.start != MANUAL and not is_scheduled(x)}
+    vital = starting.intersection(each.name for each in before.daemons).difference(stopped)
+    return problems + judge_change(old, new, vital=vital, serving=(), restarts_master=True)
 
 
-def find_jail_refusals(spec: MasterSpec) -> list[ConfigProblem]:
-    """Return an error for each path that the jail is built from and the path policy refuses."""
+def validate_ports(before: MasterSpec, after: MasterSpec) -> None:
+    """Raise LowsuperError if a new jail could not publish its ports, and no hook comes first."""
+    old, new = before.jail, after.jail
+    if (
+        old is not None
+        and new is not None
+        and new.published
+        and not find_hooks(after, *OUTER_PHASES)
+    ):
+        check_replacement(old, new.published)
+
+
+def _look_outside(spec: MasterSpec, host: FileTree, directory: str) -> Outlook:
+    """Return the outlook of the options and hooks that the outer process handles."""
+    hooks = find_hooks(spec, *OUTER_PHASES)
+    outer = spec.replace(daemons=(), hooks=hooks, chdir=None, user=None, group=None)
+    return Outlook(outer, host, directory, build_environment(os.environ, spec.env), hooks)
+
+
+def _look_inside(spec: MasterSpec, outer: Outlook) -> tuple[Outlook | None, list[ConfigProblem]]:
+    """Return the jailed master's outlook, unless it is unknown, and the problems of the jail."""
+    jail, found = spec.jail, Findings(outer)
+    assert jail is not None
+    _check_sources(spec, outer, found)
+    files, problems = build_jail_tree(spec, outer.files)
+    for each in problems:
+        found.fail(each.origin, each.reason, each.advice, outer.hook_repair)
+    for path in list_jail_paths(spec):
+        tree = outer.files if path.root is None else files
+        if tree is not None and (reason := find_refusal(tree, path.replace(root=None))[0]):
+            found.fail(path.origin, reason)
+    found.problems += _find_warnings(spec, jail)
+    if files is None:
+        return None, found.problems
+    # The access rules of the control socket name users of the host.
+    inner = build_inner_spec(spec).replace(control_owner=None, control_allow=())
+    environment = build_environment({} if jail.image else os.environ, inner.env)
+    directory = "/" if jail.has_separate_root else outer.start_directory
+    outlook = Outlook(inner, files, directory, environment, find_hooks(inner, *START_PHASES))
+    outlook.outer_repair = outer.hook_repair
+    outlook.hook_repair = outlook.hook_repair or outer.hook_repair
+    return outlook, found.problems
+
+
+def _check_sources(spec: MasterSpec, outer: Outlook, found: Findings) -> None:
+    jail = spec.jail
+    assert jail is not None
+    advice = "" if outer.hook_repair else "create it first"
+    if jail.root is not None and jail.image is None and not outer.files.is_directory(jail.root):
+        origin = find_origin(spec, (jail.way,), jail.root)
+        found.fail(origin, f"directory {jail.root} does not exist", advice, outer.hook_repair)
+    for each in jail.keeps:
+        if not each.optional and outer.files.lacks(each.source):
+            origin = find_origin(spec, ("namespace-keep-mount",), each.source)
+            found.fail(origin, f"{each.source} does not exist", advice, outer.hook_repair)
+
+
+def _check_network(spec: MasterSpec, can_import: Callable[[str], bool]) -> list[ConfigProblem]:
     assert spec.jail is not None
-    problems = []
-    for each in list_jail_paths(spec):
-        system = facts.HostFacts({}) if each.root is None else JailSystemFacts({}, spec.jail)
-        reason, _ = system.find_refusal(each.replace(root=None), 0, 0)
-        if reason:
-            problems.append(ConfigProblem(each.origin, reason))
-    return problems
-
-
-class JailSystemFacts:
-    """Implements the SystemFacts queries against a jail's root directory."""
-
-    def __init__(self, environ: Mapping[str, str], jail: JailSpec) -> None:
-        """Take the search PATH from the environment that daemons and hooks will receive."""
-        assert jail.root is not None
-        self.environ = environ
-        self._path = environ.get("PATH", DEFAULT_PATH)
-        self._jail, self._root = jail, jail.root
-        self._master = read_own_identity()
-
-    def host_path(self, path: str) -> str:
-        """Translate a jail path to a host path. A missing path maps to a missing path."""
-        path = os.path.normpath(os.path.join("/", path))
-        covering = [
-            bind_mount
-            for bind_mount in self._jail.keeps
-            if f"{path}/".startswith(f"{bind_mount.target}/")
-        ]
-        if covering:
-            bind_mount = max(covering, key=lambda each: len(each.target))
-            return bind_mount.source + path[len(bind_mount.target) :]
-        root_fd = os.open(self._root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            flags = os.O_PATH | os.O_CLOEXEC
-            fd = native.openat2(root_fd, path.lstrip("/") or ".", flags, resolve=_IN_ROOT)
-        except OSError:
-            return f"{self._root}{path}/."  # a dangling symlink also counts as missing
-        finally:
-            os.close(root_fd)
-        try:
-            return os.readlink(f"/proc/self/fd/{fd}")
-        finally:
-            os.close(fd)
-
-    def resolve_identity(
-        self,
-        user: str | None,
-        group: str | None,
-        origin: ConfigOrigin,
-        daemon: str = "",
-        add_groups: Sequence[str] = (),
-    ) -> UserIdentity | None:
-        """Resolve user and group names with the jail's user database, or raise PlanError."""
-        if any(self._is_bind_mounted(path) for path in ("/etc/passwd", "/etc/group")):
-            return None
-        passwd.use_files(passwd.read_files(self._root))
-        try:
-            found = resolve_identity(user, group, origin, daemon, add_groups)
-        finally:
-            passwd.use_files(None)
-        if found is not None and self._jail.users is not None:
-            require_ids(found, self._jail.users[1], origin, daemon)
-        return found
-
-    def _is_bind_mounted(self, path: str) -> bool:
-        return any(
-            f"{path}/".startswith(f"{bind_mount.target}/") for bind_mount in self._jail.keeps
-        )
-
-    def is_directory(self, path: str) -> bool:
-        """Return whether the path is a directory in the jail."""
-        return self._is_provided(path) or os.path.isdir(self.host_path(path))
-
-    def _is_provided(self, path: str) -> bool:
-        """Return whether the jail mounts a new file system at a path."""
-        standard = _STANDARD_DIRECTORIES if self._jail.standard_mounts else ()
-        return os.path.normpath(path) in (*self._jail.tmpfs, *standard)
-
-    def check_timezone(self, _name: str) -> str:
-        """Skip the check: the master looks up time zones after entering the jail."""
-        return ""
-
-    def exists(self, path: str) -> bool:
-        """Return whether the path exists in the jail."""
-        return self._is_provided(path) or os.path.exists(self.host_path(path))
-
-    def find_program(
-        self, program: str, directory: str, path: str = "", identity: UserIdentity | None = None
-    ) -> str:
-        """Return the path of a program in the jail, or "" if it is not found."""
-        if "/" in program:
-            full = os.path.join(directory, program)
-            return full if os.path.exists(self.host_path(full)) else ""
-        first = ""
-        for prefix in (path or self._path).split(":"):
-            full = os.path.join(directory, prefix, program)
-            if os.path.isfile(self.host_path(full)):
-                if not self.check_program(full, identity, by_shell=True):
-                    return full
-                first = first or full
-        return first
-
-    def check_credential(self, path: str, identity: UserIdentity | None) -> str:
-        """Skip the check: the configuration parser already rejects credentials in a jail."""
-        return ""
-
-    def read_envfile(self, path: str, identity: UserIdentity | None, syntax: str = "sh") -> EnvFile:
-        """Parse an `envfile` in the jail; return its variables and its problems."""
-        optional = "-" * path.startswith("-")
-        outside = self.host_path(path.removeprefix("-"))
-        return facts.HostFacts({}).read_envfile(optional + outside, identity, syntax)
-
-    def supplementary_groups(self, number: str) -> str:
-        """Return "": supplementary groups are not checked in a jail."""
-        del number
-        return ""
-
-    def check_program(self, path: str, identity: UserIdentity | None, *, by_shell: bool) -> str:
-        """Return an error message if the file's type or mode prevents execution, else ""."""
-        del by_shell
-        status = os.stat(self.host_path(path))
-        if stat.S_ISDIR(status.st_mode):
-            return "is a directory"
-        if not stat.S_ISREG(status.st_mode):
-            return "not a regular file"
-        account = identity or self._master
-        return "" if facts.may_execute(status, account) else "not executable"
-
-    def is_program(self, path: str) -> bool:
-        """Return whether the jail path is an executable ELF file or #! script."""
-        return facts.HostFacts({}).is_program(self.host_path(path))
-
-    def check_pidfile(self, path: str) -> str:
-        """Return why an existing pidfile would be rejected, or "" if it is valid or absent."""
-        return facts.HostFacts({}).check_pidfile(self.host_path(path))
-
-    def check_writable(self, path: str, identity: UserIdentity | None) -> str:
-        """Return "": write permissions are not checked in a jail."""
-        del path, identity
-        return ""
-
-    def find_state_directory(self, path: str | None, identity: UserIdentity | None) -> str:
-        """Return the configured state directory, or "/" as a placeholder."""
-        del identity
-        return path or "/"
-
-    def check_state_directory(self, path: str, identity: UserIdentity | None) -> str:
-        """Return "": the state directory is not checked in a jail."""
-        del path, identity
-        return ""
-
-    def find_refusal(
-        self, configured: ConfiguredPath, uid: int, master_uid: int
-    ) -> tuple[str, bool]:
-        """Apply the path policy to a path in the jail, within the mount that contains it."""
-        root, path = self._root, os.path.join("/", configured.path)
-        if configured.root is not None:
-            root = self.host_path(configured.root)
-        else:
-            for bind_mount in self._jail.keeps:
-                if configured.path.startswith(f"{bind_mount.target}/"):
-                    root, path = bind_mount.source, configured.path[len(bind_mount.target) :]
-        outside = configured.replace(root=root, path=path)
-        return facts.HostFacts({}).find_refusal(outside, uid, master_uid)
-
-    def check_cgroup(self, path: str) -> str:
-        """Skip the check: the master joins its cgroup before entering the jail."""
-        del path
-        return ""
-
-    def check_controller(self, controller: str) -> str:
-        """Return an error message if the host lacks the cgroup controller, else ""."""
-        return facts.HostFacts({}).check_controller(controller)
-
-    def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
-        """Return "": directory ownership is not checked in a jail."""
-        del directory, identity
-        return ""
+    if spec.jail.needs_network_setup or spec.jail.netns is not None:
+        return find_network_problems(spec, os.path.exists, has_link, can_import)
+    return []
 
 
 def find_network_problems(
@@ -330,7 +160,7 @@ def find_network_problems(
     from lowsuper.config.instance.network import LINK_OPTION, find_link_problems
 
     assert spec.jail is not None
-    missing_is_error = not split_jailed(spec)[0].hooks
+    missing_is_error = not find_hooks(spec, *OUTER_PHASES)
     found = find_link_problems(spec.origins, has_link, is_final=missing_is_error)
     origins = {origin.key: origin for origin in spec.origins}
     if spec.jail.links and not can_import("pyroute2"):
@@ -364,51 +194,17 @@ def _check_pasta(
     return [ConfigProblem(origin, fault, is_error=False) for fault in faults]
 
 
-def split_jailed(spec: MasterSpec) -> tuple[MasterSpec, MasterSpec]:
-    """Split a configuration into the parts that apply outside and inside its jail."""
-    inner = build_inner_spec(spec)
-    hooks = tuple(hook for hook in spec.hooks if hook not in inner.hooks)
-    return spec.replace(daemons=(), hooks=hooks, chdir=None, user=None, group=None), inner
-
-
-def find_jail_problems(
-    spec: MasterSpec, exists: Callable[[str], bool], mounts: Sequence[str] = ()
-) -> list[ConfigProblem]:
-    """Return problems with a jail's root directory, bind mounts and smart daemons.
-
-    Args:
-        exists: Returns whether a path exists.
-        mounts: The host's mount points.
-    """
-    jail = spec.jail
-    assert jail is not None
-    outer, _ = split_jailed(spec)
-    missing_is_error = not outer.hooks  # a hook may create missing paths
-    advice = "create it first" if missing_is_error else "ignore this if a hook creates it"
-    origins = {origin.key: origin for origin in spec.origins}
-    found = []
-    if jail.root is not None and jail.image is None and not exists(f"{jail.root}/."):
-        reason = f"directory {jail.root} does not exist"
-        found.append(
-            ConfigProblem(origins[jail.way], reason, "", advice, is_error=missing_is_error)
-        )
-    for bind_mount in jail.keeps:
-        if not bind_mount.optional and not exists(bind_mount.source):
-            origin = next(
-                (each for each in spec.origins if bind_mount.source in each.value.split(":")),
-                origins["namespace-keep-mount"],
-            )
-            reason = f"{bind_mount.source} does not exist"
-            found.append(ConfigProblem(origin, reason, "", advice, is_error=missing_is_error))
-    found += (each.replace(is_error=missing_is_error) for each in find_mount_problems(spec))
+def _find_warnings(spec: MasterSpec, jail: JailSpec) -> Iterator[ConfigProblem]:
+    mounts = tuple(list_mounts())
     if jail.way == NAMESPACE and not (jail.overlay or jail.hides_mounts or jail.image):
-        found += _warn_visible_mounts(jail, origins[jail.way], mounts)
+        yield from _warn_visible_mounts(jail, find_origin(spec, (jail.way,), ""), mounts)
     for daemon in spec.daemons:
         if daemon.pidfile is not None and "pid" in jail.namespaces:
             origin = daemon.origin.of_key("pidfile", daemon.pidfile)
             reason = "a smart daemon cannot outlive the master in a jail with a pid namespace"
-            found.append(ConfigProblem(origin, reason, daemon.name, is_error=False))
-    return [*found, *_warn_read_only_state(spec, jail), *_warn_chroot_mounts(spec, jail, mounts)]
+            yield ConfigProblem(origin, reason, daemon.name, is_error=False)
+    yield from _warn_read_only_state(spec, jail)
+    yield from _warn_chroot_mounts(spec, jail, mounts)
 
 
 def _warn_read_only_state(spec: MasterSpec, jail: JailSpec) -> Iterator[ConfigProblem]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import EACCES, EFBIG, EINVAL, EISDIR, ENOENT, EPERM
 
 from lowsuper.config.paths import (
     ConfiguredPath,
@@ -96,45 +95,15 @@ def find_refused_paths(
         yield from find_exposed_envfiles(daemon, directory, untrusted, is_other_user=is_other_user)
 
 
-def find_unusable_files(daemon: DaemonSpec, uid: int, directory: str) -> Iterator[ConfigProblem]:
-    """Yield the logs and input files whose owner, mode or contents would make a start fail.
-
-    The arguments are those of `find_refused_paths`, which reports the links.
-    """
-    has_templates = daemon.env_default or daemon.env_expand or daemon.expand_command
-    for each in list_daemon_paths(daemon, is_root=False):
-        path, reason = os.path.join(directory, each.path), ""
-        if each.use not in ("input", "log", "rotated-log") or not path.startswith("/"):
-            continue
-        refusal, is_link = find_refusal(each.replace(path=path), uid, 0)
-        if is_link or path.startswith(("/dev/fd/", "/proc/")):  # these depend on the process
-            continue
-        if each.use != "input":
-            reason = os.strerror(EISDIR) if os.path.isdir(path) else refusal
-        elif has_templates or each.path not in [x.removeprefix("-") for x in daemon.expand_file]:
-            reason = _try_input(daemon, each.path, path, uid)
-        if reason:
-            yield ConfigProblem(each.origin, reason, daemon.name)
-
-
-def _try_input(daemon: DaemonSpec, configured: str, path: str, uid: int) -> str:
-    """Return the lasting error with which a daemon's input file cannot be read, or ""."""
-    is_required = configured in (*daemon.expand_file, *(x.path for x in daemon.credentials))
-    is_parsed = daemon.envfile_syntax == "sh" and {configured, f"-{configured}"} & {*daemon.envfile}
-    try:
-        data = envfile.read_bytes(path if is_required else f"-{path}", uid)
-        if is_parsed:
-            envfile.parse(data, path)
-    except KernelError as error:
-        if error.errno in (EACCES, EFBIG, EINVAL, ENOENT, EPERM):
-            return f"{error.subject}: {error.advice or os.strerror(error.errno or 0)}"
-    return ""
-
-
 def has_root_access(daemon: DaemonSpec, uid: int) -> bool:
     """Return whether a daemon that is started as `uid` can bypass the permissions of files."""
     is_root = not uid if daemon.image is None else daemon.user in (None, "0", "root")
-    return is_root or any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in daemon.caps or ())
+    return is_root or overrides_permissions(daemon.caps)
+
+
+def overrides_permissions(caps: Iterable[int] | None) -> bool:
+    """Return whether one of some capabilities bypasses the permissions of files."""
+    return any(lib.LOWSUPER_FILE_CAPS >> cap & 1 for cap in caps or ())
 
 
 def validate_upgrade(

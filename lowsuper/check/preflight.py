@@ -1,24 +1,22 @@
-"""Finds reasons why a valid new configuration would fail, before any daemon is stopped for it.
+"""Check a new configuration against the running master, before any daemon is stopped for it.
 
-This runs in the worker that reads the configuration. It reports only certain failures: a hook, a
-`pre_start` command or the next run of a dependency may yet create what is missing, and a daemon
-that is about to stop may yet release an address.
+This runs in the worker that reads the configuration. The questions that `lowsuper check` can also
+answer go to `check.changes`. The rest need the master's addresses, user and daemons.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, ENOTDIR
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
-from lowsuper.check import host_support, start_preview
+from lowsuper.check.changes import judge_change
+from lowsuper.check.file_tree import FileTree
+from lowsuper.check.outlook import Outlook
 from lowsuper.check.path_refusals import (
     find_exposed_envfiles,
-    find_refused_paths,
-    find_unusable_files,
 )
 from lowsuper.config.paths import find_origin
-from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
 from lowsuper.core.master.hooks import find_hooks
@@ -26,21 +24,18 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
-from lowsuper.core.spec.model import has_private_mounts
-from lowsuper.core.spec.protection import is_below
+from lowsuper.core.spec.model import starts_with_master
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
-from lowsuper.linux.safepath import canonical_path
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process import exposure
-from lowsuper.process.image_tree import ImageTree
-from lowsuper.process.user import reload_phases, resolve, resolve_master
+from lowsuper.process.user import reload_phases, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from lowsuper.core.daemon import State
     from lowsuper.core.reload.changes import ConfigDiff
@@ -49,7 +44,6 @@ if TYPE_CHECKING:
     from lowsuper.linux.netlink import NetlinkClient
     from lowsuper.linux.sockdiag import BoundSocket
     from lowsuper.process.environment import ExecContext
-    from lowsuper.process.plan import SpawnPlan
 
 _HOST_ERRNOS = (EADDRNOTAVAIL, ENOENT)  # a command can still add the address or the directory
 
@@ -72,84 +66,90 @@ class Preflight:
         self._applies, self._master_pid = applies, os.getpid()
         self._own_sockets = listener.list_inodes()  # the worker may not inspect the master
 
-    def check(self, active: MasterSpec, spec: MasterSpec) -> None:
-        """Raise ConfigError if a new address is unusable, or a running daemon would not return."""
-        moves = any(isinstance(hook.action, ChangeDirectory) for hook in spec.hooks)
-        directory = "" if moves else spec.chdir or self._start_directory
-        runs_hooks = not self._applies and any(hook.phase != "touch" for hook in spec.hooks)
-        known = {x.endpoint for each in active.daemons for x in each.listen}
-        by_port, identities = _group_by_port(spec), resolve(spec)
+    def check(self, active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
+        """Return the errors that forbid a change, and the warnings that it would add."""
+        if spec.jail is not None:  # this process is inside it
+            active, spec = active.replace(jail=None), spec.replace(jail=None)
         differences = compare(active, self._started, spec)
         changed = frozenset(differences.restarted)
-        problems, prepared = list(_check_user(active, spec)), self._find_prepared(spec, changed)
-        if self._applies:
-            problems += _check_inherited_hooks(active, spec)
-        if not runs_hooks:
-            problems += _check_legion_addresses(active, spec)
-        problems += _check_legion_files(active, spec, may_appear=runs_hooks)
-        problems += _check_legion_ports(active, spec)
-        if self._applies and changes_legions(active, spec):
-            problems += self._check_legion_releases(spec, differences)
+        old, new = self._look_ahead(active, changed), self._look_ahead(spec, changed)
         # The links and files of a container remain when its mount is removed or becomes read-only.
         union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
-        untrusted = exposure.pack_untrusted(union)
-        problems += exposure.check_master(union)
-        unfilled, common = self._find_unfilled(spec), self._exec_context.environment_with(spec.env)
-        sets_variables = runs_hooks and any(isinstance(x.action, SetVariable) for x in spec.hooks)
-        for daemon in spec.daemons:
-            is_preceded = runs_hooks or daemon.name in prepared
-            may_appear = is_preceded or bool(daemon.pre_start)
-            reasons = [
-                *self._check_addresses(daemon, known, by_port, directory, may_appear=may_appear)
-            ]
-            if self._is_stopped_first(spec, daemon, changed):
-                problems += host_support.check_change(
-                    self._started[daemon.name], daemon, may_mount=may_appear or bool(active.hooks)
-                )
-                identity = identities.get(daemon.name)
-                uid = os.geteuid() if identity is None else identity.uid
-                problems += find_refused_paths(daemon, uid, directory, untrusted)  # as in `check`
-                problems += () if may_appear else find_unusable_files(daemon, uid, directory)
-                own = _select_volumes(daemon, unfilled)
-                reasons += () if may_appear else _find_missing_files(spec, daemon, directory, own)
-                first = None if sets_variables else start_preview.find_first_command(daemon)
-                first = first and start_preview.locate_files(first, directory)
-                if first and _has_final_files(first, own, is_preceded=is_preceded):
-                    plan, errors = start_preview.preview_plan(first, common, identity)
-                    reasons += errors
-                    if plan and not is_preceded:
-                        reasons += _check_program(spec, first, plan, directory, own)
-            origin = daemon.origin.replace(key="", value="")
-            problems += [ConfigProblem(origin, reason, daemon.name) for reason in reasons]
-        problems += [
-            x for x in self._check_new_mounts(active, spec, directory) if x not in problems
+        new.untrusted = exposure.pack_untrusted(union)
+        stopped = [each for each in spec.daemons if self._is_stopped_first(spec, each, changed)]
+        serving = {each.name for each in stopped}
+        vital = serving | self._find_awaited(spec, stopped, differences)
+        return [
+            *judge_change(
+                old, new, vital=vital, serving=serving, restarts_master=not self._applies
+            ),
+            *_check_user(active, spec),
+            *(_check_inherited_hooks(active, spec) if self._applies else ()),
+            *self._check_legions(active, new, differences),
+            *self._check_addresses(active, new),
+            *exposure.check_master(union),
+            *exposure.check_daemons(union, stopped),
+            *self._check_new_mounts(active, spec, new.directory),
         ]
-        stopped = (x for x in spec.daemons if self._is_stopped_first(spec, x, changed))
-        reported = {(x.daemon, x.origin) for x in problems}
-        redirected = exposure.check_daemons(union, stopped)
-        problems += [x for x in redirected if (x.daemon, x.origin) not in reported]
-        if problems:
-            raise ConfigError(problems)
 
-    def _check_addresses(
-        self,
-        daemon: DaemonSpec,
-        known: set[Endpoint],
-        by_port: Mapping[int, set[Endpoint]],
-        directory: str,
-        *,
-        may_appear: bool,
-    ) -> Iterator[str]:
-        """Describe a daemon's unusable addresses that are not in `known`, and add all to it."""
+    def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> Outlook:
+        hooks = find_hooks(spec, *reload_phases(spec))
+        if self._applies:  # it runs no hooks, but the daemons inherit this effect
+            hooks = tuple(each for each in hooks if isinstance(each.action, ChangeDirectory))
+        environment = self._exec_context.environment_with(spec.env)
+        outlook = Outlook(spec, FileTree(), self._start_directory, environment, hooks)
+        outlook.is_master = True
+        outlook.settled = {
+            x.name for x in spec.daemons if x.name not in changed and self._has_had_its_effect(x)
+        }
+        used = (each for each in self._started.values() if self._states[each.name].run)
+        outlook.in_use = {x.source for each in used for x in each.mounts if x.is_volume}
+        return outlook
+
+    def _find_awaited(
+        self, spec: MasterSpec, stopped: list[DaemonSpec], differences: ConfigDiff
+    ) -> set[str]:
+        """Return the daemons that are not up, and have to start to make up for a stopped one."""
+        index, awaited = index_of(spec), set[str]()
+        if any(is_serving(self._states.get(name)) for name in differences.removed):
+            added = index.select(differences.added)
+            awaited.update(each.name for each in added if starts_with_master(each))
+        # Otherwise `apply` stops a daemon only when its requirements are ready.
+        todo = [each for each in stopped if each.stop_first or not self._applies]
+        seen = set[str]()
+        for daemon in todo:
+            required = {*index.expand({*daemon.requires} - seen)}
+            seen.update(daemon.requires)
+            todo += index.select(required)
+            awaited.update(x for x in required if not isinstance(self._states.get(x), Up))
+        return awaited
+
+    def _check_legions(
+        self, active: MasterSpec, new: Outlook, differences: ConfigDiff
+    ) -> Iterator[ConfigProblem]:
+        spec = new.spec
+        if not new.hook_repair:
+            yield from _check_legion_addresses(active, spec)
+        yield from _check_legion_files(active, spec, may_appear=bool(new.hook_repair))
+        yield from _check_legion_ports(active, spec)
+        if self._applies and changes_legions(active, spec):
+            yield from self._check_legion_releases(spec, differences)
+
+    def _check_addresses(self, active: MasterSpec, new: Outlook) -> Iterator[ConfigProblem]:
+        """Report the new `listen` addresses that cannot be bound."""
+        known = {x.endpoint for each in active.daemons for x in each.listen}
+        by_port = _group_by_port(new.spec)
         # A smart daemon may be running already, and a legion's address may be on the lord.
-        listen = daemon.listen if daemon.legion is None and daemon.pidfile is None else ()
-        for endpoint in {each.endpoint for each in listen} - known:
-            known.add(endpoint)
-            others = by_port.get(endpoint.port, ()) if endpoint.port else ()
-            is_contested = any(addresses_conflict(endpoint, each) for each in others)
-            errno = EADDRINUSE if is_contested else self._try_address(endpoint, directory)
-            if errno and not (may_appear and errno in _HOST_ERRNOS):
-                yield f"cannot listen on {endpoint.text}: {os.strerror(errno)}"
+        for daemon in (x for x in new.spec.daemons if x.legion is None and x.pidfile is None):
+            for endpoint in {each.endpoint for each in daemon.listen} - known:
+                known.add(endpoint)
+                others = by_port.get(endpoint.port, ()) if endpoint.port else ()
+                is_contested = any(addresses_conflict(endpoint, each) for each in others)
+                errno = EADDRINUSE if is_contested else self._try_address(endpoint, new)
+                if errno and not (errno in _HOST_ERRNOS and new.find_late_repair(daemon)):
+                    reason = f"cannot listen on {endpoint.text}: {os.strerror(errno)}"
+                    origin = daemon.origin.of_key("listen", endpoint.text)
+                    yield ConfigProblem(origin, reason, daemon.name)
 
     def _check_new_mounts(
         self, active: MasterSpec, spec: MasterSpec, directory: str
@@ -160,7 +160,7 @@ class Preflight:
         daemons = [each for each in spec.daemons if each.name in index_of(active).by_name]
         yield from exposure.check_daemons(spec, daemons)
         untrusted = exposure.pack_untrusted(spec)
-        for daemon in daemons if directory else ():
+        for daemon in daemons:
             yield from find_exposed_envfiles(daemon, directory, untrusted, is_other_user=False)
 
     def _check_legion_releases(
@@ -182,28 +182,6 @@ class Preflight:
                 origin = daemon.origin.replace(key="", value="")
                 return [ConfigProblem(origin, reason, name, advice=advice)]
         return []
-
-    def _find_prepared(self, spec: MasterSpec, changed: frozenset[str]) -> set[str]:
-        """Return the daemons before whose start a device or a dependency may create files."""
-        index = index_of(spec)
-        prepared = {each.name for each in spec.daemons if each.devices}
-        todo = [
-            x.name for x in spec.daemons if x.name in changed or not self._has_had_its_effect(x)
-        ]
-        seen = set[str]()
-        for name in todo:
-            for node in {*index.nodes_of(name)} - seen:
-                seen.add(node)
-                dependents = [n for cohort in index.dependents(node) for n in cohort.names]
-                prepared.update(dependents)
-                todo += dependents
-        return prepared
-
-    def _find_unfilled(self, spec: MasterSpec) -> list[str]:
-        """Return the volumes that a start may create or fill; see `image.filler`."""
-        used = (x for x in self._started.values() if self._states[x.name].run)
-        lost = [each for each in _list_volumes(used) if _is_missing(each)]
-        return [x for x in _list_volumes(spec.daemons) if not is_below(x, lost) and _may_fill(x)]
 
     def _has_had_its_effect(self, daemon: DaemonSpec) -> bool:
         """Return whether a daemon is unchanged, and has done whatever it does before readiness."""
@@ -227,23 +205,23 @@ class Preflight:
             return daemon.pidfile != before.pidfile  # otherwise it is adopted
         return not daemon.overlap or index.has_order
 
-    def _try_address(self, endpoint: Endpoint, directory: str) -> int:
+    def _try_address(self, endpoint: Endpoint, outlook: Outlook) -> int:
         """Return the error with which bind(2) would fail, or 0."""
         if listener.is_inherited(endpoint):
             return 0
         if not endpoint.port:
-            return self._try_unix(endpoint, directory)
+            return self._try_unix(endpoint, outlook)
         errno = _try_bind(endpoint)
         is_ours = errno == EADDRINUSE and not self._is_foreign(lambda x: _find_tcp(x, endpoint))
         return 0 if is_ours else errno
 
-    def _try_unix(self, endpoint: Endpoint, directory: str) -> int:
+    def _try_unix(self, endpoint: Endpoint, outlook: Outlook) -> int:
         name, file = b"\0" + os.fsencode(endpoint.host), None
         if endpoint.kind == "unix":
-            path = os.path.join(directory, endpoint.host)
-            if _is_missing(os.path.dirname(path)):
+            path = outlook.locate(endpoint.host)
+            if outlook.files.lacks(os.path.dirname(path)):
                 return ENOENT
-            if not (path.startswith("/") and os.path.exists(path)):
+            if not os.path.exists(path):
                 return 0
             status = os.stat(path)
             if not stat.S_ISSOCK(status.st_mode):
@@ -375,106 +353,3 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
         family = _socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET
         found += tuple(bound for _, _, bound in sockdiag.list_tcp(netlink, family, endpoint.port))
     return found
-
-
-def _list_volumes(daemons: Iterable[DaemonSpec]) -> set[str]:
-    return {os.path.normpath(x.source) for each in daemons for x in each.mounts if x.is_volume}
-
-
-def _may_fill(source: str) -> bool:
-    """Return whether a volume is new, as `image.volumes` defines it, and can be written."""
-    path = source
-    while _is_missing(path):
-        path = os.path.dirname(path)
-    try:
-        is_new = path != source or (
-            os.stat(path).st_uid == 0 and {*os.listdir(path)} <= {".lowsuper-copy", "lost+found"}
-        )
-    except OSError:
-        return False
-    return is_new and os.access(path, os.W_OK)
-
-
-def _select_volumes(daemon: DaemonSpec, unfilled: list[str]) -> list[str]:
-    """Return the unfilled volumes that a daemon's own start may fill."""
-    own = [each for each in unfilled if any(is_below(x, [each]) for x in _list_volumes([daemon]))]
-    return [*own, *map(canonical_path, own)]
-
-
-def _has_final_files(daemon: DaemonSpec, unfilled: list[str], *, is_preceded: bool) -> bool:
-    """Return whether a daemon's start will find the same environment files as this process."""
-    paths = (x.removeprefix("-") for x in (*daemon.envfile, *daemon.expand_file))
-    return not any(
-        is_preceded
-        or not path.startswith("/")
-        or is_below(os.path.normpath(path), ["/dev/fd", "/proc", *unfilled])
-        for path in paths
-    )
-
-
-def _find_missing_files(
-    spec: MasterSpec, daemon: DaemonSpec, directory: str, own: list[str]
-) -> Iterator[str]:
-    """Describe the missing or unsuitable files with which a daemon cannot start."""
-    paths = [("envfile", os.path.join(directory, x)) for x in daemon.envfile if x[0] != "-"]
-    paths += [("mount source", each.source) for each in daemon.mounts]
-    paths += [("netns", daemon.netns)] if daemon.netns else []
-    for log in (daemon.log, daemon.log_stderr):
-        if log is not None and log.kind == "file":
-            paths.append(("log directory", os.path.dirname(os.path.join(directory, log.path))))
-    if daemon.image is not None:
-        directory, tree = daemon.chdir or "/", ImageTree(daemon, spec.daemons)
-        yield from (f"cannot mount {x}: {os.strerror(errno)}" for x, errno in tree.errors.items())
-        if os.path.isfile(path := tree.host_path(directory)):
-            yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
-        elif not path.startswith(f"{daemon.root}/"):
-            paths.append(("chdir", path))  # it is created only in the overlay, not in a mount
-    elif daemon.root or daemon.mounts or has_private_mounts(daemon):
-        paths += [("root", daemon.root)] if daemon.root else []
-    else:
-        directory = os.path.join(directory, daemon.chdir or "")
-        paths += [("chdir", directory)] if daemon.chdir else []
-        if daemon.chdir and directory.startswith("/") and os.path.isfile(directory):
-            yield f"chdir {directory}: {os.strerror(ENOTDIR)}"
-    yield from (f"{key} {x}: {os.strerror(ENOENT)}" for key, x in paths if _stays_missing(x, own))
-
-
-def _check_program(
-    spec: MasterSpec, daemon: DaemonSpec, plan: SpawnPlan, directory: str, own: list[str]
-) -> Iterator[str]:
-    """Describe why the program of a plan is certain not to be executed."""
-    programs = [*map(os.fsdecode, plan.programs)]
-    if daemon.image is not None:
-        tree = ImageTree(daemon, spec.daemons)
-        programs = [tree.host_path(os.path.join(daemon.chdir or "/", x)) for x in programs]
-    elif daemon.root or daemon.mounts or has_private_mounts(daemon):
-        return
-    else:
-        programs = [os.path.join(directory, daemon.chdir or "", x) for x in programs]
-    found = [each for each in programs if not _stays_missing(each, own)]
-    if not any(map(_may_execute, found)):
-        name = programs[0] if b"/" in plan.argv[0] else os.fsdecode(plan.argv[0])
-        name = plan.shown_program or name  # never the value of a variable
-        yield f"program {name}: {os.strerror(EACCES if found else ENOENT)}"
-
-
-def _may_execute(path: str) -> bool:
-    """Return False if no user can execute a file. A relative path has an unknown directory."""
-    try:
-        mode = os.stat(path).st_mode
-    except OSError:
-        return True
-    return not path.startswith("/") or (stat.S_ISREG(mode) and bool(mode & 0o111))
-
-
-def _stays_missing(path: str, unfilled: list[str]) -> bool:
-    return _is_missing(path) and not is_below(os.path.normpath(path), unfilled)
-
-
-def _is_missing(path: str) -> bool:
-    """Return whether a file is known not to exist. A relative path has an unknown directory."""
-    try:
-        os.stat(path)
-    except OSError as error:
-        return path.startswith("/") and error.errno == ENOENT
-    return False

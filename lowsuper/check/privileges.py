@@ -1,18 +1,22 @@
-"""Find settings that need privileges the master lacks. Performs no I/O.
+"""Find settings that need privileges the master lacks.
 
 A daemon with such a setting would fail at every start and be retried repeatedly.
 """
 
 from __future__ import annotations
 
+import os
+import resource
+
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import PROTECTION_KEYS
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin
@@ -32,33 +36,52 @@ class Privileges(Record):
     first_port: int  # lowest unprivileged port
 
 
-def privilege_warnings(
-    spec: MasterSpec, privileges: Privileges, check_writable: Callable[[str], str]
-) -> Iterator[ConfigProblem]:
-    """Yield a warning for each setting that would fail for lack of privileges.
+def read_privileges() -> Privileges:
+    """Return the capabilities and resource limits of the current process."""
+    effective_caps = int(proc.status()["CapEff"], 16)
+    names = {name for name in dir(resource) if name.startswith("RLIMIT_")}
+    hard = {each[7:].lower(): resource.getrlimit(getattr(resource, each))[1] for each in names}
+    lowest = min(
+        os.getpriority(os.PRIO_PROCESS, 0), 20 - hard["nice"] if hard["nice"] >= 0 else -20
+    )
+    return Privileges(
+        os.geteuid(),
+        frozenset(name for number, name in enumerate(CAPABILITIES) if effective_caps >> number & 1),
+        lowest,
+        _read_number("/proc/self/oom_score_adj", 0),
+        hard,
+        _read_number("/proc/sys/net/ipv4/ip_unprivileged_port_start", 1024),
+    )
 
-    Args:
-        privileges: Those of the current process, assumed to match the master's.
-        check_writable: Returns an error message if a path is not writable, else "".
-    """
+
+def _read_number(path: str, default: int) -> int:
+    try:
+        with open(path, encoding="ascii") as file:
+            return int(file.read())
+    except (OSError, ValueError):
+        return default
+
+
+def privilege_warnings(spec: MasterSpec, privileges: Privileges) -> Iterator[ConfigProblem]:
+    """Yield a warning for each setting that would fail for a master with these privileges."""
     advice = AS_ROOT if privileges.uid else GRANT
     if spec.jail is not None and "sys_admin" not in privileges.caps:
         origin = next((each for each in spec.origins if each.key.startswith("namespace")), None)
         if origin is not None:
             yield _warning(origin, _describe_missing(privileges, "sys_admin"), advice=advice)
-    paths = {"logto": spec.logto, "logto2": spec.logto2, "daemonize": spec.daemonize}
-    paths |= {"pidfile": spec.pidfile, "pidfile2": spec.pidfile2, "safe-pidfile": spec.safe_pidfile}
-    for origin in spec.origins:
-        if paths.get(origin.key) and (reason := check_writable(paths[origin.key] or "")):
-            yield _warning(origin, reason)
     for daemon in spec.daemons:
         for key, value, cap in _required_capabilities(daemon, privileges):
             if cap not in privileges.caps:
                 origin = daemon.origin.of_key(key, value)
                 yield _warning(origin, _describe_missing(privileges, cap), daemon.name, advice)
-        for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
-            if log is not None and log.kind == "file" and (reason := check_writable(log.path)):
-                yield _warning(daemon.origin.of_key(key, log.path), reason, daemon.name)
+
+
+def find_unmountable(daemon: DaemonSpec, privileges: Privileges) -> Iterator[ConfigProblem]:
+    """Yield an error for each namespace or mount that a master with these privileges lacks."""
+    for key, value, cap in _required_capabilities(daemon, privileges):
+        if cap == "sys_admin" and cap not in privileges.caps:
+            reason = _describe_missing(privileges, cap)
+            yield ConfigProblem(daemon.origin.of_key(key, value), reason, daemon.name)
 
 
 def user_namespace_warnings(spec: MasterSpec, privileges: Privileges) -> Iterator[ConfigProblem]:

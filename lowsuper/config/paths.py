@@ -162,7 +162,8 @@ def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOri
     origins = [each for each in spec.origins if each.key in keys]
     file = spec.files[0] if spec.files else "command line"
     fallback = origins[-1] if origins else ConfigOrigin(file, 0, keys[0], path)
-    return next((each for each in reversed(origins) if path in each.value), fallback)
+    exact = [each for each in origins if path in each.value.split(":")]
+    return next((each for each in reversed(exact or origins) if path in each.value), fallback)
 
 
 def list_hook_paths(hook: Hook) -> Iterator[ConfiguredPath]:

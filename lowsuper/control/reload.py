@@ -69,7 +69,7 @@ class ReloadHandler:
             return
         if request.wait and result.hooks is not None:
             yield from result.hooks.wait(connection)
-        yield success_response()
+        yield success_response(**result.warnings)
 
     def apply(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reread the configuration, apply the differences and respond with them."""
@@ -97,7 +97,7 @@ class ReloadHandler:
         description = describe_changes(
             differences, {x: envfiles[x] for x in envfiles if x not in names}
         )
-        yield success_response(changes=description, names=names, runs=runs)
+        yield success_response(changes=description, names=names, runs=runs, **result.warnings)
 
     def on_state_change(self, name: str, state: State) -> None:
         """Follow the daemons that an apply has started."""

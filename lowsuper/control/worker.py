@@ -219,6 +219,11 @@ class ReloadResult(Record):
     runs: tuple[tuple[str, RunId], ...] = ()  # the previous run ID of each daemon that will start
     hooks: HookRun | None = None
 
+    @property
+    def warnings(self) -> dict[str, list[str]]:
+        """The field of a successful response that has the new warnings, if there are any."""
+        return {"warnings": self.lines} if self.lines else {}
+
 
 class ReloadWaiters:
     """The clients that are waiting for the result of a reload."""

@@ -10,9 +10,8 @@ import os
 import re
 
 from lowsuper.check.command import read_and_check
-from lowsuper.check.facts import read_privileges
-from lowsuper.check.path_refusals import find_refused_paths, find_unusable_files
-from lowsuper.check.privileges import privilege_warnings
+from lowsuper.check.outlook import REPAIR_ADVICE
+from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.config.read.files import load_config
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
 from lowsuper.core.base.errors import ConfigError, suppress
@@ -54,24 +53,27 @@ def _check(args: list[str]) -> Iterator[ConfigProblem]:
     except ConfigError as error:
         yield from (each for each in error.problems if each.is_error)
     spec, problems = read_and_check(args, runs_commands=False)
-    yield from (each for each in problems if each.is_error and _is_installed(each.origin))
+    yield from (each for each in problems if _is_refusal(each) and _is_installed(each.origin))
     if spec is None:
         return
-    # `check` only warns about the rest, since a hook or another user may make a difference.
+    # `check` at most warns about the rest, since another user may start the master.
     for daemon in spec.daemons:
         yield from _check_files(spec, daemon)
     if not os.geteuid():
-        yield from privilege_warnings(spec, read_privileges(), lambda _: "")
+        yield from privilege_warnings(spec, read_privileges())
+
+
+def _is_refusal(problem: ConfigProblem) -> bool:
+    """Return whether a problem is an error, or would be one if no hook or dependency came first."""
+    is_file = problem.origin.key in (*_LOG_KEYS, *_PATH_KEYS)
+    return problem.is_error or (is_file and REPAIR_ADVICE in problem.advice)
 
 
 def _check_files(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
     user = daemon.user or spec.user or "0"
     entry = find_user(user)
     uid = entry.pw_uid if entry else int(user) if user.isdecimal() else 0
-    directory = os.path.abspath(spec.chdir or ".")
-    yield from find_refused_paths(daemon, uid, directory)
-    yield from (x for x in find_unusable_files(daemon, uid, directory) if _is_installed(x.origin))
-    # The rules above trust the current user, but an image needs a master that runs as root.
+    # `check` trusts the current user, but an image needs a master that runs as root.
     for key in ("envfile", "expand_file") if daemon.image else ():
         for path in getattr(daemon, key):
             with suppress(OSError):

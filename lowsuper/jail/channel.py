@@ -69,8 +69,9 @@ def _read(fd: int) -> bytes:
 def replace_daemons(spec: MasterSpec, data: bytes) -> MasterSpec:
     """Return a configuration with the daemons from `handover.encode_daemons`."""
     # Unmarshalling is safe here: the data comes from the trusted outer process.
-    daemons = from_plain(marshal.loads(data), find_classes((command, model, values)))  # noqa: S302
-    return spec.replace(daemons=daemons)
+    plain = marshal.loads(data)  # noqa: S302
+    daemons, notices = from_plain(plain, find_classes((command, model, values)))
+    return spec.replace(daemons=daemons, notices=notices)
 
 
 class InnerChannel:

@@ -177,7 +177,7 @@ def _prepare_apply(outer: OuterProcessView) -> Iterator[bytes]:
             "log that the running jail was created without; use reload"
         )
         raise RequestError(NOT_POSSIBLE, reason)
-    yield spec_transfer.dump(encode_daemons(new.daemons))
+    yield spec_transfer.dump(encode_daemons(new))
     yield from spec_transfer.pack(new, {daemon.name: daemon for daemon in before.daemons})
 
 
@@ -351,7 +351,7 @@ class OuterRequestHandler:
 
         def compare() -> bytes:
             new, diff = _compare(self._outer)
-            return spec_transfer.dump((describe_changes(diff), encode_daemons(new.daemons)))
+            return spec_transfer.dump((describe_changes(diff), encode_daemons(new)))
 
         data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
         if not data:
@@ -438,7 +438,7 @@ class OuterRequestHandler:
         joins = outer.spec.jail is not None and outer.spec.jail.joins is not None
         if request.wait and result.hooks is not None and not joins:
             yield from result.hooks.wait(connection)
-        yield success_response()
+        yield success_response(**result.warnings)
 
     def _report_setup(self) -> None:
         """Respond to a reload once its jail is set up, or the previous one has been tried again."""

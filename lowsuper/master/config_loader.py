@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.log.master import MasterLog
-    from lowsuper.master.config_reader import ConfigReader
+    from lowsuper.master.config_reader import ConfigReader, Judge
     from lowsuper.master.interfaces import MasterInterfaces
     from lowsuper.master.runtime import ProcessRuntime
 
@@ -170,40 +170,47 @@ class ConfigLoader:
         try:
             if cwd_fd >= 0:
                 _chdir_or_root(self.start_directory)
-            inputs: list[InputFile] = []
-            spec = load_config(self.arguments, self.environ, is_reload=is_reload, inputs=inputs)
-            if uses_images(spec):
-                from lowsuper.image.resolve import resolve_images
-
-                spec = resolve_images(spec, fetch=fetch, active=self.active_daemons, inputs=inputs)
-            spec = apply_defaults(spec)
-            if spec.machine is not None and not (self._controller and self._controller.is_machine):
-                spec = without_machine_section(spec)
-            if spec.control_allow or spec.control_owner:
-                from lowsuper.control.permissions import resolve_permissions
-
-                resolve_permissions(spec)
-            if spec.jail is not None and spec.jail.has_separate_root:
-                from lowsuper.check.jail_root import validate_jail_root
-
-                validate_jail_root(spec, inputs)
-                return spec
-            resolve(spec)
-            resolve_master(spec)
-            if spec.legions:
-                from lowsuper.legion.process import find_agent_user
-
-                find_agent_user(spec)
-            spec = spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
-            if is_reload and spec.hooks:
-                from lowsuper.check.path_refusals import validate_reload_hooks
-
-                validate_reload_hooks(spec)
-            return spec
+            return self._read(is_reload=is_reload, fetch=fetch)
         finally:
             if cwd_fd >= 0:
                 os.fchdir(cwd_fd)
                 os.close(cwd_fd)
+
+    def _read(self, *, is_reload: bool, fetch: bool) -> MasterSpec:
+        inputs: list[InputFile] = []
+        spec = load_config(self.arguments, self.environ, is_reload=is_reload, inputs=inputs)
+        if uses_images(spec):
+            from lowsuper.image.resolve import resolve_images
+
+            spec = resolve_images(spec, fetch=fetch, active=self.active_daemons, inputs=inputs)
+        spec = apply_defaults(spec)
+        if spec.machine is not None and not (self._controller and self._controller.is_machine):
+            spec = without_machine_section(spec)
+        if spec.control_allow or spec.control_owner:
+            from lowsuper.control.permissions import resolve_permissions
+
+            resolve_permissions(spec)
+        if uses_images(spec) or spec.jail is not None:
+            from lowsuper.process.exposure import add_warnings
+
+            spec = add_warnings(spec, inputs)
+        if spec.jail is not None and spec.jail.has_separate_root:
+            from lowsuper.check.jail_root import validate_jail_root
+
+            validate_jail_root(spec, inputs)
+            return spec
+        resolve(spec)
+        resolve_master(spec)
+        if spec.legions:
+            from lowsuper.legion.process import find_agent_user
+
+            find_agent_user(spec)
+        spec = spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
+        if is_reload and spec.hooks:
+            from lowsuper.check.path_refusals import validate_reload_hooks
+
+            validate_reload_hooks(spec)
+        return spec
 
 
 def _chdir_or_root(start_directory: str) -> None:
@@ -286,7 +293,7 @@ class ConfigReloader:
         self,
         current: MasterSpec,
         started: Mapping[str, DaemonSpec],
-        states: Mapping[str, State] | None = None,
+        states: Mapping[str, State] | Judge,
         *,
         applies: bool = False,
     ) -> None:
@@ -295,7 +302,8 @@ class ConfigReloader:
         Args:
             current: The active configuration.
             started: The specification that each daemon was last started with, by name.
-            states: The state of each daemon, unless they run in a jail below this process.
+            states: The state of each daemon. If they run in a jail below this process, the function
+                that checks a change instead.
             applies: Apply only the differences instead of reloading everything.
         """
         self.applies, self._current = applies, current
@@ -304,26 +312,37 @@ class ConfigReloader:
         if undo is not None and applies and not has_clients:
             self.restore(undo)
             self._on_loaded(undo, True)
-        elif isinstance(self._source, ConfigLoader):
-            self._source.active_daemons = current.daemons
-            if self._reader is None:
-                from lowsuper.master.config_reader import ConfigReader
-
-                self._reader = ConfigReader(
-                    self._loop,
-                    self._source.read,
-                    self._on_read,
-                    self._source.start_directory,
-                    self._exec_context,
-                )
-            self._reader.start(current, started, states, applies=applies)
-        elif applies:
-            from lowsuper.jail.handover import take_daemons
-
-            self._on_read(take_daemons(self._source, current, self._log.put), [])
+        elif applies or isinstance(self._source, ConfigLoader):
+            self._read(started, states)
         else:
             self._source.send("reload")  # the outer process replaces the whole jail
             self._on_loaded(None, False)
+
+    def _read(self, started: Mapping[str, DaemonSpec], states: Mapping[str, State] | Judge) -> None:
+        from lowsuper.check.preflight import Preflight
+        from lowsuper.master.config_reader import ConfigReader, reread
+
+        source, current, applies = self._source, self._current, self.applies
+        if isinstance(source, ConfigLoader):
+            source.active_daemons, directory = current.daemons, source.start_directory
+
+            def read() -> MasterSpec:
+                return reread(source.read, current, started, applies=applies)
+        else:
+            from lowsuper.jail.handover import decode_daemons
+
+            data, directory = source.take_daemons(), self._exec_context.directory.base
+
+            def read() -> MasterSpec:
+                return decode_daemons(current, data)
+
+        judge = (
+            states
+            if callable(states)
+            else Preflight(started, states, directory, self._exec_context, applies=applies).check
+        )
+        self._reader = self._reader or ConfigReader(self._loop, self._on_read)
+        self._reader.start(current, read, judge)
 
     def prepare_undo(self) -> MasterSpec | None:
         """Make the next `apply` undo the latest change; return the configuration before it.

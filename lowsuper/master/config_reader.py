@@ -9,15 +9,17 @@ import os
 from _io import BytesIO
 from _pickle import UnpicklingError
 
-from lowsuper.check.preflight import Preflight
+from lowsuper.check.changes import select_new
+from lowsuper.check.problems import deduplicate
+from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
 from lowsuper.control.spec_transfer import TIMEOUT, dump, load, pack, unpack
 from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
+from lowsuper.core.reload.changes import reject_emptied_files
 from lowsuper.core.reload.names import keep_names
 from lowsuper.hooks.file_actions import make_new_directories
 from lowsuper.linux import passwd, ports
-from lowsuper.linux.fork import CHANNEL_FD
+from lowsuper.linux.fork import CHANNEL_FD, die_with
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
 
@@ -25,81 +27,54 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
     from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.environment import ExecContext
     from lowsuper.process.worker import Worker
 
     ReadConfig = Callable[[], MasterSpec]
+    Judge = Callable[[MasterSpec, MasterSpec], list[ConfigProblem]]
     ResultCallback = Callable[[MasterSpec | None, list[str]], None]
 
 MAX_WORKERS = 8  # includes killed workers that have not exited yet
 TIMER_KEY = "reading"
 
 
+def reread(
+    read: ReadConfig, active: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool
+) -> MasterSpec:
+    """Read the files again. `apply` runs no hooks, but needs the new directories."""
+    spec = keep_names(active, started, reject_emptied_files(active, read()))
+    if applies:
+        make_new_directories(active, spec)
+    return spec
+
+
 class ConfigReader:
-    """Reads the configuration in a worker process, one read at a time."""
+    """Reads and checks the configuration in a worker process, one read at a time."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        read: ReadConfig,
-        on_result: ResultCallback,
-        directory: str,
-        exec_context: ExecContext,
-    ) -> None:
-        """Register the callbacks.
-
-        Args:
-            read: Parses the configuration without side effects. It runs in the worker.
-            on_result: Receives the configuration and its warnings, or None and the errors.
-            directory: The master's initial directory.
-            exec_context: Provides the variables that the daemons will inherit.
-        """
-        self._directory, self._exec_context = directory, exec_context
-        self._loop, self._read, self._on_result = loop, read, on_result
+    def __init__(self, loop: EventLoop, on_result: ResultCallback) -> None:
+        """`on_result` receives the configuration and its new warnings, or None and the errors."""
+        self._loop, self._on_result = loop, on_result
         self._worker: Worker | None = None
         self._worker_count = 0  # workers that have not exited
         self._parts: list[bytes] = []
         self._current: dict[str, DaemonSpec] = {}
 
-    def start(
-        self,
-        active: MasterSpec,
-        started: Mapping[str, DaemonSpec],
-        states: Mapping[str, State] | None = None,
-        *,
-        applies: bool = False,
-    ) -> None:
+    def start(self, active: MasterSpec, read: ReadConfig, judge: Judge) -> None:
         """Start reading the configuration, cancelling any read in progress.
 
         Args:
             active: The active configuration.
-            started: The specification with which each daemon was last started.
-            states: The daemons' states, for `Preflight`. None if they run in a jail.
-            applies: The request is `apply`, which runs no hooks but needs the new directories.
+            read: Returns the new one.
+            judge: Returns the problems of a change from one to the other. An error rejects it.
         """
         self.close()
         self._current = {each.name: each for each in active.daemons}
         self._parts = []
 
-        preflight = (
-            None
-            if states is None
-            else Preflight(started, states, self._directory, self._exec_context, applies=applies)
-        )
-
-        def read() -> MasterSpec:
-            spec = keep_names(active, started, reject_emptied_files(active, self._read()))
-            if applies:
-                make_new_directories(active, spec)
-            if preflight is not None and spec.jail is None:
-                preflight.check(active, spec)
-            return spec
-
         def work(_: EventLoop) -> Iterator[bytes]:
-            return _run_worker(read, active, self._current)
+            return _run_worker(read, judge, active, self._current)
 
         if self._worker_count >= MAX_WORKERS:
             self._on_result(
@@ -111,8 +86,8 @@ class ConfigReader:
             self._worker = start_task(self._loop, work, self._on_output, self._on_worker_exit)
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
-            # process even though that blocks the event loop.
-            self._finish(*_read_config(read, active))
+            # process even though that blocks the event loop. Only a worker may act as another user.
+            self._finish(*_read_config(read, lambda _old, _new: [], active))
             return
         self._worker_count += 1
         self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)
@@ -175,26 +150,32 @@ class ConfigReader:
             self._finish(spec, lines)
 
 
-def _read_config(read: ReadConfig, active: MasterSpec) -> tuple[MasterSpec | None, list[str]]:
+def _read_config(
+    read: ReadConfig, judge: Judge, active: MasterSpec
+) -> tuple[MasterSpec | None, list[str]]:
     """Return the configuration and its new warnings, or None and the errors."""
-    from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
-
     try:
         spec = read()
-        return spec, list(map(format_problem, find_new_warnings(active, spec)))
+        problems = [*select_new(spec.notices, active.notices), *judge(active, spec)]
+        problems = deduplicate(problems, spec.daemons)
     except (LowsuperError, OSError, ImportError) as error:
         return None, format_error_lines(error)
+    if errors := [each for each in problems if each.is_error]:
+        return None, list(map(format_problem, errors))
+    return spec, list(map(format_problem, problems))
 
 
 def _run_worker(
     read: ReadConfig,
+    judge: Judge,
     active: MasterSpec,
     current: Mapping[str, DaemonSpec],
 ) -> Iterator[bytes]:
     """Read and serialize the configuration. This runs in the worker process."""
-    old_ports, users = ports.list_ports(), passwd.start_caching()
+    old_ports, users, master = ports.list_ports(), passwd.start_caching(), os.getppid()
     try:
-        spec, lines = _read_config(read, active)
+        spec, lines = _read_config(read, judge, active)
+        die_with(master)
     except Exception as error:  # the worker has no log, so send the traceback to the master
         yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))
         return

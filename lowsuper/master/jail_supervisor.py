@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.hook import Hook, HookAction
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.jail.chroot import NamespaceFd
     from lowsuper.jail.control import OuterRequestHandler
@@ -560,19 +561,25 @@ class JailSupervisor:
 
     def _load_config(self) -> None:
         self._is_loading = True
-        self._reloader.start(self._spec, {each.name: each for each in self._spec.daemons})
+        started = {each.name: each for each in self._spec.daemons}
+        self._reloader.start(self._spec, started, self._judge_reload)
+
+    def _judge_reload(self, active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
+        created = self._jail_process.mount_points if self._jail_process is not None else ()
+        return jail_check.judge_replacement(
+            active,
+            spec,
+            self._loader.start_directory,
+            sources=self.sources,
+            temporary={(each.device, each.inode) for each in created},
+            stopped={*self._stopped, *self.disabled},
+        )
 
     def _validate_reload(self, spec: MasterSpec) -> None:
-        """Check a new configuration against the host."""
-        created = self._jail_process.mount_points if self._jail_process is not None else ()
-        jail_check.validate_replacement(
-            self._spec, spec, {(each.device, each.inode) for each in created}
-        )
+        """Check a new configuration against the running jail."""
+        jail_check.validate_ports(self._spec, spec)
         if self._jail_process is not None and spec.jail is not None and not spec.hooks:
             check_owners(self._jail_process.jail, spec.jail)  # a hook may change the owner
-        jail_check.validate_daemons(
-            self._spec, spec, self.sources, {*self._stopped, *self.disabled}
-        )
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
         """Apply a reloaded configuration, or report a failed reload if `spec` is None."""
@@ -580,7 +587,7 @@ class JailSupervisor:
             self._queue.append(ConfigRejected())
             return
         if self._interfaces.request_handler is not None:
-            self._interfaces.request_handler.on_loaded(spec, None, [])
+            self._interfaces.request_handler.on_loaded(spec, None, self._reloader.messages)
         if not self._state.may_revert:
             self._previous = self._proven or self._spec, self._runtime.exec_context.save_state()
         self._reconfigure(spec)

@@ -111,6 +111,14 @@ def _find_existing(path: str) -> str:
     return path
 
 
+def add_warnings(spec: MasterSpec, inputs: Iterable[InputFile]) -> MasterSpec:
+    """Return a configuration with the warnings about its containers among its notices."""
+    warnings = (each for each in check_inputs(spec, inputs) if not each.is_error)
+    return spec.replace(
+        notices=tuple(dict.fromkeys((*spec.notices, *warnings, *check_files(spec))))
+    )
+
+
 def check_files(spec: MasterSpec) -> list[ConfigProblem]:
     """Return a warning for each of the host's files and directories in a container's reach."""
     exposed = pack(spec)

@@ -51,16 +51,6 @@ def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
     return after
 
 
-def find_new_warnings(before: MasterSpec, after: MasterSpec) -> list[ConfigProblem]:
-    """Return the warnings that only the new configuration has, ignoring line numbers."""
-    previous = {each.replace(origin=each.origin.replace(line=0)) for each in before.notices}
-    return [
-        each
-        for each in after.notices
-        if each.replace(origin=each.origin.replace(line=0)) not in previous
-    ]
-
-
 class FieldChange(Record):
     """The old and new value of a changed field."""
 

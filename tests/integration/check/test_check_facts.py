@@ -6,10 +6,17 @@ import tempfile
 
 import pytest
 
-from lowsuper.check.facts import HostFacts
+from lowsuper.check.file_tree import FileTree, UnusableError
+from lowsuper.check.outlook import require_output
+from lowsuper.check.programs import Launcher
+from lowsuper.check.smart import (
+    check_state_directory,
+    describe_untrusted_writers,
+    explain_rejection,
+)
 from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.values import ConfigOrigin
-from lowsuper.process.plan import UserIdentity
+from lowsuper.process.plan import Environment, UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
 ORIGIN = ConfigOrigin("a.ini", 3, "attach-daemon2", "cmd=x")
@@ -94,6 +101,19 @@ def test_other_user_is_refused_without_root(not_root):
     assert resolve_identity(str(own.uid), str(own.gid), ORIGIN) is None
 
 
+def explain(function, *arguments, **keywords):
+    try:
+        function(*arguments, **keywords)
+    except UnusableError as error:
+        return error.reason
+    return ""
+
+
+def judge(program, user=None, directory="/", path=os.defpath, **keywords):
+    launcher = Launcher(FileTree(), directory, user, Environment({"PATH": path}))
+    return explain(launcher.check, program, **keywords)
+
+
 @pytest.fixture
 def make(tmp_path):
     def _make(name, text, mode=0o755):
@@ -113,70 +133,52 @@ def make(tmp_path):
         (b"#!/bin/sh\n", 0o644, "not executable"),
         (b"echo hi\n", 0o755, "neither an ELF executable nor a script with a #! line"),
         (b"", 0o755, "neither an ELF executable nor a script with a #! line"),
-        (b"#!/nope/python\n", 0o755, "cannot execute interpreter /nope/python"),
+        (b"#!/nope/python\n", 0o755, "/nope/python does not exist"),
         (b"#! \n", 0o755, "missing interpreter after #!"),
         (b"#!/bin/sh\r\n", 0o755, "carriage return"),
-        (b"#!/usr/bin/env nope-lang\n", 0o755, "interpreter nope-lang not found in PATH"),
+        (b"#!/usr/bin/env nope-lang\n", 0o755, "nope-lang not found in PATH"),
         (b"#!/usr/bin/env sh\n", 0o755, ""),
         (b"#!/usr/bin/env -S sh -e\n", 0o755, ""),
     ],
 )
 def test_program_is_validated_by_mode_and_first_line(make, text, mode, reason):
-    judged = HostFacts(os.environ).check_program(make("x", text, mode), None, by_shell=False)
+    judged = judge(make("x", text, mode))
     assert reason in judged
     assert bool(reason) == bool(judged)
 
 
 def test_shell_treats_a_file_without_an_interpreter_line_as_a_script(make):
-    assert HostFacts({}).check_program(make("x", b"echo hi\n"), None, by_shell=True) == ""
+    assert judge(make("x", b"echo hi\n"), by_shell=True) == ""
 
 
 @needs_root
 def test_program_is_checked_as_the_daemons_user(make, tmp_path):
-    facts = HostFacts(os.environ)
-    nobody = facts.resolve_identity("nobody", None, ORIGIN)
+    nobody = resolve_identity("nobody", None, ORIGIN)
+    tmp_path.chmod(0o755)
     path = make("x", b"#!/bin/sh\n", 0o700)
-    for directory in (tmp_path, *tmp_path.parents):
-        if directory.stat().st_uid == 0 and str(directory).startswith("/tmp/"):
-            directory.chmod(0o755)
-    assert facts.check_program(path, nobody, by_shell=False) == "not executable by user nobody"
+    assert "not executable by user nobody" in judge("./x", nobody, str(tmp_path))
+    os.chmod(path, 0o711)
+    assert "not readable" in judge("./x", nobody, str(tmp_path))
     os.chmod(path, 0o755)
-    assert facts.check_program(path, nobody, by_shell=False) == ""
+    assert judge("./x", nobody, str(tmp_path)) == ""  # even if a parent is closed
     tmp_path.chmod(0o700)
-    assert facts.check_program(path, nobody, by_shell=False) == (
-        f"user nobody cannot access directory {tmp_path}"
-    )
+    assert f"cannot access directory {tmp_path}" in judge("./x", nobody, str(tmp_path))
+    assert (os.geteuid(), os.getegid()) == (0, 0)
 
 
 # Pidfiles.
 
 
-@pytest.mark.parametrize(
-    ("text", "mode", "is_program"),
-    [
-        (b"\x7fELF", 0o755, True),
-        (b"#!/bin/sh\n", 0o755, True),
-        (b"123\n", 0o755, False),
-        (b"", 0o777, False),
-        (b"\x7fELF", 0o644, False),
-    ],
-)
-def test_program_is_distinguished_from_a_pidfile(make, text, mode, is_program):
-    assert HostFacts({}).is_program(make("x", text, mode)) is is_program
-
-
 def test_untrusted_pidfile_is_reported(make, tmp_path):
-    facts = HostFacts({})
-    assert facts.check_pidfile(f"{tmp_path}/nope") == ""
+    assert explain_rejection(f"{tmp_path}/nope") == ""
     path = make("x.pid", b"1\n", 0o644)
-    assert facts.check_pidfile(path) == ""
+    assert explain_rejection(path) == ""
     os.symlink("x.pid", tmp_path / "link")
-    assert facts.check_pidfile(f"{tmp_path}/link") == "the pidfile is a symbolic link"
+    assert explain_rejection(f"{tmp_path}/link") == "the pidfile is a symbolic link"
     os.mkfifo(tmp_path / "fifo")
-    assert facts.check_pidfile(f"{tmp_path}/fifo") == "the pidfile is not a regular file"
-    assert not facts.is_program(f"{tmp_path}/fifo")
+    assert explain_rejection(f"{tmp_path}/fifo") == "the pidfile is not a regular file"
     os.link(path, tmp_path / "other")
-    assert facts.check_pidfile(path) == "the pidfile has multiple hard links"
+    assert explain_rejection(path) == "the pidfile has multiple hard links"
 
 
 WWW = UserIdentity(4000000001, 4000000002, (4000000003,), "www")
@@ -197,24 +199,11 @@ WWW = UserIdentity(4000000001, 4000000002, (4000000003,), "www")
     ],
 )
 def test_directory_write_permission(open_directory, owner, mode, is_allowed):
-    facts = HostFacts({})
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
-    reason = facts.check_writable(open_directory, WWW)
-    assert reason == ("" if is_allowed else f"user www cannot write to {open_directory}")
-    assert facts.check_writable(open_directory, None) == ""
-
-
-@needs_root
-def test_file_write_permission(open_directory):
-    facts = HostFacts({})
     path = f"{open_directory}/x.pid"
-    assert facts.check_writable(path, WWW) == "No such file or directory"
-    with open(path, "w"):
-        os.chmod(path, 0o602)
-    assert facts.check_writable(path, WWW) == ""
-    os.chmod(open_directory, 0o700)
-    assert facts.check_writable(path, WWW) == f"user www cannot access directory {open_directory}"
+    assert (explain(require_output, FileTree(), path, WWW) == "") == is_allowed
+    assert explain(require_output, FileTree(), path, None) == ""
 
 
 @needs_root
@@ -236,7 +225,7 @@ def test_file_write_permission(open_directory):
 def test_replaceable_file_is_reported(open_directory, owner, mode, writers):
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
-    assert HostFacts({}).describe_untrusted_writers(open_directory, WWW) == writers
+    assert describe_untrusted_writers(open_directory, WWW) == writers
 
 
 @needs_root
@@ -257,40 +246,32 @@ def test_directory_for_records(open_directory, owner, mode, holds, reason):
     os.chown(path, owner, owner)
     if holds:
         os.mkdir(f"{path}/{holds}")
-    facts = HostFacts({})
-    assert facts.find_state_directory(path, None) == path
-    assert facts.check_state_directory(path, None) == reason
-    assert facts.check_state_directory(f"{path}/", None) == reason
+    assert explain(check_state_directory, path, os.geteuid()) == reason
+    assert explain(check_state_directory, f"{path}/", os.geteuid()) == reason
     # An empty root-owned directory is chowned to the user that the master switches to.
     for_www = f"directory is owned by uid {owner}" if holds else reason
-    assert facts.check_state_directory(path, WWW) == for_www
+    assert explain(check_state_directory, path, WWW.uid) == for_www
 
 
 @needs_root
 def test_state_directory_that_does_not_exist_yet(open_directory, not_root):
-    facts = HostFacts({})
-    assert facts.check_state_directory(f"{open_directory}/a/b/c", None) == ""
-    assert facts.check_state_directory("/lowsuper-none/a", None) == ""
-    assert facts.find_state_directory(None, None) == "/run/lowsuper/state"
-    assert facts.find_state_directory(None, WWW) == "/run/lowsuper/state-4000000001"
+    assert explain(check_state_directory, f"{open_directory}/a/b/c", os.geteuid()) == ""
+    assert explain(check_state_directory, "/lowsuper-none/a", os.geteuid()) == ""
     os.symlink("/run", f"{open_directory}/link")
-    assert facts.check_state_directory(f"{open_directory}/link", None) == "not a directory"
+    assert (
+        explain(check_state_directory, f"{open_directory}/link", os.geteuid()) == "not a directory"
+    )
     os.mkdir(f"{open_directory}/shared")
     os.chmod(f"{open_directory}/shared", 0o777)
-    reason = facts.check_state_directory(f"{open_directory}/shared/a", None)
+    reason = explain(check_state_directory, f"{open_directory}/shared/a", os.geteuid())
     assert reason == f"unsafe path: {open_directory}/shared is writable by users other than uid 0"
     os.mkdir(f"{open_directory}/own")
     os.chown(f"{open_directory}/own", WWW.uid, WWW.gid)
-    assert facts.check_state_directory(f"{open_directory}/own/a", WWW) == ""
+    assert explain(check_state_directory, f"{open_directory}/own/a", WWW.uid) == ""
     not_root()
-    facts = HostFacts({})
     uid = os.geteuid()
-    reason = facts.check_state_directory("/lowsuper-none/a", None)
+    reason = explain(check_state_directory, "/lowsuper-none/a", os.geteuid())
     assert reason == f"cannot create the directory: user {uid} cannot write to /"
-
-
-def test_write_permission_of_a_missing_path(tmp_path):
-    assert HostFacts({}).describe_untrusted_writers(f"{tmp_path}/nope", None) == ""
 
 
 @pytest.fixture
@@ -303,15 +284,13 @@ def open_directory():
 
 
 def test_directory_is_not_a_program(tmp_path):
-    assert HostFacts({}).check_program(str(tmp_path), None, by_shell=False) == "is a directory"
+    assert "is a directory" in judge(str(tmp_path))
 
 
 def test_program_is_found_in_path(make, tmp_path):
     make("plain", b"", 0o644)
-    path = make("tool", b"#!/bin/sh\n")
-    facts = HostFacts({"PATH": f"/nope:{tmp_path}"})
-    assert facts.find_program("tool", "/") == path
-    assert facts.find_program("plain", "/") == f"{tmp_path}/plain"
-    assert facts.find_program("nope", "/") == ""
-    assert facts.find_program("./tool", str(tmp_path)) == f"{tmp_path}/./tool"
-    assert facts.find_program("./nope", str(tmp_path)) == ""
+    make("tool", b"#!/bin/sh\n")
+    path = f"/nope:{tmp_path}"
+    assert judge("tool", path=path) == judge("./tool", directory=str(tmp_path)) == ""
+    assert "not executable" in judge("plain", path=path)
+    assert "not found" in judge("nope", path=path)

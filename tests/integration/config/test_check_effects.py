@@ -46,6 +46,7 @@ def test_setting_without_effect_is_a_warning(check, context, line):
         ("pre_start = +true", False, False),
         ("requires = s\n[daemon:s]\ncommand = true\ntype = oneshot", False, False),
         ("requires = s\n[daemon:s]\ncommand = true", True, True),
+        ("requires = s\n[daemon:s]\ncommand = true\nready = exec:true", False, False),
         ("[uwsgi]\nhook-as-user = exec:true", False, False),
     ],
 )
@@ -70,7 +71,7 @@ def test_root_is_not_advised_to_become_root(tmp_path):
     (tmp_path / "a.ini").write_text("[daemon:d]\ncommand = true\nnice = -5\n")
     spec, _ = read_and_check([str(tmp_path / "a.ini")], runs_commands=False)
     for uid in (0, 7):
-        (warning,) = privilege_warnings(spec, Privileges(uid, frozenset(), 0, 0, {}, 0), str)
+        (warning,) = privilege_warnings(spec, Privileges(uid, frozenset(), 0, 0, {}, 0))
         assert (warning.advice == AS_ROOT) == bool(uid)
 
 

@@ -8,9 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import lowsuper
-from lowsuper.check.facts import HostFacts
-from lowsuper.check.problems import find_problems
-from lowsuper.config.read.files import load_config
+from lowsuper.check.command import read_and_check
 from lowsuper.control.server import MAX_CONNECTIONS_PER_USER
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.jails import make_root
@@ -41,8 +39,8 @@ def as_nobody():
     ],
 )
 def test_check_resolves_the_users_and_groups(masters, line, is_valid):
-    spec = load_config([str(masters.write(f"{WEB}{line}"))], {})
-    assert is_valid == (not find_problems(spec, HostFacts(os.environ)))
+    _, problems = read_and_check([str(masters.write(f"{WEB}{line}"))], runs_commands=False)
+    assert is_valid == (not problems)
 
 
 def test_permitted_user_selects_the_master_by_its_file(open_masters, monkeypatch):

@@ -81,7 +81,7 @@ def test_missing_path_is_a_warning_if_a_hook_may_create_it(check, tmp_path):
         f"namespace = {tmp_path}/none", "exec-pre-jail = true", "attach-daemon = sleep 9"
     )
     assert problem.startswith("warning: ")
-    assert problem.endswith("/none does not exist; ignore this if a hook creates it")
+    assert "/none does not exist; ignore this if a hook" in problem
 
 
 def test_programs_users_and_directories_are_those_of_the_jail(check, root):
@@ -92,8 +92,8 @@ def test_programs_users_and_directories_are_those_of_the_jail(check, root):
         "attach-daemon = python3 -V",
         "attach-daemon2 = cmd=sleep 9,uid=nobody",
     )
-    # The hook might create the directory and the daemon's program. Warnings come first.
-    wanted = ("not a directory", "program python3 not found", "does not exist", "unknown user")
+    # The hook might create the daemon's program. Warnings come first.
+    wanted = ("program python3 not found", "/var does not exist", "does not exist", "unknown user")
     for problem, reason in zip(problems, wanted, strict=True):
         assert reason in problem
 
@@ -117,7 +117,7 @@ def test_smart_daemon_in_a_jail_causes_a_warning(check, root):
 
 
 def test_check_validates_the_user_namespace(check, root):
-    root.chmod(0o700)
+    root.parent.chmod(0o700)
     lines = f"namespace = {root}", "attach-daemon2 = cmd=/bin/sleep 9,uid=web"
     assert check(*lines, "namespace-user = true") == []
     (problem,) = check(*lines, "namespace-user = 60000")

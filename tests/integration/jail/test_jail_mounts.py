@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.check.jail import JailSystemFacts
 from lowsuper.check.users import check_idmapped_mount
-from lowsuper.core.spec.jail import JailSpec
 from tests.support.jails import PatchedMaster, find_jail_init, make_root, own_mounts
 from tests.support.masters import need, needs_root, replace_file
 
@@ -131,7 +129,3 @@ def test_new_proc_of_a_daemon_has_read_only_kernel_controls(masters, root):
     master = masters.start(jail(root, STANDARD, daemon))
     assert master.wait_output("mode (r[ow])")[1] == "ro"
     assert master.stop() == 0
-
-
-def test_check_finds_a_missing_cgroup_controller_for_a_jail(root):
-    assert JailSystemFacts({}, JailSpec(root=str(root))).check_controller("nonexistent")

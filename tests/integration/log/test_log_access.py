@@ -7,9 +7,7 @@ import struct
 
 import pytest
 
-from lowsuper.check.facts import HostFacts
-from lowsuper.check.problems import find_problems
-from lowsuper.config.read.files import load_config
+from lowsuper.check.command import read_and_check
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
@@ -188,5 +186,5 @@ def test_reopen_follows_the_replaced_directory_of_a_rotated_log(masters):
 @pytest.mark.parametrize(("name", "is_valid"), [("log", False), ("../old", False), ("old", True)])
 def test_check_rejects_an_unusable_backup_name(masters, name, is_valid):
     path = masters.write(f"logto = {{T}}/log\nlog-backupname = {{T}}/{name}\n{TALKER}")
-    problems = find_problems(load_config([str(path)], {}), HostFacts(os.environ))
+    _, problems = read_and_check([str(path)], runs_commands=False)
     assert is_valid == all(each.origin.key != "log-backupname" for each in problems)

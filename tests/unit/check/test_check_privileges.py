@@ -19,7 +19,7 @@ def find(text, powers=POWERS):
             each.reason.rpartition("CAP_")[2].split(",")[0].lower(),
             each.is_error,
         )
-        for each in privilege_warnings(spec, powers, lambda path: "no" * path.startswith("/var/"))
+        for each in privilege_warnings(spec, powers)
     ]
 
 
@@ -34,7 +34,6 @@ def find(text, powers=POWERS):
         ("root = /srv", "root", "sys_admin"),
         ("namespaces = net", "namespaces", "sys_admin"),
         ("caps = net_admin", "caps", "net_admin"),
-        ("log = /var/log/web", "log", "no"),
     ],
 )
 def test_missing_capability_causes_a_warning(line, key, cap):
@@ -47,13 +46,7 @@ def test_unprivileged_setting_causes_no_warning():
     assert find("\n".join(("[daemon:web]", "command = sleep 1", *lines, *more, ""))) == []
 
 
-def test_paths_of_the_master_are_checked():
-    assert find("[uwsgi]\nlogto = /var/log/x\npidfile = /srv/x\nattach-daemon = sleep 1\n") == [
-        ("", "logto", "no", False)
-    ]
-
-
 def test_warning_names_the_line_of_its_key():
-    spec = load_text("[daemon:web]\ncommand = sleep 1\nnice = -1\nlog = /var/log/web\n")
-    warnings = privilege_warnings(spec, POWERS, lambda _: "not writable")
-    assert [each.origin.line for each in warnings] == [3, 4]
+    spec = load_text("[daemon:web]\ncommand = sleep 1\nnice = -1\nns_pid = true\n")
+    warnings = privilege_warnings(spec, POWERS)
+    assert {each.origin.line for each in warnings} == {3, 4}

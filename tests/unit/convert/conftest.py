@@ -18,4 +18,5 @@ def capable_host(monkeypatch):
     monkeypatch.setattr(command, "find_unavailable", lambda _: [])
     monkeypatch.setattr(host_support, "find_unavailable", lambda _: [])
     monkeypatch.setattr(refusals, "read_privileges", lambda: privileges)
+    monkeypatch.setattr(command, "read_privileges", lambda: privileges)
     return privileges

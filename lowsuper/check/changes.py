@@ -1,0 +1,66 @@
+"""Decide which problems of a new configuration stop a reload, and which are worth a warning."""
+
+from __future__ import annotations
+
+from lowsuper.check.problems import check_options, check_settings
+from lowsuper.check.start import check_start
+from lowsuper.core.master.index import index_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from lowsuper.check.outlook import Outlook
+    from lowsuper.core.spec.values import ConfigProblem
+
+
+def select_new(
+    problems: Iterable[ConfigProblem], known: Iterable[ConfigProblem]
+) -> list[ConfigProblem]:
+    """Return the problems that are not known, whichever line they have moved to."""
+
+    def identify(each: ConfigProblem) -> object:
+        return each.daemon, each.origin.key, each.origin.value, each.reason, each.is_error
+
+    identities = set(map(identify, known))
+    return [each for each in problems if identify(each) not in identities]
+
+
+def judge_change(
+    old: Outlook,
+    new: Outlook,
+    *,
+    vital: Collection[str],
+    serving: Collection[str],
+    restarts_master: bool,
+) -> list[ConfigProblem]:
+    """Return the problems that are new. Only those that would cause an outage remain errors.
+
+    Args:
+        vital: The daemons for whose start a serving daemon would be stopped.
+        serving: Those of them that are known to have started. If the active configuration cannot
+            start one again, its files have changed, so that error counts as new.
+        restarts_master: The master's options and hooks take effect again.
+    """
+    problems = check_options(new)
+    problems = problems and select_new(problems, check_options(old))
+    problems = _grade(problems, is_vital=restarts_master and bool(vital))
+    previous = index_of(old.spec).by_name
+    has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
+    for daemon in new.spec.daemons:
+        before, is_vital = previous.get(daemon.name), daemon.name in vital
+        is_same = before is not None and before.replace(origin=daemon.origin) == daemon
+        if is_same and not (is_vital or has_moved):
+            continue
+        start = check_start(new, daemon)
+        found = [*check_settings(new, daemon), *start]
+        if found and before is not None:
+            found = select_new(found, [*check_settings(old, before), *check_start(old, before)])
+        if is_vital and daemon.name in serving:
+            found += [each for each in start if each.is_error]
+        problems += _grade(found, is_vital=is_vital)
+    return problems
+
+
+def _grade(problems: list[ConfigProblem], *, is_vital: bool) -> list[ConfigProblem]:
+    return problems if is_vital else [each.replace(is_error=False) for each in problems]

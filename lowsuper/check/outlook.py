@@ -1,0 +1,261 @@
+"""What the starts of a configuration will find, and how a problem with it is graded."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+from errno import EACCES, EROFS
+
+from lowsuper.check import path_refusals
+from lowsuper.check.file_tree import UnusableError, acting_as, describe_user
+from lowsuper.config.paths import find_origin
+from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.hook import ChangeDirectory, Exit, MakeDirectories, Print, SetVariable
+from lowsuper.core.spec.lifecycle import PRE_START
+from lowsuper.core.spec.model import HOOK_PHASES, LOG_FILE_HOOKS, has_volumes
+from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.linux import passwd
+from lowsuper.linux.inotify import locate_file
+from lowsuper.process import exposure
+from lowsuper.process.plan import change_environment
+from lowsuper.process.user import resolve_identity
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from lowsuper.check.file_tree import File, FileTree
+    from lowsuper.config.paths import ConfiguredPath
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+    from lowsuper.process.plan import Environment, UserIdentity
+
+START_PHASES = HOOK_PHASES[: HOOK_PHASES.index("as-user") + 1]
+REPAIR_ADVICE = "ignore this if "
+_DECLARED = (MakeDirectories, ChangeDirectory, SetVariable, Print, Exit)
+"""The hook actions whose whole effect is known in advance."""
+
+
+class TemplateError(UnusableError):
+    """A template fails in the environment of this process, which the master need not have."""
+
+
+class Outlook:
+    """The files, directory, environment and user of a master when it starts its daemons."""
+
+    def __init__(
+        self,
+        spec: MasterSpec,
+        files: FileTree,
+        start_directory: str,
+        environment: Environment,
+        hooks: Sequence[Hook],
+    ) -> None:
+        """`hooks` are those that run before the daemons start. The rest describes the present."""
+        self.spec, self.start_directory = spec, start_directory
+        self.present, self.files = files, files.copy()
+        self.base = self.directory = os.path.join(start_directory, spec.chdir or "")
+        self.environment = environment
+        self.untrusted = exposure.pack_for_daemons(spec)
+        self.is_master = False  # the privileges and environment of this process are the master's
+        self.settled: Collection[str] = ()  # dependencies that will not run again before a start
+        self.in_use: Collection[str] = ()  # volumes that no start will create again
+        self.hook_repair = self.outer_repair = ""  # the latter is that of the hooks outside a jail
+        self.user: UserIdentity | None = None  # of the `uid` and `gid` options
+        self._preceded: set[str] | None = None
+        for hook in hooks:
+            self.expect(hook)
+        with suppress(SpawnPlanError):  # reported with the other options
+            self.user = self.resolve_user()
+
+    def expect(self, hook: Hook) -> None:
+        """Assume that a hook has run."""
+        match hook.action:
+            case MakeDirectories(path=path, user=user):
+                self.files.provide(self.locate(path))
+                if user:
+                    with suppress(OSError):
+                        self.files.reassigned.add(self.files.find(self.locate(path)).host)
+            case ChangeDirectory(path=path):
+                self.directory = self.locate(path)
+            case SetVariable(change=change):
+                self.environment = change_environment(self.environment, (change,))
+        if may_repair(hook):
+            self.hook_repair = "a hook"
+
+    def find_repair(self, daemon: DaemonSpec) -> str:
+        """Name what may change any file between now and a daemon's start, or return ""."""
+        if self._preceded is None:
+            self._preceded = _find_preceded(self.spec, self.settled)
+        return self.hook_repair or ("a dependency" if daemon.name in self._preceded else "")
+
+    def find_late_repair(self, daemon: DaemonSpec) -> str:
+        """Like `find_repair`, for what the daemon needs only after its `pre_start` commands."""
+        return self.find_repair(daemon) or (PRE_START if daemon.pre_start else "")
+
+    @property
+    def operator(self) -> UserIdentity | None:
+        """The user that the master becomes before it starts daemons, unless that is this one."""
+        drops = self.user is not None and self.user.uid and not self.spec.master_as_root
+        return self.user if drops else None
+
+    @property
+    def restricted(self) -> UserIdentity | None:
+        """Like `operator`, but None if that user keeps a capability that bypasses permissions."""
+        return self.limit(self.operator, None)
+
+    def limit(self, user: UserIdentity | None, caps: Collection[int] | None) -> UserIdentity | None:
+        """Return the user for a test of access, or None if permissions do not restrict it."""
+        caps = self.spec.caps if caps is None else caps
+        return user if user and user.uid and not path_refusals.overrides_permissions(caps) else None
+
+    def resolve_user(self) -> UserIdentity | None:
+        """Resolve the options `uid`, `gid` and `add-gid`, or raise SpawnPlanError."""
+        spec = self.spec
+        origin = find_origin(spec, ("uid",), "")
+        return self.resolve(spec.user, spec.group, origin, "", spec.add_groups)
+
+    def resolve(
+        self,
+        user: str | None,
+        group: str | None,
+        origin: ConfigOrigin,
+        daemon: str = "",
+        add_groups: Sequence[str] = (),
+    ) -> UserIdentity | None:
+        """Call `resolve_identity` with the user database of the master's root."""
+        if self.files.has_host_root or not (user or group or add_groups):
+            return resolve_identity(user, group, origin, daemon, add_groups)
+        if any(self.files.find_mount(x)[0] != "/" for x in ("/etc/passwd", "/etc/group")):
+            return None
+        passwd.use_files(passwd.read_files(self.files.locate("/")))
+        try:
+            return resolve_identity(user, group, origin, daemon, add_groups)
+        finally:
+            passwd.use_files(None)
+
+    def locate(self, path: str) -> str:
+        """Return the absolute form of a path that starts at the master's working directory."""
+        return os.path.join(self.directory, path)
+
+    def locate_output(self, path: str) -> str:
+        """Like `locate`, for a log or pidfile, in which ".." is resolved differently."""
+        return (locate_file if self.files.has_host_root else os.path.normpath)(self.locate(path))
+
+
+def find_refusal(
+    files: FileTree, configured: ConfiguredPath, uid: int = 0, opener: UserIdentity | None = None
+) -> tuple[str, bool]:
+    """Call `path_refusals.find_refusal` for an absolute path, as the user that opens it."""
+    if configured.root is None and files.has_host_root:
+        with acting_as(opener):
+            return path_refusals.find_refusal(configured, uid, 0)
+    if configured.root is None:  # the policy applies within the mount that contains the path
+        target, source = files.find_mount(os.path.dirname(os.path.normpath(configured.path)))
+        root, path = source.host, configured.path.removeprefix(target.rstrip("/"))
+    else:
+        try:
+            root, path = files.find(configured.root).host, configured.path
+        except OSError:
+            return "", False
+    configured = configured.replace(root=root, path=path)
+    return path_refusals.find_refusal(configured, uid, opener.uid if opener else 0)
+
+
+def may_repair(hook: Hook) -> bool:
+    """Return whether a hook can change files in a way that is not known in advance."""
+    return not isinstance(hook.action, _DECLARED) and hook.origin.key not in LOG_FILE_HOOKS
+
+
+def _works_first(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon can do anything before its dependents start."""
+    is_awaited = daemon.kind == "oneshot" or daemon.ready is not None or daemon.pidfile is not None
+    return is_awaited or bool(daemon.pre_start) or has_volumes(daemon)
+
+
+def _find_preceded(spec: MasterSpec, settled: Collection[str]) -> set[str]:
+    """Return the daemons that wait, even indirectly, for something that can change files."""
+    index = index_of(spec)
+    preceded = {each.name for each in spec.daemons if each.devices}
+    todo = [each.name for each in spec.daemons if each.name not in settled and _works_first(each)]
+    seen = set[str]()
+    for name in todo:
+        for node in {*index.nodes_of(name)} - seen:
+            seen.add(node)
+            dependents = [each for cohort in index.dependents(node) for each in cohort.names]
+            preceded.update(dependents)
+            todo += dependents
+    return preceded
+
+
+class Findings:
+    """Collects the problems of one daemon, or those of the master's options."""
+
+    def __init__(self, outlook: Outlook, daemon: str = "") -> None:
+        self._daemon, self._is_master = daemon, outlook.is_master
+        self.problems: list[ConfigProblem] = []
+
+    def warn(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
+        """Record a problem that does not prevent a start."""
+        self.problems.append(ConfigProblem(origin, reason, self._daemon, advice, is_error=False))
+
+    def fail(self, origin: ConfigOrigin, reason: str, advice: str = "", repair: str = "") -> None:
+        """Record an error, or a warning if `repair` names something that may remove it in time."""
+        if repair:
+            remark = f"{REPAIR_ADVICE}{repair} creates or repairs it"
+            self.warn(origin, reason, f"{advice}; {remark}" if advice else remark)
+        else:
+            self.problems.append(ConfigProblem(origin, reason, self._daemon, advice))
+
+    @contextmanager
+    def about(
+        self, origin: ConfigOrigin, repair: str = "", *, is_vital: bool = True
+    ) -> Iterator[None]:
+        """Record the exception that ends a block as a problem with a setting."""
+        try:
+            yield
+        except UnusableError as error:
+            reason, advice = error.reason, error.advice
+            is_vital &= self._is_master or not isinstance(error, TemplateError)
+        except OSError as error:
+            reason, advice = str(error if isinstance(error, KernelError) else error.strerror), ""
+            if error.errno == EACCES and os.geteuid() and not self._is_master:
+                advice = "run the check as the user that starts the master"
+                self.warn(origin, f"not checked: {reason}", advice)
+                return
+        else:
+            return
+        if is_vital:
+            self.fail(origin, reason, advice, repair)
+        else:
+            self.warn(origin, reason, advice)
+
+
+def find_directory(files: FileTree, path: str, start: str = "/") -> File:
+    """Return a directory, or raise UnusableError or OSError."""
+    try:
+        file = files.find(path, start)
+    except (FileNotFoundError, NotADirectoryError):
+        raise UnusableError(f"directory {os.path.join(start, path)} does not exist") from None
+    if not file.may_be_directory:
+        raise UnusableError(f"{file.path} is not a directory")
+    return file
+
+
+def require_output(files: FileTree, path: str, user: UserIdentity | None) -> None:
+    """Raise UnusableError or OSError unless a user can write to a file, or create it."""
+    find_directory(files, os.path.dirname(path))
+    if files.is_directory(path):
+        raise UnusableError("path is a directory", "specify a file")
+    is_new = files.lacks(path)
+    file = files.find(os.path.dirname(path) if is_new else path, "/", user)
+    if files.permits(file, os.W_OK | (os.X_OK if is_new else 0), user):
+        return
+    if os.statvfs(file.host).f_flag & os.ST_RDONLY:
+        raise KernelError(file.path, EROFS)
+    if user is None:
+        raise KernelError(file.path, EACCES)
+    advice = "use a directory that this user can write to"
+    raise UnusableError(f"{describe_user(user)} cannot write to {file.path}", advice)

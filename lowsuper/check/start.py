@@ -1,0 +1,448 @@
+"""Answer whether a daemon will start, for `check` as well as for `apply` and `reload`.
+
+The plan comes from the functions that `master.prepare` uses. It is followed in the order of
+csrc/helper/start/steps.c, on a `FileTree` instead of the real mounts.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from errno import EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
+
+from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
+from lowsuper.check.outlook import (
+    Findings,
+    TemplateError,
+    find_directory,
+    find_refusal,
+    require_output,
+)
+from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
+from lowsuper.check.programs import Launcher
+from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_ROOT
+from lowsuper.config.paths import list_daemon_paths
+from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.spec.command import parse_command, static_argv
+from lowsuper.core.spec.lifecycle import (
+    ON_FAILURE,
+    POST_STOP,
+    PRE_START,
+    RELOAD_COMMAND,
+    STOP_COMMAND,
+    parse_lifecycle_command,
+)
+from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.protection import is_below
+from lowsuper.linux.native import lib
+from lowsuper.process import credentials, envfile, variables
+from lowsuper.process.namespaces import has_own_root
+from lowsuper.process.plan import (
+    MASTER_PREFIX,
+    MASTER_VARIABLES,
+    Environment,
+    UserIdentity,
+    build_plan,
+    inherit_environment,
+    isolate,
+)
+from lowsuper.process.private_mounts import add_private_mounts
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.check.file_tree import File, FileTree
+    from lowsuper.check.outlook import Outlook
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
+    from lowsuper.process.plan import SpawnMount, SpawnPlan
+
+_CREDENTIALS = "/proc/self/credentials"  # only a placeholder: a credential is never a program
+_MAGIC_LINKS = ("/dev/stdin", "/dev/stdout", "/dev/stderr")
+_VOLUME_LITTER = {".lowsuper-copy", "lost+found"}  # see `image.volumes`
+
+
+def check_start(outlook: Outlook, daemon: DaemonSpec) -> list[ConfigProblem]:
+    """Return the problems with the files and programs that a daemon needs at each start."""
+    return _Start(outlook, daemon).check()
+
+
+def find_identity(outlook: Outlook, daemon: DaemonSpec) -> UserIdentity | None:
+    """Return a daemon's user, or None for that of this process. May raise SpawnPlanError."""
+    if daemon.image is not None:
+        ids = daemon.image_ids
+        return UserIdentity(ids[0], ids[1], ids[2:]) if ids else None
+    if daemon.user is None and daemon.group is None:
+        return outlook.user
+    return outlook.resolve(daemon.user, daemon.group, daemon.origin, daemon.name)
+
+
+def check_command(launcher: Launcher, command: Command) -> None:
+    """Raise UnusableError or OSError if a command's shell or program cannot be executed."""
+    if command.shell and launcher.files.lacks(command.argv[0]):
+        reason = "the command requires /bin/sh, which does not exist"
+        raise UnusableError(reason, "use a single command without shell syntax")
+    for program in static_argv(command)[:1]:
+        launcher.check(program, by_shell=command.shell)
+
+
+class _Start:
+    """One imagined start of a daemon."""
+
+    def __init__(self, outlook: Outlook, daemon: DaemonSpec) -> None:
+        self._outlook, self._daemon = outlook, daemon
+        self._found, self._at = Findings(outlook, daemon.name), daemon.origin.of_key
+        self._files = _expect_volumes(outlook, daemon)  # as the master sees them
+        self._reader = outlook.restricted if self._files.has_host_root else None  # of input files
+        self._identity = None
+        with suppress(SpawnPlanError):  # reported with the other settings
+            self._identity = find_identity(outlook, daemon)
+        self._uid = os.geteuid() if self._identity is None else self._identity.uid
+        # `pre_start` can repair only what it does not need itself. Every command needs the
+        # environment, and one without the prefix "+" needs the daemon's log and mounts too.
+        self._repair = outlook.find_repair(daemon)
+        is_privileged = any(parse_lifecycle_command(x).privileged for x in daemon.pre_start)
+        self._setup_repair = self._repair or (PRE_START if is_privileged else "")
+        self._program_repair = outlook.find_late_repair(daemon)
+
+    def check(self) -> list[ConfigProblem]:
+        daemon, outlook = self._daemon, self._outlook
+        self._check_policy()
+        self._check_opened_files()
+        changes = self._read_environment()
+        plan = build_plan(
+            daemon.name,
+            daemon.command,
+            inherit_environment(daemon, outlook.environment),
+            identity=self._identity,
+            chdir=daemon.chdir,
+            env_overrides=changes or (),
+        )
+        plan = isolate(plan, daemon)
+        files = self._mount(
+            add_private_mounts(plan, daemon) if has_private_mounts(daemon) else plan
+        )
+        if files is not None and (directory := self._enter(files)):
+            values = dict(os.fsdecode(each).partition("=")[::2] for each in plan.envp)
+            environment = None if changes is None else Environment(values)
+            user = outlook.limit(self._identity, daemon.caps)
+            launcher = Launcher(files, directory, user, environment)
+            self._check_main_command(launcher, plan)
+            self._check_lifecycle(launcher, plan)
+            self._check_probes(launcher)
+        return self._found.problems
+
+    # What the master opens for the daemon.
+
+    def _check_policy(self) -> None:
+        daemon, outlook = self._daemon, self._outlook
+        master_uid = outlook.operator.uid if outlook.operator else os.geteuid()
+        self._found.problems += find_exposed_envfiles(
+            daemon,
+            outlook.directory,
+            outlook.untrusted,
+            is_other_user=self._uid not in (0, master_uid),
+        )
+        for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, self._uid)):
+            path = each.path
+            if each.origin.key in ("ready", "health"):
+                path = os.path.join(daemon.chdir or "", path)
+            located = each.replace(path=outlook.locate(path) if each.root is None else path)
+            reason, is_link = find_refusal(self._files, located, self._uid, outlook.operator)
+            if is_link or (reason and each.use != "input"):  # the others are read below
+                self._found.fail(each.origin, reason, "", "" if is_link else self._setup_repair)
+
+    def _check_opened_files(self) -> None:
+        daemon, outlook, about = self._daemon, self._outlook, self._found.about
+        for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
+            if log is not None and log.kind == "file":
+                with about(self._at(key, log.path), self._setup_repair):
+                    require_output(self._files, outlook.locate_output(log.path), outlook.restricted)
+            elif log is not None and log.path and self._files.lacks(outlook.locate(log.path)):
+                reason = f"socket {log.path} does not exist, so the daemon's output would be lost"
+                advice = "start the service that receives it, or use a log file"
+                self._found.warn(self._at(key, log.kind), reason, advice)
+        for each in daemon.credentials:
+            with about(self._at("credential", f"{each.name}:{each.path}"), self._setup_repair):
+                if path := self._locate_input("credential", each.path):
+                    with acting_as(self._reader):
+                        credentials.read_credential(path, self._uid)
+        if daemon.netns is not None:
+            with about(self._at("netns", daemon.netns), self._setup_repair):
+                host = self._files.find(outlook.locate(daemon.netns)).host
+                if host and os.stat(host).st_dev != os.stat("/proc/self/ns/net").st_dev:
+                    raise UnusableError("not a network namespace")
+
+    def _locate_input(self, key: str, path: str) -> str:
+        """Return the host's name for an input file, or "" if its contents are not known yet."""
+        path = self._outlook.locate(path)
+        try:
+            file = self._files.find(path)
+        except OSError as error:
+            if self._files.has_host_root:
+                return path  # reading it explains the error
+            raise KernelError(key, error.errno or 0, path) from None
+        return path if file.mode and self._files.has_host_root else file.host
+
+    def _read_input(self, key: str, value: str, syntax: str) -> tuple[str, ...]:
+        """Parse an environment file, and return the values that name it on the host."""
+        optional, path = "-" * value.startswith("-"), value.removeprefix("-")
+        if optional and self._files.lacks(self._outlook.locate_output(path)):
+            return ()
+        if not (host := self._locate_input(key, path)):
+            return ("",)
+        with acting_as(self._reader):
+            data = envfile.read_bytes(optional + host, self._uid)
+        if syntax != "sh":
+            variables.parse_foreign(data, host, syntax, None)
+            return (optional + host,)
+        envfile.parse(data, host)
+        if lines := ", ".join(map(str, envfile.find_comments(data))):
+            reason = f"trailing comment is treated as part of the value on line {lines}"
+            self._found.warn(self._at(key, value), reason, "quote the value")
+        return (optional + host,)
+
+    def _read_inputs(self, key: str, values: tuple[str, ...], syntax: str) -> tuple[str, ...]:
+        """Return the host's names for environment files. "" stands for an unknown one."""
+        paths: list[str] = []
+        for value in values:
+            found: tuple[str, ...] = ("",)
+            with self._found.about(self._at(key, value), self._repair):
+                found = self._read_input(key, value, syntax)
+            paths += found
+            self._warn_about_chdir(key, value)
+        return tuple(paths)
+
+    def _warn_about_chdir(self, key: str, value: str) -> None:
+        """Explain a relative input file that exists only in the daemon's directory."""
+        daemon, outlook, path = self._daemon, self._outlook, value.removeprefix("-")
+        if daemon.root is not None or daemon.chdir is None:
+            return
+        meant = outlook.locate(os.path.join(daemon.chdir, path))
+        if self._files.lacks(outlook.locate(path)) and not self._files.lacks(meant):
+            origin, problems = self._at(key, value), self._found.problems
+            advice = f"the path starts at the master's directory, not at chdir; write {meant}"
+            if problems and problems[-1].origin == origin:
+                problems[-1] = problems[-1].replace(advice=advice)
+            else:
+                self._found.warn(origin, f"{outlook.locate(path)} does not exist", advice)
+
+    def _read_environment(self) -> tuple[EnvChange, ...] | None:
+        """Return the daemon's own variables, or None if they are unknown."""
+        daemon, outlook = self._daemon, self._outlook
+        is_read = daemon.expand_command or envfile.list_expanded(daemon)
+        daemon = self._daemon = daemon.replace(
+            envfile=self._read_inputs("envfile", daemon.envfile, daemon.envfile_syntax),
+            expand_file=self._read_inputs(
+                "expand_file", daemon.expand_file if is_read else (), "compose"
+            ),
+        )
+        if "" in (*daemon.envfile, *daemon.expand_file):
+            return None
+        try:
+            inherited = outlook.environment.variables
+            with acting_as(self._reader):
+                return variables.read_env_changes(daemon, inherited, self._uid, _CREDENTIALS)
+        except KernelError as error:
+            with self._found.about(self._at(error.call, error.subject), self._repair):
+                raise TemplateError(f"cannot expand the value: {error.advice}") from None
+        return None
+
+    # The daemon's own view of the files.
+
+    def _mount(self, plan: SpawnPlan) -> FileTree | None:
+        """Return the files that the daemon sees, or None if its root is unusable or unknown."""
+        daemon = self._daemon
+        if daemon.root is None and not plan.mounts:
+            return self._files
+        files = self._files.copy()
+        if daemon.root is not None:
+            root = UNKNOWN
+            with self._found.about(self._at("root", daemon.root), self._setup_repair):
+                if daemon.root != IMAGE_ROOT:  # otherwise the image is not cached
+                    root = find_directory(self._files, self._outlook.locate(daemon.root))
+            if not root.mode:
+                return None
+            files.mount("/", root, self._files)
+            if daemon.image is not None:
+                files.provide(daemon.chdir or "/")
+            elif daemon.ns_pid:
+                with self._found.about(self._at("root", daemon.root), self._setup_repair):
+                    files.mount(find_directory(files, "/proc").path, UNKNOWN)
+        for each in plan.mounts:
+            self._attach(files, each)
+        return files
+
+    def _attach(self, files: FileTree, mount: SpawnMount) -> None:
+        source, target = os.fsdecode(mount.source), os.fsdecode(mount.target)
+        if mount.flags & lib.LOWSUPER_MOUNT_PROTECT:
+            return
+        if mount.flags & ~lib.LOWSUPER_MOUNT_CREATE:  # one of the standard mounts
+            with suppress(OSError):
+                if mount.flags & lib.LOWSUPER_MOUNT_CREATE or not files.lacks(target):
+                    is_empty = source.startswith("tmpfs") and target != "/dev"
+                    files.mount(files.resolve(target), EMPTY if is_empty else UNKNOWN)
+            return
+        file = UNKNOWN
+        with self._found.about(self._at("mounts", source), self._setup_repair):
+            file = self._files.find(self._outlook.locate(source))
+        with self._found.about(self._at("mounts", target), self._setup_repair):
+            path = files.resolve(target)
+            errno = self._try_target(files, mount, file)
+            files.mount(path, file, self._files if file.mode else None)
+            if errno:
+                raise UnusableError(f"cannot mount {target}: {os.strerror(errno)}")
+
+    def _try_target(self, files: FileTree, mount: SpawnMount, source: File) -> int:
+        """Return the error with which a source cannot be attached at its mount point, or 0."""
+        target = os.path.normpath(os.fsdecode(mount.target))
+        try:
+            point = files.find(target)
+        except FileNotFoundError:
+            if not mount.flags & lib.LOWSUPER_MOUNT_CREATE:
+                return ENOENT
+            # A file can be mounted on a dangling link, without a new mount point.
+            return EROFS if files.resolve(target) == target and self._is_fixed(files, target) else 0
+        except NotADirectoryError:
+            return ENOTDIR
+        if point.path in _MAGIC_LINKS and os.path.dirname(target) != "/":
+            return ELOOP
+        if not (point.mode and source.mode) or point.may_be_directory == source.may_be_directory:
+            return 0
+        return EISDIR if point.may_be_directory else ENOTDIR
+
+    def _is_fixed(self, files: FileTree, path: str) -> bool:
+        """Return whether a missing path is in a read-only mount, and no daemon can create it."""
+        parent = files.find_mount(path)[0]
+        if not any(x.read_only and files.resolve(x.target) == parent for x in self._daemon.mounts):
+            return False
+        mounts = (x for each in self._outlook.spec.daemons for x in each.mounts)
+        sources = [self._files.resolve(x.source) for x in mounts if x.is_volume or not x.read_only]
+        host = files.locate(path)
+        return not (is_below(host, sources) or any(is_below(x, [host]) for x in sources))
+
+    def _enter(self, files: FileTree) -> str:
+        """Return the daemon's canonical working directory, or "" if it is unusable."""
+        daemon, outlook = self._daemon, self._outlook
+        directory = "/"
+        if daemon.root is None:
+            with suppress(OSError):  # a mount may hide the master's directory
+                directory = files.find(outlook.directory).path
+        if daemon.chdir is None:
+            return directory
+        repair = self._setup_repair if has_own_root(daemon) else self._repair
+        with self._found.about(self._at("chdir", daemon.chdir), repair):
+            path = find_directory(files, daemon.chdir, directory).path
+            files.find(f"{path}/.", "/", outlook.restricted)
+            return path
+        return ""
+
+    # Programs.
+
+    def _check_program(
+        self, launcher: Launcher, plan: SpawnPlan, command: Command, mode: str
+    ) -> None:
+        """Like `check_command`, for a command that is a template if it has a `mode`."""
+        if not mode:
+            check_command(launcher, command)
+            return
+        is_set_later = any(x in command.text for x in (MASTER_PREFIX, *MASTER_VARIABLES))
+        if launcher.environment is None or (mode == "systemd" and is_set_later):
+            return
+        inherited = self._outlook.environment.variables
+        with acting_as(self._reader):
+            values = variables.read_variables(self._daemon, inherited, self._uid)
+        try:
+            plan = variables.expand_command(plan, mode, command.text, values)
+            launcher.check(os.fsdecode(plan.argv[0]))
+        except KernelError as error:
+            raise TemplateError(f"cannot expand the command: {error.advice}") from None
+        except UnusableError:
+            if plan.shown_program:  # never the value of a variable
+                raise UnusableError(f"program {plan.shown_program} cannot be executed") from None
+            raise
+
+    def _check_main_command(self, launcher: Launcher, plan: SpawnPlan) -> None:
+        daemon, found = self._daemon, self._found
+        if daemon.command == IMAGE_COMMAND:
+            return
+        origin, count = self._at("command", daemon.command.text), len(found.problems)
+        if daemon.entrypoint:
+            origin = self._at("entrypoint", daemon.command.text)
+        with found.about(origin, self._program_repair):
+            self._check_program(launcher, plan, daemon.command, daemon.expand_command)
+        program = "".join(static_argv(daemon.command)[:1])
+        path = os.path.join(self._outlook.spec.chdir or "", daemon.chdir or "", program)
+        is_anchored = daemon.root or daemon.expand_command or not launcher.files.has_host_root
+        if "/" in program and not path.startswith("/") and not is_anchored:
+            reason = "the path is relative to the directory in which lowsuper is started"
+            advice = "set chdir = %d to use the directory of the configuration file"
+            if len(found.problems) == count:
+                found.warn(origin, reason, advice)
+            elif not found.problems[-1].advice:
+                found.problems[-1] = found.problems[-1].replace(advice=f"{reason}; {advice}")
+
+    def _check_lifecycle(self, launcher: Launcher, plan: SpawnPlan) -> None:
+        """Check the lifecycle commands. Only a `pre_start` can make the start fail."""
+        daemon = self._daemon
+        for key in (PRE_START, RELOAD_COMMAND, STOP_COMMAND, POST_STOP, ON_FAILURE):
+            mode = "systemd" if daemon.expand_command == "systemd" and key != ON_FAILURE else ""
+            for index, text in enumerate(getattr(daemon, key)):
+                line = parse_lifecycle_command(text)
+                if line.may_fail:
+                    continue
+                own = self._leave_sandbox(launcher) if line.privileged else launcher
+                repair = self._program_repair if index else self._repair
+                with self._found.about(self._at(key, text), repair, is_vital=key == PRE_START):
+                    self._check_program(own, plan, line.command, mode)
+
+    def _leave_sandbox(self, launcher: Launcher) -> Launcher:
+        """Return the launcher of a command with the prefix "+"; see `master.command_spawn`."""
+        daemon, outlook = self._daemon, self._outlook
+        directory = (
+            launcher.directory if daemon.root is None and daemon.chdir else outlook.directory
+        )
+        environment = outlook.environment if daemon.image else launcher.environment
+        return Launcher(
+            self._files, self._files.resolve(directory), outlook.restricted, environment
+        )
+
+    def _check_probes(self, launcher: Launcher) -> None:
+        """Warn about a probe's program that is in neither the daemon's PATH nor the master's."""
+        inherited = launcher.replace(environment=self._outlook.environment)
+        for key, probe in (("ready", self._daemon.ready), ("health", self._daemon.health)):
+            if probe is None or probe.kind != "exec":
+                continue
+            # A command that cannot be parsed names no program.
+            with (
+                self._found.about(self._at(key, probe.target), is_vital=False),
+                suppress(ValueError),
+            ):
+                try:
+                    check_command(launcher, parse_command(probe.target))
+                except UnusableError:
+                    check_command(inherited, parse_command(probe.target))
+
+
+def _expect_volumes(outlook: Outlook, daemon: DaemonSpec) -> FileTree:
+    """Return the master's files after a daemon's start has filled its new volumes."""
+    own = [each.source for each in daemon.mounts if each.is_volume]
+    if not own:
+        return outlook.files
+    files = outlook.files.copy()
+    lost = [each for each in outlook.in_use if files.lacks(each)]
+    volumes = (x.source for each in outlook.spec.daemons for x in each.mounts if x.is_volume)
+    for source in sorted({x for x in volumes if any(is_below(each, [x]) for each in own)}):
+        with suppress(OSError):
+            if not is_below(source, lost) and _may_fill(source):
+                files.mount(files.resolve(source), UNKNOWN)
+    return files
+
+
+def _may_fill(source: str) -> bool:
+    """Return whether a volume is new, as `image.volumes` defines it, and can be written."""
+    path = source
+    while not os.path.lexists(path):
+        path = os.path.dirname(path)
+    status = os.stat(path)
+    is_new = path != source or (not status.st_uid and {*os.listdir(path)} <= _VOLUME_LITTER)
+    return is_new and stat.S_ISDIR(status.st_mode) and not os.statvfs(path).f_flag & os.ST_RDONLY
