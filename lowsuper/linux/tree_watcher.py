@@ -64,8 +64,14 @@ class Directory:
 class TreeWatcher:
     """Watches directory trees, using a single inotify instance."""
 
-    def __init__(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
-        self._loop, self._log_line = loop, log_line
+    def __init__(
+        self,
+        loop: EventLoop,
+        log_line: Callable[[str], None],
+        is_excluded: Callable[[str], bool] = lambda _: False,
+    ) -> None:
+        """`is_excluded` says whether the changes of a file are irrelevant in every tree."""
+        self._loop, self._log_line, self._is_excluded = loop, log_line, is_excluded
         self._roots = FileWatcher(loop)
         self._fd = -1
         self._trees: dict[TreeKey, Tree] = {}
@@ -288,6 +294,8 @@ class TreeWatcher:
         elif name in parent.directories:
             self._queue(self._forget, parent.directories.pop(name))
         before = parent.files.pop(name, None)
+        if self._is_excluded(path):
+            return
         if status is not None and not is_directory and selection.has_file:
             parent.files[name] = hash((status.st_ino, status.st_size, status.st_mtime_ns))
             if parent.since and not parent.since < status.st_ctime_ns <= time.time_ns():

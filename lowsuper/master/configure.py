@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons import DaemonRunner
-    from lowsuper.master.sources import SourceWatcher
     from lowsuper.master.subsystems import OptionalSubsystems
+    from lowsuper.master.watch import DaemonWatches
 
 
 class ConfigApplier:
     """Passes a configuration to the master's components."""
 
-    _sources: SourceWatcher | None = None  # created on first use
+    _watches: DaemonWatches | None = None  # created on first use
     _has_private_null = False
 
     def __init__(
@@ -87,12 +87,12 @@ class ConfigApplier:
         post, post_daemon = context.post_master, context.post_daemon
         for problem in watch_files(context.watcher, spec, post, post_daemon, base, locate):
             context.log.put(problem)
-        if self._sources is None and [each for each in spec.daemons if each.watch]:
-            from lowsuper.master.sources import SourceWatcher
+        if self._watches is None and [each for each in spec.daemons if each.watch]:
+            from lowsuper.master.watch import DaemonWatches
 
-            self._sources = SourceWatcher(context)
-        if self._sources is not None:
-            self._sources.configure(spec, base, since or time_ns())
+            self._watches = DaemonWatches(context)
+        if self._watches is not None:
+            self._watches.configure(spec, base, since or time_ns())
 
     def _on_directory_moved(self) -> None:
         """Resolve the relative paths of the current configuration again."""

@@ -14,6 +14,18 @@ SKIPPED_NAMES = frozenset((".git", "node_modules", "__pycache__", "4913"))  # 49
 EDITOR_PREFIXES, EDITOR_SUFFIXES = (".#",), ("~", "#", ".swp", ".swo", ".swx")
 
 
+def split_lists(values: Iterable[str], exists: Callable[[str], bool]) -> tuple[str, ...]:
+    """Return the patterns in the values of a key. Commas separate them, except in a real path."""
+    patterns: list[str] = []
+    for value in values:
+        root, parts = split_pattern(value)
+        if "," not in value or exists(value) or ("," not in "".join(parts) and exists(root)):
+            patterns.append(value)
+        else:
+            patterns += filter(None, map(str.strip, value.split(",")))
+    return tuple(patterns)
+
+
 def split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:
     """Return the path before the first wildcard, and the components from there on."""
     parts = pattern.split("/")

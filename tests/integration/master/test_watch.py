@@ -9,7 +9,7 @@ import pytest
 
 from lowsuper.client import Client
 from tests.support import control
-from tests.support.masters import DEADLINE, needs_root
+from tests.support.masters import DEADLINE, needs_root, wait_file
 from tests.support.shell import Shell
 
 SETTLE = "[uwsgi]\ntouch-settle = 50ms\n"
@@ -144,3 +144,31 @@ def test_check_warns_about_lists_and_the_daemons_own_files(masters, keys, warns)
     path = masters.write("[uwsgi]\nchdir = {T}\n" + daemon("app", keys))
     result = Shell(masters.directory / ".run").pipe("check", str(path))
     assert ("warning: app: watch=" in result.stdout + result.stderr) == warns
+
+
+def test_daemon_that_writes_a_watched_file_is_reported(masters):
+    edit(masters, "src/app")
+    command = "sleep 0.1; date >>src/state; exec sleep 1000"
+    master = masters.start(SETTLE + daemon("app", "watch = src", command))
+    master.wait_event("WatchLoopDetected", name="app")
+    shell = Shell(masters.directory / ".run")
+    for subcommand in ("why", "status"):
+        assert f"loop: {masters.directory}/src/state" in shell.pipe(subcommand).stdout
+
+
+def test_lists_are_split_and_own_logs_are_ignored(masters):
+    for name in ("a,b/x", "src/x", "lib/x"):
+        edit(masters, name)
+    (masters.directory / "link").symlink_to("src")
+    keys = "watch = src, lib\nwatch = a,b\nwatch_ignore = *.tmp, uploads"
+    master = masters.start(
+        SETTLE
+        + daemon("app", keys)
+        + daemon("noisy", "log = link/noisy.log\nlog_maxsize = 4k", "seq 3000; exec sleep 1000")
+    )
+    wait_file(masters.directory / "src/noisy.log.1")
+    for changed in ("lib/x", "a,b/x"):
+        for name in ("src/x.tmp", "src/uploads/x", "src/noisy.log.2", changed):
+            edit(masters, name, changed)
+        master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/{changed}")
+        master.wait_started("app")

@@ -1,0 +1,118 @@
+"""Serves the daemons' `watch` key: connects its patterns to the tree watcher, and reports loops."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.events import DaemonFileTouched
+from lowsuper.core.report.log_events import WatchLoopDetected
+from lowsuper.core.spec.patterns import select, split_lists
+from lowsuper.linux.inotify import absolute_path
+from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.tree_watcher import TreeWatcher
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.tree_watcher import TreeKey
+    from lowsuper.master.context import MasterContext
+
+LOOP_RUNS = 3  # consecutive runs with a change that count as a loop
+LOOP_PERIOD = 30 * SECOND  # the longest time between the changes of a loop
+
+
+class _Streak(Record):
+    """The consecutive runs of a daemon during which a watched file has changed."""
+
+    count: int
+    run: RunId  # the latest one
+    at: Ns  # of the first change in that run
+
+
+class DaemonWatches:
+    """Posts an event when a file that matches a daemon's `watch` changes."""
+
+    def __init__(self, context: MasterContext) -> None:
+        self._context = context
+        self._trees = TreeWatcher(context.loop, context.log_line, self._is_own_log)
+        # The directories of each log's name. A process may still write to that of an earlier
+        # configuration, so none is forgotten.
+        self._logs: dict[str, set[str]] = {}
+        self._streaks: dict[str, _Streak] = {}
+
+    def configure(self, spec: MasterSpec, directory: str, since: Ns) -> None:
+        """Watch the patterns of a configuration. Relative ones start at `directory`.
+
+        For a new pattern, changes count from the CLOCK_REALTIME time `since`.
+        """
+
+        def locate(path: str) -> str:
+            return absolute_path(path, directory)
+
+        def exists(path: str) -> bool:
+            return os.path.lexists(locate(path))
+
+        for log in map(locate, _list_logs(spec)):
+            for parent, name in map(os.path.split, (log, canonical_path(log))):
+                self._logs.setdefault(name, set()).add(parent)
+        by_values: dict[tuple[tuple[str, ...], tuple[str, ...]], list[str]] = {}
+        for daemon in spec.daemons:
+            by_values.setdefault((daemon.watch, daemon.watch_ignore), []).append(daemon.name)
+        by_tree: dict[TreeKey, list[str]] = {}
+        for (watched, ignored), names in by_values.items():
+            for pattern in split_lists(watched, exists):
+                key = select(pattern, split_lists(ignored, exists), locate)
+                by_tree.setdefault(key, []).extend(names)
+        callbacks = {key: self._callback(tuple(names)) for key, names in by_tree.items()}
+        self._trees.replace(callbacks, since)
+
+    def _is_own_log(self, path: str) -> bool:
+        """Return whether a path names a log of the master or of any daemon, or a rotated one."""
+        parent, name = os.path.split(path)
+        stem, _, number = name.removesuffix(".gz").rpartition(".")
+        rotated = self._logs.get(stem, ()) if number.isdecimal() else ()
+        for each in (*self._logs.get(name, ()), *rotated):
+            with suppress(OSError):
+                if each == parent or os.path.samefile(each, parent):
+                    return True
+        return False
+
+    def _callback(self, names: tuple[str, ...]) -> Callable[[str], None]:
+        def on_change(path: str) -> None:
+            self._context.post_master(DaemonFileTouched(path, names))
+            for name in names:
+                self._count_change(name, path)
+
+        return on_change
+
+    def _count_change(self, name: str, path: str) -> None:
+        """Report a daemon that seems to cause its own restarts."""
+        state, streak = self._context.supervisor.states.get(name), self._streaks.get(name)
+        if state is None or (streak is not None and streak.run == state.run):
+            return
+        now = self._context.loop.now()
+        if streak is None or streak.run + 1 != state.run or now - streak.at > LOOP_PERIOD:
+            streak = _Streak(0, state.run, now)
+        count = streak.count + 1
+        self._streaks[name] = _Streak(count, state.run, now)
+        if count >= LOOP_RUNS:
+            self._context.log_event(WatchLoopDetected(name, path, count, now - streak.at))
+
+
+def _list_logs(spec: MasterSpec) -> Iterator[str]:
+    """Yield the paths of the files that receive the output of the master and its daemons."""
+    for path in filter(None, (spec.logto, spec.logto2, spec.daemonize, spec.daemonize2)):
+        yield path
+        if spec.log_backupname:
+            yield os.path.join(os.path.dirname(path), os.path.basename(spec.log_backupname))
+    for fd in (1, 2):  # the shell or nohup(1) may have redirected them
+        with suppress(OSError):
+            yield os.readlink(f"/proc/self/fd/{fd}")
+    for daemon in spec.daemons:
+        yield from (each.path for each in (daemon.log, daemon.log_stderr) if each and each.path)
