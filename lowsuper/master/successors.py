@@ -21,10 +21,12 @@ from lowsuper.pidfile.domain import CommandKillDomain
 from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
 from lowsuper.pidfile.verify import runs_command
 from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.program import look_up_program, read_final_command
+from lowsuper.process.script import base_name, find_script
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
@@ -118,8 +120,7 @@ class Successors:
         if writes_pidfile or spec.kind == ONESHOT or spec.tty or spec.image:
             return False
         with suppress(OSError):
-            argv = static_argv(spec.command)
-            copy = _find_copy(daemon_run.members(), argv, state.since + STARTUP_TIME)
+            copy = self._find_copy(spec, daemon_run.members(), state.since + STARTUP_TIME)
             opened = None if copy is None else procfs.open_process(copy.id.pid)
             if copy is None or opened is None:
                 return False
@@ -130,6 +131,26 @@ class Successors:
             finally:
                 os.close(opened[0])
         return False
+
+    def _find_copy(self, spec: DaemonSpec, members: list[int], earliest: Ns) -> ProcessInfo | None:
+        """Return the only orphan that has executed the command again, if it did so late enough."""
+        orphans = list(_list_executed_orphans(frozenset(members)))
+        if not orphans:
+            return None
+        commands = [static_argv(spec.command)]
+        path = self._context.exec_context.environment.variables.get("PATH", os.defpath)
+        directory = os.path.abspath(spec.chdir or ".")
+        if program := look_up_program(spec.command, tuple(path.split(":")), directory):
+            commands.append(read_final_command(program))
+        forms = [form for argv in commands for form in _list_forms(argv)]
+        copies = [
+            each
+            for each in orphans
+            if any(runs_command(each, form) for form in forms) or _is_new_gunicorn(each)
+        ]
+        if len(copies) != 1 or procfs.monotonic_start_time(copies[0].id.start) < earliest:
+            return None
+        return copies[0]
 
     def on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
         """Count a running `reload_command` as part of its daemon, since it may start a successor.
@@ -178,21 +199,33 @@ class Successors:
             self._context.monitor.track_run(spec, run, daemon_run, adopted=False)
 
 
-def _find_copy(members: list[int], argv: tuple[str, ...], earliest: Ns) -> ProcessInfo | None:
-    """Return the only orphan that has executed `argv`, provided that it started after `earliest`.
-
-    A forked worker has the same command line, but has executed nothing.
-    """
-    pids, copies = frozenset(members), []
+def _list_executed_orphans(pids: frozenset[int]) -> Iterator[ProcessInfo]:
+    """Yield the candidates for a copy. A forked worker has the same command line, but no exec."""
     for pid in pids:
         is_candidate = procfs.has_executed(pid) and procfs.parent_of(pid) not in pids
         if is_candidate and (opened := procfs.open_process(pid)):
             os.close(opened[0])
-            if runs_command(opened[1], argv):
-                copies.append(opened[1])
-    if len(copies) != 1 or procfs.monotonic_start_time(copies[0].id.start) < earliest:
-        return None
-    return copies[0]
+            yield opened[1]
+
+
+def _list_forms(argv: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """Yield a command line, and what Python's `sys.argv` holds for it."""
+    yield argv
+    is_python = bool(argv) and base_name(argv[0]).startswith("python")
+    if is_python and (script := find_script(argv, argv[0])) and script in argv:
+        index = argv.index(script)
+        is_module = argv[index - 1].startswith("-") and argv[index - 1].endswith("m")
+        for file in (f"{script.rpartition('.')[2]}.py", "__main__.py") if is_module else (script,):
+            yield file, *argv[index + 1 :]
+
+
+def _is_new_gunicorn(process: ProcessInfo) -> bool:
+    """Return whether a process is gunicorn's new master, whatever has started the old one."""
+    if "".join(process.argv[:1]).startswith("gunicorn: master"):  # this overwrites the environment
+        return True
+    with suppress(OSError):
+        return "\0GUNICORN_PID=" in "\0" + proc.read_file(f"/proc/{process.id.pid}/environ")
+    return False
 
 
 def _read_names(pids: Iterable[int]) -> set[str]:

@@ -210,6 +210,10 @@ time.sleep(1.1)  # an earlier copy counts as a worker
 if not (child := os.fork()):
     if sys.argv[1] == "copy":
         os.execv(sys.executable, sys.orig_argv)
+    if sys.argv[1] == "argv":
+        os.execv(sys.executable, [sys.executable, *sys.argv])
+    if sys.argv[1] == "gunicorn":
+        os.execve(sys.executable, [*sys.orig_argv, "other"], {"GUNICORN_PID": "1"})
     if sys.argv[1] == "helper":
         os.execv(sys.executable, [*sys.orig_argv, "other"])
     Path(f"up.{os.getpid()}").touch()
@@ -219,9 +223,11 @@ while not os.path.exists(f"up.{child}"):
 """
 
 
-def begin_upgrade(masters, domain_type, kind, keys=""):
+def begin_upgrade(masters, domain_type, kind, keys="", command="{} -I -S upgrades.py"):
     (masters.directory / "upgrades.py").write_text(UPGRADES)
-    command = f"command = {sys.executable} -I -S upgrades.py {kind}"
+    script = f'cd .\nexec {sys.executable} \\\n  upgrades.py "$1"\n# end\n'
+    (masters.directory / "start.sh").write_text(script)
+    command = f"command = {command.format(sys.executable)} {kind}"
     text = f"{begin_section(masters, domain_type)}\n{command}\nrestart = on-failure\n{keys}\n"
     master, pid = begin(masters, text)
     wait_until((masters.directory / f"up.{pid}").exists)
@@ -240,9 +246,20 @@ def test_copy_that_is_not_named_is_followed(masters, domain_type, keys):
     stop(masters, master, pid)
 
 
-@pytest.mark.parametrize("kind", ["worker", "helper"])
-def test_other_leftovers_are_not_taken_for_a_copy(masters, kind):
-    master = begin_upgrade(masters, "shim", kind, "pidfile = pid\ndaemonize = true")
+@pytest.mark.parametrize(
+    ("command", "kind"),
+    [("sh start.sh", "argv"), ("{} -m upgrades", "argv"), ("sh start.sh", "gunicorn")],
+)
+def test_copy_is_followed_if_its_command_line_differs(masters, command, kind):
+    master = begin_upgrade(masters, "shim", kind, command=command)
+    stop(masters, master, master.wait_moved("d"))
+
+
+@pytest.mark.parametrize(
+    ("command", "kind"), [("{} upgrades.py", "worker"), ("sh start.sh", "helper")]
+)
+def test_other_leftovers_are_not_taken_for_a_copy(masters, command, kind):
+    master = begin_upgrade(masters, "shim", kind, "pidfile = pid\ndaemonize = true", command)
     master.wait_event("DaemonDied")
     assert master.stop() == 0
 
