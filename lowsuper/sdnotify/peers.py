@@ -6,6 +6,7 @@ import os
 from itertools import islice
 
 from lowsuper.cgroup import paths
+from lowsuper.core.daemon.commands import start_timeout
 from lowsuper.linux import procfs
 from lowsuper.linux.pidfd import exit_info, has_exited
 
@@ -67,6 +68,7 @@ class NotifyPeer:
         "name",
         "needs_first_ping",
         "phase",
+        "reload_timeout",
         "run",
         "status",
         "watchdog_armed",
@@ -81,6 +83,7 @@ class NotifyPeer:
         self.access_all = spec.notify_access == "all"
         self.configured_interval: Ns = spec.watchdog or 0
         self.interval = self.configured_interval  # WATCHDOG_USEC= can change it
+        self.reload_timeout = start_timeout(spec)
         self.main: tuple[int, int] = (0, 0)  # pid and pidfd inode from MAINPID=
         self.needs_first_ping = adopted  # the daemon may be unable to reach this master
         self.extended_deadline: Ns = 0  # start deadline from EXTEND_TIMEOUT_USEC=

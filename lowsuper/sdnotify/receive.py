@@ -317,7 +317,9 @@ class NotifyServer:
             self._on_readable(sock)
         if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
             return
-        now, due = self._loop.now(), max(self._last_ping(peer), self._stalled_at) + peer.interval
+        # A daemon that executes itself again, such as Puma, sends no pings until it is ready.
+        interval = max(peer.interval, peer.reload_timeout if peer.phase == RELOADING else 0)
+        now, due = self._loop.now(), max(self._last_ping(peer), self._stalled_at) + interval
         if peer.access_all:  # the unidentified sender may have been one of its processes
             due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_GRACE:
@@ -490,12 +492,19 @@ class NotifyServer:
             peer.phase = STOPPING
             self._disarm_watchdog(peer)
         elif fields.get(b"RELOADING") == b"1":
-            peer.phase = RELOADING
+            self._change_phase(peer, RELOADING)
         elif fields.get(b"READY") == b"1":
-            peer.phase = ""
+            self._change_phase(peer, "")
         if fields.get(b"READY") == b"1" and not peer.is_ready:
             peer.is_ready = True
             self._post(peer.name, Ready(peer.run))
+
+    def _change_phase(self, peer: NotifyPeer, phase: str) -> None:
+        """Begin or end a reload. Either starts a new watchdog interval."""
+        before, peer.phase = peer.phase, phase
+        if phase != before and peer.watchdog_armed:
+            self._disarm_watchdog(peer)
+            self._ping_watchdog(peer)
 
     def _apply_watchdog(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
         interval = _parse_number(fields.get(b"WATCHDOG_USEC"))

@@ -71,3 +71,15 @@ def test_watchdog_does_not_start_if_the_sender_may_no_longer_be_accepted(masters
     assert is_alive(pid)
     puppet.send("notify WATCHDOG=1")
     assert master.wait_started("puppet") != pid
+
+
+def test_reloading_daemon_has_its_start_timeout_instead_of_the_watchdog(masters, puppet):
+    master = masters.begin(puppet.line("ready=notify,watchdog=1h,start_timeout=1h"))
+    master.wait_output("puppet at work")
+    puppet.do(master, "barrier", "READY=1")
+    puppet.do(master, "barrier", "RELOADING=1")
+    puppet.do(master, "barrier", "WATCHDOG_USEC=100000")
+    time.sleep(0.4)  # nothing may happen during this time
+    master.expect_no_event("WatchdogExpired")
+    puppet.send("notify READY=1")
+    master.wait_event("WatchdogExpired")
