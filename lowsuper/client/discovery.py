@@ -11,6 +11,7 @@ from lowsuper.client.master import Client
 from lowsuper.control import discovery
 from lowsuper.control.discovery import (
     NO_SOCKET,
+    PARENT_VARIABLE,
     RUN_MASTER_VARIABLE,
     SOCKET_VARIABLE,
     RunningMaster,
@@ -38,9 +39,9 @@ def connect(
     Args:
         target: An instance name, a configuration file (containing a slash or ending in .ini) or the
             path of a control socket. Defaults to LOWSUPER_SOCKET, then LOWSUPER_INSTANCE, then the
-            only running master. Among several masters, the one that has all of `names` is chosen,
-            then the one that started this process, and then the one whose configuration file is in
-            the working directory.
+            master that started this process if it has all of `names`. Among several other masters,
+            the one that has all of `names` is chosen, and then the one whose configuration file is
+            in the working directory.
         names: Daemon names, used to choose among several masters.
         patience: Seconds to wait for the master to start.
         end: Deadline for all requests, as a `time.monotonic` value. If None, only per-request
@@ -54,7 +55,7 @@ def connect(
     retry_until = monotonic() + patience
     while True:
         try:
-            found = find_masters(target)
+            found = find_masters(target, names)
             instance = found[0] if len(found) == 1 else _choose(found, names, target, end)
             return connect_instance(instance, end)
         except NoMasterError as error:
@@ -63,7 +64,7 @@ def connect(
         sleep(RETRY_INTERVAL)  # poll, because the runtime directory may not exist yet
 
 
-def find_masters(target: str | None = None) -> list[RunningMaster]:
+def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[RunningMaster]:
     """Return the running masters that match `target` (see `connect`).
 
     Raises:
@@ -82,6 +83,7 @@ def find_masters(target: str | None = None) -> list[RunningMaster]:
         return _find_by_path(target)
     found = list_instances()
     if not target:
+        found = _consider_parent(found, names)
         if not found:
             raise NoMasterError("no-master", "no master is running")
         return found
@@ -103,6 +105,34 @@ def list_instances() -> list[RunningMaster]:
         roots = discovery.find_instances(discovery.ROOT_RUNTIME_DIR)
         found += [each for each in roots if each.socket and os.access(each.socket, os.W_OK)]
     return found
+
+
+def _find_parent() -> RunningMaster | None:
+    """Return the master whose daemon or hook has passed its environment on to this process."""
+    pid, _, socket = os.environ.get(PARENT_VARIABLE, "").partition(":")
+    name = os.path.basename(socket).removesuffix(".sock")
+    return RunningMaster(name, int(pid), "", socket) if socket and pid.isdecimal() else None
+
+
+def _consider_parent(found: list[RunningMaster], names: Sequence[str]) -> list[RunningMaster]:
+    """Add the master that started this process. If it has the named daemons, return only it."""
+    parent = _find_parent()
+    if parent is None or (not names and os.environ.get(discovery.RUNTIME_DIR_VARIABLE)):
+        return found
+    try:
+        master = connect_instance(parent, monotonic() + STARTUP_GRACE + QUERY_TIMEOUT)
+    except ClientError:
+        return found  # it has exited, or this user has no access
+    with master:
+        if names:
+            try:
+                master.request("status", names=list(names))
+            except ClientError as error:  # no other error is a reason to turn to another master
+                if error.code == "unknown-name":
+                    return found or [parent]
+            return [parent]
+    is_listed = any(each.pid == parent.pid or each.socket == parent.socket for each in found)
+    return found if is_listed else [parent, *found]
 
 
 def _find_run_master(path: str) -> RunningMaster | None:
@@ -181,6 +211,8 @@ def _choose(
     masters = {each.pid: each for each in candidates}
     if parent := next((masters[pid] for pid in ancestors if pid in masters), None):
         return parent
+    if (parent := _find_parent()) is not None:  # a PID namespace hides the ancestors
+        candidates = [each for each in candidates if each.socket == parent.socket] or candidates
     if len(candidates) > 1:
         here = os.getcwd(), discovery.find_logical_directory()
         candidates = [

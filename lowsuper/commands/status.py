@@ -56,7 +56,7 @@ def query_masters(
     Raises:
         ClientError: All requests failed.
     """
-    masters = discovery.find_masters(call.options.get("instance"))
+    masters = discovery.find_masters(call.options.get("instance"), call.names)
     results: list[tuple[str, dict[str, Any], MemoryUsageReader]] = []
     problems: list[ClientError] = []
     for each in masters:

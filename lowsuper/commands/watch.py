@@ -50,7 +50,7 @@ def watch(call: Invocation) -> int:
     sources: list[_WatchedMaster] = []
     problem: ClientError | None = None
     try:
-        masters = discovery.find_masters(call.options.get("instance"))
+        masters = discovery.find_masters(call.options.get("instance"), call.names)
         for each in masters:
             try:
                 heading = f"{each.name}  {each.file}".rstrip() if len(masters) > 1 else ""

@@ -27,6 +27,8 @@ SOCKET_VARIABLE = "LOWSUPER_SOCKET"
 NO_SOCKET = "none"  # as the value of control-socket or LOWSUPER_SOCKET
 RUN_MASTER_VARIABLE = "LOWSUPER_RUN_MASTER"
 """PID:PATH, set by `lowsuper run`: the only process that may respond on the socket PATH."""
+PARENT_VARIABLE = "PARENT_LOWSUPER"
+"""PID:PATH, set by a master for its daemons and hooks. The prefix LOWSUPER_ denotes an option."""
 
 MAX_SOCKET_PATH = 107  # see unix(7)
 LOCK_TIMEOUT = 2.0  # seconds to wait for an exiting master to release its lock

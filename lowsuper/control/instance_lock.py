@@ -24,6 +24,7 @@ from zlib import crc32
 from lowsuper.control.discovery import (
     FLOCK,
     LOCK_TIMEOUT,
+    NO_SOCKET,
     POLL_INTERVAL,
     escape,
     find_directory,
@@ -326,6 +327,13 @@ def _find_typed_path(file: str, argv: Sequence[str], directory: str) -> str:
                 unresolved_path = find_unresolved_path(path, directory)
                 return "" if unresolved_path == file else unresolved_path
     return ""
+
+
+def find_socket_path(spec: MasterSpec, instance_lock: InstanceLock) -> str:
+    """Return the path of a master's control socket, or NO_SOCKET."""
+    if not instance_lock.directory:
+        return NO_SOCKET
+    return spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
 
 
 def lock_instance(

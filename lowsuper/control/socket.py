@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.control.discovery import NO_SOCKET
+from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux.listener import ConnectionAcceptor, Listener
@@ -23,13 +24,6 @@ if TYPE_CHECKING:
 
 MODE = 0o660
 PUBLIC_MODE = 0o666  # with control-allow; the server checks each client's credentials
-
-
-def find_socket_path(spec: MasterSpec, instance_lock: InstanceLock) -> str:
-    """Return the path of a master's control socket, or NO_SOCKET."""
-    if not instance_lock.directory:
-        return NO_SOCKET
-    return spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
 
 
 def find_access(spec: MasterSpec, identity: UserIdentity | None) -> SocketAccess:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.control.instance_lock import AlreadyRunningError, InstanceLock, lock_instance
+from lowsuper.control.discovery import NO_SOCKET, PARENT_VARIABLE
+from lowsuper.control.instance_lock import (
+    AlreadyRunningError,
+    InstanceLock,
+    find_socket_path,
+    lock_instance,
+)
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import Boot
 from lowsuper.core.supervisor import Supervisor
@@ -102,6 +108,11 @@ def _run_with_lock(
         instance_lock.write_holder()
         if spec.daemonize2:
             announce = ready
+    # `run` names its socket in another way, and early daemons start before the path is known.
+    if controller is None and (path := find_socket_path(spec, instance_lock)) != NO_SOCKET:
+        os.environ[PARENT_VARIABLE] = f"{os.getpid()}:{os.path.abspath(path)}"
+    else:
+        os.environ.pop(PARENT_VARIABLE, None)
     log = _open_log(spec, background)
     if instance_lock.problem:
         log.put(instance_lock.problem)
