@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError, list_instances
 from lowsuper.commands import screen
+from lowsuper.commands.dependents import Dependents
 from lowsuper.commands.output import print_daemons, print_json
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
 from lowsuper.commands.subcommands import FAILED, UsageError, print_error
@@ -26,13 +27,18 @@ _INACTIVE_STATES = STOPPED_STATES | {"backoff", "waiting"}
 def change_state(call: Invocation) -> int:
     """Call the client's method with the name of the subcommand, such as `start` or `stop`."""
     options = {"rolling": True} if call.has("rolling") else {}
+    wait = not call.has("no-block")
     with call.connect() as master:
         method = getattr(master, call.subcommand.replace("-", "_"))
-        with ProgressLine(call) as progress:
-            wait = not call.has("no-block")
-            method(
-                call.names, wait=wait, timeout=call.timeout, tell=progress.show_daemons, **options
-            )
+        is_reported = call.subcommand not in ("start", "enable") and not call.has("quiet")
+        dependents = Dependents(call, master) if is_reported else None
+        try:
+            with ProgressLine(call) as progress:
+                tell = progress.show_daemons
+                method(call.names, wait=wait, timeout=call.timeout, tell=tell, **options)
+        finally:
+            if dependents is not None:
+                dependents.report_stopped()
         if not call.has("quiet"):
             try:
                 print_daemons(call, _query_remaining(master, call.names).values())
@@ -40,6 +46,8 @@ def change_state(call: Invocation) -> int:
                 if error.code != "not-permitted":
                     raise
                 return report_success(call, {"names": list(call.names)})
+        if dependents is not None and wait and call.subcommand.endswith("restart"):
+            dependents.report_return()
     return 0
 
 

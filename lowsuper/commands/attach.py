@@ -6,6 +6,7 @@ import os
 from codecs import utf_8_decode
 from contextlib import ExitStack
 from select import POLLIN, poll
+from stat import S_ISFIFO
 from time import monotonic, sleep
 
 from lowsuper.client import ClientError, WaitTimeoutError
@@ -63,6 +64,8 @@ class AttachedSession:
         self._exit.stream_lines("wait", end=None, **fields)
         if screen.is_terminal(STDIN):
             self._notify("attached; press Ctrl-D or Ctrl-C to detach")
+        if _writes_to_log_of(self._master.status(name)[name].pid):
+            return  # the output would come back to us, again and again
         for is_stderr in (True, False) if response["stderr"] else (False,):
             try:
                 self._follow(is_stderr, RECENT_LINES)
@@ -161,6 +164,18 @@ class AttachedSession:
     def _notify(self, text: str) -> None:
         if not self._is_quiet:
             print_error(f"{self._name}: {text}")
+
+
+def _writes_to_log_of(pid: int | None) -> bool:
+    """Return whether our standard output leads to the log of the daemon with this main process."""
+    own, paths = os.fstat(1), [f"/proc/{pid}/fd/1", f"/proc/{pid}/fd/2"]
+    if os.environ.get("MAINPID") == str(pid) and S_ISFIFO(own.st_mode):
+        paths.append(f"/proc/{os.getsid(0)}/fd/1")  # a lifecycle command may have its own relay
+    for path in paths:
+        with suppress(OSError):
+            if os.path.samestat(own, os.stat(path)):
+                return True
+    return False
 
 
 def _split_incomplete(text: str) -> tuple[str, str]:

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from lowsuper.commands.subcommands import Invocation
     from lowsuper.core.base.errors import LowsuperError
 
-LAST_LINES = 10  # of a daemon that failed to start or to reload
-
 FOREIGN_SUBCOMMANDS = {
     **dict.fromkeys(("tail", "log", "journal"), "logs"),
     **dict.fromkeys(("update", "daemon-reload"), "apply"),
@@ -101,7 +99,7 @@ def print_last_lines(lines: list[str]) -> None:
     """Print the end of a daemon's output after an error."""
     if lines:
         print_error("last output:")
-        write("".join(f"  {escape_line(line)}\n" for line in lines[-LAST_LINES:]), fd=2)
+        write("".join(f"  {escape_line(line)}\n" for line in lines), fd=2)
 
 
 def _suggest(call: Invocation, error: ClientError) -> str:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any
 
-    from lowsuper.client import Client
+    from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
     Line = tuple[str, str]
@@ -37,20 +37,32 @@ def show(call: Invocation) -> int:
     if count is not None and not (count.isascii() and count.isdigit()):
         raise UsageError(f"--lines {count}: must be a non-negative integer")
     printer = LogPrinter(call)
-    fields: dict[str, Any] = {
-        "lines": int(count) if count is not None else MAX_LINES if printer.since else None,
-        "stderr": call.has("stderr") or None,
-    }
+    fields = {"lines": int(count) if count is not None else MAX_LINES if printer.since else None}
     with call.connect() as master:
-        names = list(master.status(call.names))
-        is_single = len(call.names) == len(names) == 1 and "*" not in call.names[0]
-        if is_single:
-            _show_one(call, master, printer, {**fields, "name": call.names[0]})
+        daemons = master.status(call.names).values()
+        logs = _select_logs(call, daemons)
+        if len(call.names) == len(logs) == 1 and "*" not in call.names[0]:
+            _show_one(call, master, printer, logs[0], fields)
         elif call.has("follow"):
-            _follow_many(call, master, printer, names, fields)
+            _follow_many(call, master, printer, logs, fields)
         else:
-            _show_many(master, printer, names, fields)
+            _show_many(master, printer, logs, fields)
     return printer.status
+
+
+def _select_logs(call: Invocation, daemons: Iterable[Daemon]) -> list[Log]:
+    """Return the requested streams. On a terminal, point out that standard error is missing."""
+    has_both = call.has("both")
+    logs, omitted = [], []
+    for each in daemons:
+        logs.append(Log(each.name, is_stderr=call.has("stderr") and not has_both))
+        if each.has_stderr_log and has_both:
+            logs.append(Log(each.name, f"{each.name} (stderr)", is_stderr=True))
+        elif each.has_stderr_log and not call.has("stderr"):
+            omitted.append(each.name)
+    if omitted and screen.is_terminal(2) and not (call.has("quiet") or call.has("json")):
+        print_error(f"{', '.join(omitted)}: standard error is not shown; add --both")
+    return logs
 
 
 def parse_since(text: str, now: datetime) -> str:
@@ -69,9 +81,10 @@ def parse_since(text: str, now: datetime) -> str:
 class Log:
     """The output of one daemon, or a file that several daemons share."""
 
-    def __init__(self, name: str) -> None:
-        self.names = [name]
-        self.label = name
+    def __init__(self, name: str, label: str = "", *, is_stderr: bool = False) -> None:
+        self.request: dict[str, Any] = {"name": name, "stderr": is_stderr or None}
+        self.label = label or name
+        self.names = [self.label]
         self.lines: list[Line] = []  # not printed yet
         self.stamp = ""  # the latest one; it also applies to the following lines that have none
         self.has_responded = self.has_failed = False
@@ -111,6 +124,8 @@ class LogPrinter:
             return True
         if "lines" in response:
             response = {**response, "lines": [text for _, text in lines]}
+        if log.request["stderr"] and log.label != log.request["name"]:
+            response = {**response, "stderr": True}
         screen.write(f"{jsonline.encode(response)}\n")
         return True
 
@@ -154,9 +169,9 @@ class LogPrinter:
 
 
 def _show_one(
-    call: Invocation, master: Client, printer: LogPrinter, fields: dict[str, Any]
+    call: Invocation, master: Client, printer: LogPrinter, log: Log, fields: dict[str, Any]
 ) -> None:
-    log = Log(fields["name"])
+    fields = {**fields, **log.request}
     responses: Iterable[str]
     if call.has("follow"):
         responses = master.stream_lines("logs", end=call.deadline, follow=True, **fields)
@@ -168,11 +183,11 @@ def _show_one(
 
 
 def _show_many(
-    master: Client, printer: LogPrinter, names: list[str], fields: dict[str, Any]
+    master: Client, printer: LogPrinter, requested: list[Log], fields: dict[str, Any]
 ) -> None:
     logs = []
-    for log in map(Log, names):
-        line = master.request_line("logs", name=log.label, **fields)
+    for log in requested:
+        line = master.request_line("logs", **log.request, **fields)
         try:
             if printer.add(log, master.parse(line)):
                 logs.append(log)
@@ -190,17 +205,16 @@ def _show_many(
 
 
 def _follow_many(
-    call: Invocation, master: Client, printer: LogPrinter, names: list[str], fields: dict[str, Any]
+    call: Invocation, master: Client, printer: LogPrinter, logs: list[Log], fields: dict[str, Any]
 ) -> None:
-    """Print output until the master exits. Each daemon uses a separate connection."""
-    logs, deadline = list(map(Log, names)), call.deadline
-    requested = tuple(logs)
+    """Print output until the master exits. Each log uses a separate connection."""
+    requested, deadline = tuple(logs), call.deadline
     streams: dict[int, tuple[Client, Log]] = {}
     poller = poll()
     with ExitStack() as stack:
         for log in logs:
             stream = stack.enter_context(master.open_another())
-            stream.stream_lines("logs", name=log.label, follow=True, **fields)
+            stream.stream_lines("logs", follow=True, **log.request, **fields)
             streams[stream.fileno()] = stream, log
             poller.register(stream, POLLIN)
         gather_until = monotonic() + GATHER_TIMEOUT

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.commands.screen import write
+from lowsuper.commands.screen import fold, write
 from lowsuper.commands.subcommands import (
     BROKEN_PIPE,
     COMMON_OPTIONS,
@@ -180,11 +180,17 @@ def format_help(name: str) -> str:
     subcommand = SUBCOMMANDS[name]
     specific = [each for each in SPECIFIC_OPTIONS if each.name in subcommand.options]
     taken = {each.letter for each in specific}
-    lines = [f"usage: {_synopsis(name)} [OPTION]...", "", f"  {subcommand.description}", ""]
+    lines = [
+        fold(f"usage: {_synopsis(name)} [OPTION]...", 7),
+        "",
+        fold(f"  {subcommand.description}", 2),
+        "",
+    ]
     for option in (*specific, *COMMON_OPTIONS):
         letter = option.letter
         if option not in specific and letter in taken:
             letter = ""
         short = f"-{letter}, " if letter else "    "
-        lines.append(f"  {short}{f'--{option.name} {option.metavar}':<18}  {option.help}")
+        head = f"  {short}{f'--{option.name} {option.metavar}':<18}  "
+        lines.append(fold(head + option.help, len(head)))
     return "\n".join(lines) + "\n\n" + SEE_ALSO

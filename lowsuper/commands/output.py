@@ -90,10 +90,11 @@ def print_daemons(call: Invocation, daemons: Iterable[Daemon]) -> None:
     if call.has("json"):
         print_json({"daemons": [daemon_to_json(daemon) for daemon in daemons]})
         return
-    screen.write("".join(f"{screen.escape(_format_daemon(each))}\n" for each in daemons))
+    screen.write("".join(f"{screen.escape(format_daemon(each))}\n" for each in daemons))
 
 
-def _format_daemon(daemon: Daemon) -> str:
+def format_daemon(daemon: Daemon) -> str:
+    """Return a daemon's name, state and pid."""
     pid_text = f", pid {daemon.pid}" if daemon.pid else ""
     return f"{daemon.name}: {daemon.words}{pid_text}"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.client import ClientError
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
-from lowsuper.commands.errors import LAST_LINES, print_last_lines, report_error
+from lowsuper.commands.errors import print_last_lines, report_error
 from lowsuper.commands.output import print_json
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
@@ -35,7 +35,7 @@ def _reload_daemons(call: Invocation, master: Client) -> int:
             raise
         code = report_error(call, error)
         with suppress(ClientError):  # the client may not be permitted to read the log
-            print_last_lines(master.logs(error.message.partition(":")[0], LAST_LINES))
+            print_last_lines(master.why(error.message.partition(":")[0]).lines)
         return code
     return report_success(call, {"names": list(call.names)})
 

@@ -61,6 +61,17 @@ def width(fd: int = 1) -> int:
         return 0
 
 
+def fold(line: str, start: int, columns: int = 80) -> str:
+    """Wrap the part of a line that begins at column `start`, with a hanging indent."""
+    size, folded, text = max(1, columns - start), line[:start], line[start:]
+    while len(text) > size:
+        end = text.rfind(" ", 0, size + 1)
+        end = size if end <= 0 else end
+        folded += f"{text[:end]}\n{' ' * start}"
+        text = text[end:].lstrip()
+    return folded + text
+
+
 def colorize(text: str, color: str) -> str:
     """Wrap text in an ANSI color sequence, unless `color` is empty."""
     return f"\x1b[{color}m{text}\x1b[m" if color else text

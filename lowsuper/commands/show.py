@@ -30,6 +30,7 @@ from lowsuper.commands.table import (
     format_seconds,
     format_table,
     format_uptime,
+    has_watch_loop,
     is_flapping,
 )
 
@@ -117,7 +118,9 @@ def _is_healthy(daemon: Daemon) -> bool:
     is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
     is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
     now = clock_gettime(CLOCK_MONOTONIC)
-    return not daemon.rollout and (is_inactive or (is_up and not is_flapping(daemon, now)))
+    if daemon.rollout or has_watch_loop(daemon, now):
+        return False
+    return is_inactive or (is_up and not is_flapping(daemon, now))
 
 
 def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
@@ -179,6 +182,10 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         next_try = f"in {format_seconds(reasons.next_try - now)}"
     ids = {"pid": reasons.pid, "uid": reasons.uid, "gid": reasons.gid} if reasons.pid else {}
     process = ", ".join(f"{key} {number}" for key, number in ids.items() if number is not None)
+    loop = (
+        f"restart loop: {reasons.watch_loop} keeps changing; "
+        "if the daemon writes this file, add it to watch_ignore"
+    )
     rows = [
         ("command", reasons.command),
         ("process", process),
@@ -188,6 +195,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         ("restarts", str(reasons.restarts)),
         ("last exit", last),
         ("failure", reasons.failure or ""),
+        ("watch", loop if has_watch_loop(reasons, now) else ""),
         ("next try", next_try),
         ("decision", reasons.decision),
         ("deployment", reasons.deployment or ""),

@@ -44,6 +44,7 @@ SPECIFIC_OPTIONS = (
     OptionSpec("lines", "n", "N", "show the last N lines"),
     OptionSpec("since", "", "TIME", "show the lines with a timestamp from TIME on, such as 10m"),
     OptionSpec("stderr", "", "", "show the log_stderr file"),
+    OptionSpec("both", "", "", "show the log_stderr file together with the other output"),
     OptionSpec("rolling", "", "", "restart one daemon at a time; stop at the first failure"),
     OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),
     OptionSpec("user", "u", "USER", "run as this user, or USER:GROUP; only for root"),

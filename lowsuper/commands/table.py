@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import time
 
-from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape
+from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape, fold
 from lowsuper.core.base.units import SECOND, format_duration
 
 TYPE_CHECKING = False
@@ -102,6 +102,11 @@ def is_flapping(daemon: Daemon, now: float) -> bool:
     return is_slow_loop or daemon.short_runs >= FLAPPING_RESTARTS
 
 
+def has_watch_loop(daemon: Daemon, now: float) -> bool:
+    """Return whether a daemon appears to restart itself by changing a watched file."""
+    return now < daemon.watch_loop_until and daemon.state != "stopped"
+
+
 def describe_note(daemon: Daemon, now: float) -> str:
     """Return the NOTE column: the next start, the sd_notify status or details of the state."""
     rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
@@ -110,8 +115,10 @@ def describe_note(daemon: Daemon, now: float) -> str:
         return f"{note}; {rollout}" if rollout else note
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
+    loop = f"restart loop: {daemon.watch_loop}" if has_watch_loop(daemon, now) else ""
     health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
-    if detail := ("disabled" if daemon.disabled else "") or health or rollout or daemon.status_text:
+    details = ("disabled" if daemon.disabled else "", loop, health, rollout, daemon.status_text)
+    if detail := next(filter(None, details), ""):
         return escape(detail)
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
@@ -179,62 +186,60 @@ def format_table(
         color: Colorize the header and the states.
         width: The terminal width, or 0 for no limit. To fit, `OPTIONAL_COLUMNS` are dropped first,
             and then lines are truncated.
-        wrap: Wrap the last column instead of truncating it.
+        wrap: Wrap the notes instead of truncating them, if necessary below their rows.
     """
-    columns = list(zip(*rows, strict=True)) if rows else [()] * len(headers)
-    while len(columns) > 1 and not any(columns[-1]):
-        columns.pop()
-    sizes = {
-        header: max(len(header), max(map(len, column), default=0))
-        for header, column in zip(headers, columns, strict=False)
-    }
+    sizes, has_notes_below = _measure(rows, headers), False
     if width:
-        _drop_columns(sizes, width)
+        has_notes_below = _drop_columns(sizes, width, wrap=wrap)
         rows = _shorten_names(rows, sizes, width)
     parts = [
         f"{{{headers.index(header)}:{'>' if header in RIGHT_ALIGNED else '<'}{size}}}"
         for header, size in sizes.items()
     ]
     format_row = "  ".join(parts).format
-    lines = [format_row(*row).rstrip() for row in rows]  # the format skips dropped columns
-    first = format_row(*headers).rstrip()
-    if width:
-        if wrap:
-            start = sum([*sizes.values()][:-1]) + 2 * (len(sizes) - 1)
-            lines = [_wrap_last_cell(line, start, width) for line in lines]
-        else:
-            lines = [line if len(line) <= width else f"{line[: width - 1]}~" for line in lines]
-        first = first[:width]
-    if color:
-        first = colorize(first, "1")
-        lines = [_colorize_state(line, row) for line, row in zip(lines, rows, strict=True)]
-    return "\n".join((first, *lines)) + "\n"
+    start = _total(sizes) - sizes[next(reversed(sizes))]  # of the last column
+    first = format_row(*headers).rstrip()[: width or None]
+    lines = [colorize(first, "1") if color else first]
+    for row in rows:
+        line = format_row(*row).rstrip()  # the format skips dropped columns
+        if 0 < width < len(line):
+            is_folded = wrap and width - start >= MIN_NAME_WIDTH
+            line = fold(line, start, width) if is_folded else f"{line[: width - 1]}~"
+        lines.append(_colorize_state(line, row) if color else line)
+        if has_notes_below and row[-1]:
+            lines.append(fold(f"  {row[-1]}", 2, width))
+    return "\n".join(lines) + "\n"
 
 
-def _wrap_last_cell(line: str, start: int, width: int) -> str:
-    """Wrap the last cell of a line, which begins at column `start`."""
-    size, text = width - start, line[start:]
-    if len(line) <= width:
-        return line
-    if size < MIN_NAME_WIDTH:
-        return f"{line[: width - 1]}~"
-    folded = line[:start]
-    while len(text) > size:
-        end = text.rfind(" ", 0, size + 1)
-        end = size if end <= 0 else end
-        folded += f"{text[:end]}\n{' ' * start}"
-        text = text[end:].lstrip()
-    return folded + text
+def _measure(rows: Sequence[tuple[str, ...]], headers: tuple[str, ...]) -> dict[str, int]:
+    """Return the width of each column, except for empty trailing ones."""
+    columns = list(zip(*rows, strict=True)) if rows else [()] * len(headers)
+    while len(columns) > 1 and not any(columns[-1]):
+        columns.pop()
+    return {
+        header: max(len(header), max(map(len, column), default=0))
+        for header, column in zip(headers, columns, strict=False)
+    }
 
 
-def _drop_columns(sizes: dict[str, int], width: int) -> None:
-    """Remove optional columns from `sizes` until the table fits the width."""
+def _total(sizes: dict[str, int]) -> int:
+    return sum(sizes.values()) + 2 * (len(sizes) - 1)
+
+
+def _drop_columns(sizes: dict[str, int], width: int, *, wrap: bool) -> bool:
+    """Remove columns from `sizes` until the table fits; return whether NOTE is one of them.
+
+    With `wrap`, the notes move below their rows if that leaves room for the uptime and the memory.
+    """
     for header in OPTIONAL_COLUMNS:
-        total = sum(sizes.values()) + 2 * (len(sizes) - 1)
-        last = sizes[next(reversed(sizes))]
+        total, last = _total(sizes), sizes[next(reversed(sizes))]
         if total - max(0, last - LAST_COLUMN_WIDTH) <= width:
-            return
+            break
+        if wrap and header == "MEMORY" and "NOTE" in sizes and total - last - 2 <= width:
+            del sizes["NOTE"]
+            return True
         sizes.pop(header, None)
+    return False
 
 
 def _shorten_names(
@@ -242,7 +247,7 @@ def _shorten_names(
 ) -> Sequence[tuple[str, ...]]:
     """Truncate long names, down to MIN_NAME_WIDTH, to make space for the last column."""
     first, *_, last = sizes
-    total = sum(sizes.values()) + 2 * (len(sizes) - 1) - max(0, sizes[last] - LAST_COLUMN_WIDTH)
+    total = _total(sizes) - max(0, sizes[last] - LAST_COLUMN_WIDTH)
     size = max(sizes[first] - (total - width), MIN_NAME_WIDTH)
     if total <= width or size >= sizes[first]:
         return rows

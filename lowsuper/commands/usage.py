@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import lowsuper
+from lowsuper.commands.screen import fold
 from lowsuper.core.verbs import DAEMON_VERBS, MASTER_VERBS, QUERY_VERBS, SYSTEM_VERBS
 from lowsuper.linux.stdio import write
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def _list(verbs: Sequence[Verb]) -> str:
-    return " ".join(verb.name for verb in verbs if verb.command)
+    return fold("  " + " ".join(verb.name for verb in verbs if verb.command), 2).lstrip()
 
 
 USAGE = f"""\
@@ -23,39 +24,40 @@ usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
        lowsuper help [KEY|OPTION|SUBCOMMAND]
        lowsuper --version | --help
 
-A process supervisor: starts, restarts and stops the daemons of a uWSGI-style configuration.
+A process supervisor: starts, restarts and stops the daemons of a uWSGI-style
+configuration.
 
 Everyday commands:
   lowsuper FILE.ini                 supervise the daemons in the foreground
-  lowsuper check FILE.ini           validate a configuration without starting anything
-  lowsuper status [-w]              show the daemons; -w updates the table continuously
+  lowsuper check FILE.ini           validate a configuration; start nothing
+  lowsuper status [-w]              show the daemons; -w keeps updating
   lowsuper why NAME                 explain why a daemon is in its current state
   lowsuper logs [-f] NAME           show a daemon's output
   lowsuper start|stop|restart NAME  control a daemon
   lowsuper diff|apply               show or apply the changes in the file
 
-Subcommands for a running supervisor (the master); see lowsuper SUBCOMMAND --help:
+For a running supervisor (the master); see lowsuper SUBCOMMAND --help:
   {_list(QUERY_VERBS)}
   {_list(DAEMON_VERBS)}
   {_list(MASTER_VERBS)}
   {_list(SYSTEM_VERBS)} (only if lowsuper-init is PID 1)
 
 Other commands, each of which has --help:
-  lowsuper run FILE.ini -- COMMAND  run a command once the daemons are ready, then stop them
-  lowsuper example [NAME]           list the example configurations, or print one
-  lowsuper convert FILE             convert the configuration of another supervisor
-  lowsuper doctor [FILE.ini]        test which features this host supports, and suggest fixes
+  lowsuper run FILE.ini -- COMMAND  run the daemons for as long as a command
+  lowsuper example [NAME]           list or print the example configurations
+  lowsuper convert FILE             convert another supervisor's configuration
+  lowsuper doctor [FILE.ini]        test which features this host supports
   lowsuper image pull|list|prune    fetch, list and delete OCI images
   lowsuper enter FILE|NAME|PID      run a shell or a command in a jail
-  lowsuper boot [FILE.ini]          bring up a whole system (started by lowsuper-init)
+  lowsuper boot [FILE.ini]          bring up a whole system (for lowsuper-init)
 
 Every configuration option can also be given on the command line:
   lowsuper --attach-daemon "memcached -p 11311 -u nobody"
 
-Signals: SIGTERM or SIGINT shuts down gracefully, and a second one kills the daemons.
-SIGHUP reloads the configuration. SIGUSR1 logs the current state.
-Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a hook failed;
-78 if the configuration is invalid; 125 if lowsuper itself failed.
+Signals: SIGTERM or SIGINT shuts down gracefully, and a second one kills the
+daemons. SIGHUP reloads the configuration. SIGUSR1 logs the current state.
+Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a
+hook failed; 78 if the configuration is invalid; 125 if lowsuper itself failed.
 
 See lowsuper(8) and lowsuper.conf(5).
 """

@@ -19,6 +19,7 @@ from lowsuper.control.server import PARK, timestamp_fields
 from lowsuper.control.worker import timeout_message
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import encode
+from lowsuper.core.base.output_text import SEARCHED_LINES, excerpt
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
@@ -169,13 +170,14 @@ class OutputReader:
                 connection.wake()
 
     def read_last(
-        self, spec: DaemonSpec, connection: ClientConnection, count: int, timeout: Ns
+        self, spec: DaemonSpec, connection: ClientConnection, timeout: Ns
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
-        """Return a daemon's last output lines and None, or no lines and an error message."""
+        """Return an excerpt of a daemon's last output and None, or no lines and an error."""
 
         def read() -> bytes:
             try:
-                return b"+" + self._master.tail(spec, count)
+                lines = excerpt(_split_lines(self._master.tail(spec, SEARCHED_LINES)))
+                return b"+" + "".join(f"{x}\n" for x in lines).encode("utf-8", "surrogateescape")
             except LowsuperError as error:
                 return b"-" + str(error).encode("utf-8", "surrogateescape")
 

@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 
 BATCH_SIZE = 8  # uncached daemons per response chunk
 CHUNK_SIZE = 16 * 1024
-WHY_LINES = 20
 WHY_LOG_TIMEOUT: Ns = 3 * SECOND
 
 
@@ -118,13 +117,9 @@ class QueryHandler:
         """Respond to `why` with a daemon's status, history, recent output and next action."""
         spec = yield from self._context.resolve_one(request)
         name = spec.name
-        lines, no_lines = yield from self._output.read_last(
-            spec, connection, WHY_LINES, WHY_LOG_TIMEOUT
-        )
+        lines, no_lines = yield from self._output.read_last(spec, connection, WHY_LOG_TIMEOUT)
         if (errors := with_stderr_log(spec)) is not spec:
-            more, _ = yield from self._output.read_last(
-                errors, connection, WHY_LINES, WHY_LOG_TIMEOUT
-            )
+            more, _ = yield from self._output.read_last(errors, connection, WHY_LOG_TIMEOUT)
             lines, no_lines = [*lines, *more], None if more else no_lines
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")

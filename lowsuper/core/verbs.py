@@ -68,7 +68,7 @@ QUERY_VERBS = (
     Verb("why", "show.why", "explain why daemons are in their current state", ANY,
          handler="queries.explain", access=READ, required=("name",)),
     Verb("logs", "logs.show", "show the output of daemons", ANY,
-         ("follow", "lines", "since", "stderr"),
+         ("follow", "lines", "since", "stderr", "both"),
          handler="queries.logs", access=READ, required=("name",)),
     Verb("events", "show.events", "stream events as JSON lines", ANY,
          handler="queries.follow_events", access=READ),
@@ -120,7 +120,7 @@ DAEMON_VERBS = (
 
 MASTER_VERBS = (
     Verb("reload", "reload.reload",
-         "reload the configuration and restart plain daemons, or reload the named daemons", ANY,
+         "reload the configuration and restart plain daemons, or reload named daemons", ANY,
          handler="reloads.reload", outside_jail=True, uses_files=True),
     Verb("diff", "reload.diff", "show pending configuration changes",
          handler="reloads.diff", outside_jail=True, uses_files=True),

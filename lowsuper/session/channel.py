@@ -16,8 +16,9 @@ import os
 from lowsuper.config.daemon.keys import is_variable_name
 from lowsuper.control import describe
 from lowsuper.control.discovery import NO_SOCKET, RUN_MASTER_VARIABLE, SOCKET_VARIABLE
-from lowsuper.control.socket import find_socket_path
+from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output, suppress
+from lowsuper.core.base.output_text import SEARCHED_LINES, excerpt
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 REQUESTER = "run"
 READY_TIMER, PROGRESS_TIMER = "front", "front tells"
 MAX_LISTED = 5  # daemons listed in a progress report
-TAIL_LINES = 10
 MAX_TEXT = 6000  # bytes; a text of this size fits in one packet
 MAX_LINE = 500  # bytes; long lines must not displace the last line from a report
 MAX_PACKET = 8192
@@ -390,11 +390,15 @@ class RunnerChannel:
         report.append(f"command: {spec.command.text}")
         self._master.logs.flush_relays(name)
         try:
-            lines = self._master.tail(spec, TAIL_LINES).splitlines()[-TAIL_LINES:]
+            output = self._master.tail(spec, SEARCHED_LINES).splitlines()
         except (LowsuperError, OSError):
-            lines = []  # the output already went to our standard error
+            output = []  # it already went to our standard error
+        texts = excerpt([x[: MAX_LINE + 1].decode("utf-8", "surrogateescape") for x in output])
+        lines = [f"  {_truncate(escape_output(text), MAX_LINE)}" for text in texts]
+        while lines and len("\n  ".join((*report, *lines)).encode()) > MAX_TEXT - MAX_LINE:
+            del lines[0]
         if lines:
-            report += ["recent output:", *(f"  {_format_line(line)}" for line in lines)]
+            report += ["recent output:", *lines]
         return "\n  ".join(report)
 
     def _send(self, *fields: str) -> None:
@@ -405,11 +409,6 @@ class RunnerChannel:
             os.write(self._send_fd, data[:MAX_PACKET])
         except (BrokenPipeError, ConnectionResetError):
             return  # the front process has exited, which is detected elsewhere
-
-
-def _format_line(line: bytes) -> str:
-    text = line[: MAX_LINE + 1].decode("utf-8", "surrogateescape")
-    return _truncate(escape_output(text), MAX_LINE)
 
 
 def _truncate(text: str, size: int) -> str:

@@ -22,16 +22,20 @@ if TYPE_CHECKING:
 USAGE = """\
 usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
 
-Start the daemons, wait until all are ready, run COMMAND, and stop the daemons when COMMAND exits.
+Start the daemons, wait until all are ready, run COMMAND, and stop the daemons
+when COMMAND exits.
 
-  --timeout TIME   maximum time for the daemons to become ready, such as 30s or 2m
-  --strict         terminate COMMAND if a daemon fails permanently or the master stops
-  --quiet, -q      suppress the output of lowsuper and the daemons unless something fails
-  --keep-logs DIR  save daemon output in DIR/NAME.log and failure reports in DIR/NAME.why
+  --timeout TIME   maximum time for the daemons to become ready, such as 30s
+  --strict         terminate COMMAND if a daemon fails permanently or the master
+                   stops
+  --quiet, -q      suppress the output of lowsuper and the daemons unless
+                   something fails
+  --keep-logs DIR  save daemon output in DIR/NAME.log and failure reports in
+                   DIR/NAME.why
 
-The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or one of:
+The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or:
    78  the configuration is invalid
-  125  a daemon did not become ready, could not be stopped, or failed (with --strict)
+  125  a daemon did not become ready, could not be stopped, or failed (--strict)
   126  COMMAND cannot be executed
   127  COMMAND was not found
 """

@@ -93,3 +93,27 @@ def test_terminal_shows_output_that_is_split_between_writes(masters):
         code, output = terminal.wait()
     assert code == 0
     assert "\\" not in output
+
+
+@pytest.mark.parametrize("keys", ["", "log = {T}/log", "log = {T}/log\nlog_timestamps = true"])
+def test_attach_in_stop_command_does_not_repeat_the_log(masters, keys):
+    stop = f"stop_command = echo stop | {sys.executable} -m lowsuper attach app\nstopsignal = none"
+    masters.start(daemon('echo started; read line; echo "got $line"', f"{stop}\n{keys}"))
+    with connect(masters) as client:
+        client.stop("app")
+        text = "\n".join(client.logs("app", 100))
+    assert (text.count("started"), text.count("got stop")) == (1, 1)
+
+
+def test_daemon_with_piped_input_gets_no_terminal(masters):
+    command = "test -t 1 && echo on-terminal || echo on-pipe; exec sleep 1000"
+    path = masters.write(f"[daemon:app]\ncommand = {command}\n")
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal(str(path)) as terminal:
+        terminal.wait_text("on-terminal")
+        masters.write(daemon(command))
+        shell.pipe("apply")
+        terminal.wait_text("on-pipe")
+        assert "on-pipe" in shell.pipe("logs", "app").stdout
+        shell.pipe("shutdown")
+        assert terminal.wait()[0] == 0

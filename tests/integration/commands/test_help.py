@@ -9,6 +9,7 @@ from lowsuper.commands import help as entry
 from lowsuper.commands import usage
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import machine, options
+from lowsuper.core.verbs import SUBCOMMANDS
 from tests.support.masters import ROOT
 
 
@@ -92,3 +93,8 @@ def test_missing_double_dash_is_reported(masters, words):
     front = masters.launch("run", str(file), *words)
     front.wait_line("run: missing -- before the command")
     assert front.wait() == 78
+
+
+def test_help_fits_80_columns(capfd):
+    for words in ((), *((name,) for name in (*SUBCOMMANDS, "run"))):
+        assert max(map(len, run_cli(capfd, *words, "--help")[1].splitlines())) <= 80, words

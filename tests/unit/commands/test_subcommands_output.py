@@ -333,6 +333,16 @@ def test_long_name_leaves_room_for_the_error():
     assert name in table.format_table(rows_of(daemon))
 
 
+def test_notes_do_not_displace_uptime_and_memory():
+    fields = {"name": "webserver-1", "state": "ready", "pid": 1234567, "kill_domain": "cgroup"}
+    last, note = {"signal": "SIGTERM", "monotonic": 10.0}, "Gunicorn arbiter booted"
+    daemon = Daemon({**fields, "exit": last, "status_text": note})
+    lines = table.format_table(rows_of(daemon), width=80, wrap=True).splitlines()
+    assert {"UPTIME", "MEMORY"} <= {*lines[0].split()}
+    assert max(map(len, lines)) <= 80
+    assert lines[2].strip() == note
+
+
 def test_long_note_wraps():
     words = "up, not ready: 127.0.0.1:5432: nobody listens"
     name = "a-daemon-with-a-long-name"

@@ -1,0 +1,96 @@
+"""Report the daemons that a stop or restart takes down because they require the named ones.
+
+The report goes to standard error, and never affects the exit status.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from lowsuper.client import ClientError
+from lowsuper.client.startup import EventWaiter
+from lowsuper.commands.output import format_daemon
+from lowsuper.commands.progress import ProgressLine
+from lowsuper.commands.subcommands import print_error
+from lowsuper.core.base.errors import suppress
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from lowsuper.client import Client, Daemon
+    from lowsuper.commands.subcommands import Invocation
+
+RETURN_TIMEOUT = 10.0  # seconds for which a restart waits for the dependents to come back
+
+
+class Dependents:
+    """Compares the dependents of the named daemons before and after a request."""
+
+    def __init__(self, call: Invocation, master: Client) -> None:
+        """Record the dependents that are running. Call this before the request."""
+        self._call, self._master, self._deadline = call, master, call.deadline
+        self._before: dict[str, Daemon] = {}
+        self._stopped: list[str] = []
+        try:
+            daemons = master.status()
+            named = master.status(call.names) if any(x.requires for x in daemons.values()) else {}
+        except ClientError as error:
+            if error.code not in ("not-permitted", "unknown-name"):
+                raise
+            return
+        edges = ((needed, x.name) for x in daemons.values() for needed in x.requires)
+        found = _follow(edges, named).difference(named)
+        self._before = {name: x for name, x in daemons.items() if name in found and x.pid}
+
+    def report_stopped(self) -> None:
+        """Name the dependents that the request has taken down."""
+        with suppress(ClientError):
+            after = self._master.status() if self._before else {}
+            running = {(x.name, x.pid) for x in after.values() if x.state != "stopping"}
+            gone = [name for name, old in self._before.items() if (name, old.pid) not in running]
+            # With --no-block, a daemon may still be waiting for its own dependents to stop.
+            edges = ((x.name, needed) for x in self._before.values() for needed in x.requires)
+            found = _follow(edges, gone) if self._call.has("no-block") else {*gone}
+            self._stopped = [name for name in self._before if name in found]
+        if self._stopped:
+            print_error(f"dependents stopped too: {', '.join(self._stopped)}")
+
+    def report_return(self) -> None:
+        """Wait a limited time for the stopped dependents to come back, and show their states."""
+        if not self._stopped:
+            return
+        end = monotonic() + RETURN_TIMEOUT
+        end = min(end, self._deadline or end)
+        with (
+            suppress(ClientError, KeyboardInterrupt),
+            ProgressLine(self._call) as progress,
+            EventWaiter(self._master, end, progress.show_daemons, "") as waiter,
+        ):
+            while pending := [each.name for each in self._query() if _is_coming_up(each)]:
+                waiter.wait(pending)
+        with suppress(ClientError):
+            for each in self._query():
+                print_error(format_daemon(each))
+
+    def _query(self) -> list[Daemon]:
+        daemons = self._master.status()
+        return [daemons[name] for name in self._stopped if name in daemons]
+
+
+def _is_coming_up(daemon: Daemon) -> bool:
+    is_down = daemon.state in ("backoff", "failed", "stopped", "scheduled", "listening")
+    return not (daemon.ready or is_down or daemon.blocked_by)
+
+
+def _follow(edges: Iterable[tuple[str, str]], names: Collection[str]) -> set[str]:
+    """Return `names` and all the names that the directed edges lead to from there."""
+    targets: dict[str, list[str]] = {}
+    for source, target in edges:
+        targets.setdefault(source, []).append(target)
+    found, todo = set(names), list(names)
+    while todo:
+        added = set(targets.get(todo.pop(), ())) - found
+        found |= added
+        todo += added
+    return found

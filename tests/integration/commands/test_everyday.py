@@ -1,0 +1,67 @@
+"""Subcommands say what they leave out, what else they affect, and reach the right master."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.masters import RUNTIME, Master, quote, wait_text
+from tests.support.shell import Shell
+
+STACK = """
+[daemon:db]
+command = sleep 1000
+[daemon:web]
+command = sleep 1000
+requires = db
+replicas = 2
+[daemon:proxy]
+command = test -e broken && exit 3; exec sleep 1000
+requires = web
+restart = never
+[daemon:other]
+command = sleep 1000
+wants = db
+"""
+
+
+def test_stop_and_restart_name_the_dependents_on_standard_error(masters):
+    masters.start(STACK)
+    shell = Shell(masters.directory / ".run")
+    assert shell.pipe("restart", "web-1").stderr.count("proxy") == 0  # a replica remains
+    for words in (("stop", "--no-block"), ("stop",), ("restart",)):
+        shell.pipe("start", "--all")
+        if words == ("restart",):  # a dependent that fails does not change the exit status
+            (masters.directory / "broken").touch()
+        done = shell.pipe(*words, "db")
+        assert (done.returncode, done.stdout.count("\n")) == (0, 1)
+        assert ": web-1, web-2, proxy\n" in done.stderr
+    assert "web-2: up, pid" in done.stderr
+
+
+@pytest.mark.parametrize("log", ["", "log = {T}/out"])
+def test_logs_offers_both_streams(masters, log):
+    command = "echo normal; echo traceback >&2; exec sleep 1000"
+    masters.start(f"[daemon:web]\ncommand = {command}\n{log}\nlog_stderr = {{T}}/err\n")
+    wait_text(masters.directory / "err", "traceback")
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal("logs", "-f", "--both", "web") as terminal:
+        terminal.wait_text("(?s)normal.*traceback|traceback.*normal")
+    plain = shell.pipe("logs", "web")
+    assert (plain.stdout, plain.stderr) == ("normal\n", "")
+    assert "--both" in shell.show("logs", "web")[1]
+    assert {"normal", "traceback"} <= {*shell.pipe("logs", "--both", "web").stdout.split()}
+
+
+def test_job_reaches_its_own_master_if_that_has_the_daemon(masters):
+    web, runtime = "[daemon:web]\ncommand = sleep 1000\n", masters.directory / "other"
+    other = masters.start(
+        f"{web}[daemon:db]\ncommand = sleep 1000\n", name="other.ini", env={RUNTIME: str(runtime)}
+    )
+    program = f"{RUNTIME}={runtime} {quote(*Master.program)}"
+    job = f"{program} restart web; {program} restart db; {program} stop -n other web"
+    own = masters.begin(f"{web}[daemon:job]\ntype = oneshot\nafter = web\ncommand = {job}\n")
+    own.wait_event("DaemonStopping", name="web", reason="restart")
+    other.wait_event("DaemonStopping", name="db")
+    other.wait_event("DaemonStopping", name="web")
+    own.wait_event("DaemonCompleted", name="job")
+    assert len(other.find_events("DaemonStarted", name="web")) == 1

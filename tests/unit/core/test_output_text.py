@@ -1,0 +1,30 @@
+"""The excerpt of a failed daemon's output."""
+
+import pytest
+
+from lowsuper.core.base.output_text import MAX_LINES, USUAL_LINES, excerpt
+
+NOISE = [f"GET /{number}" for number in range(100)]
+JAVA_FRAMES = ["\tat App.run(App.java:1)"] * 300
+GOROUTINE = ["", "goroutine 7 [sleep]:", "main.work()", "\t/src/main.go:9 +0x1d"]
+TRACES = {
+    "node": ["ERROR", "Require stack:", "- a.js", *["    at f (a.js:1)"] * 18, "}", "", "Node.js"],
+    "java": ["ERROR", *JAVA_FRAMES, "Caused by: ERROR", *JAVA_FRAMES, "\t... 9 more"],
+    "python": ["Traceback:", *['  File "a.py"', "    f()"] * 200, "ERROR"],
+    "go": ["panic: ERROR", *GOROUTINE * 100, "exit status 2"],
+}
+
+
+@pytest.mark.parametrize("prefix", ["", "2026-01-31T14:30:00.000Z ", "\x1b[90m"])
+@pytest.mark.parametrize("language", TRACES)
+def test_excerpt_keeps_every_error_message(language, prefix):
+    lines = [prefix + line for line in NOISE + TRACES[language]]
+    shown = excerpt(lines)
+    assert [x for x in shown if "ERROR" in x] == [x for x in lines if "ERROR" in x]
+    assert shown[-1] == lines[-1]
+    assert len(shown) <= MAX_LINES
+
+
+def test_other_output_is_only_cut():
+    assert excerpt(NOISE) == NOISE[-USUAL_LINES:]
+    assert excerpt([]) == []
