@@ -44,7 +44,7 @@ DEFERRED = {
         "watched_files",
     ),
     "lowsuper.core.reload": ("changes", "succession"),
-    "lowsuper.core.spec": ("hook",),
+    "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.linux": ("files", "pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "streams"),
     "lowsuper.master": ("exec_commands",),

@@ -82,15 +82,7 @@ class SpecBuilder:
             origins=tuple(self._origins),
         ).replace(**self._draft.fields, **lists)
         spec = self._resolve_sockets(self._add_subsystems(spec))
-        if self._draft.compat is not None:
-            spec = self._draft.compat.apply(spec)
-        if self._draft.default_log is not None or spec.log_timestamps:
-            from lowsuper.config.daemon.logs import apply_default, apply_timestamps
-
-            if self._draft.default_log is not None:
-                spec = apply_default(spec, self._draft.default_log, self._draft.problems)
-            spec = apply_timestamps(spec, self._draft.problems) if spec.log_timestamps else spec
-        spec = _mark_devices(spec)
+        spec = _mark_devices(self._add_defaults(spec))
         SpecValidator(
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems
         ).validate()
@@ -99,6 +91,20 @@ class SpecBuilder:
         if any(problem.is_error for problem in problems):
             raise ConfigError(problems, spec)
         return spec.replace(notices=tuple(problems))
+
+    def _add_defaults(self, spec: MasterSpec) -> MasterSpec:
+        """Apply the options that complete other settings, and then the edition."""
+        if self._draft.compat is not None:
+            spec = self._draft.compat.apply(spec)
+        if self._draft.default_log is not None or spec.log_timestamps:
+            from lowsuper.config.daemon.logs import apply_default, apply_timestamps
+
+            if self._draft.default_log is not None:
+                spec = apply_default(spec, self._draft.default_log, self._draft.problems)
+            spec = apply_timestamps(spec, self._draft.problems) if spec.log_timestamps else spec
+        if self._config.complete is not None:
+            spec = self._config.complete(spec, self._draft.problems)
+        return spec
 
     def _apply_daemon_defaults(self) -> None:
         """Pass on the options that complete daemon definitions."""
@@ -192,7 +198,7 @@ class SpecBuilder:
                 return
             if key is not None and key.field != "command" and may_contain_comment(option.value):
                 option = self._draft.get_comments().clean(option, key.parse)
-                if keys.takes_text(key):
+                if keys.takes_text(key) and not option.base:
                     is_name = key.field in _NAME_FIELDS
                     self._draft.get_comments().check_text(
                         option, is_name=is_name, daemon=option.daemon
@@ -241,7 +247,7 @@ class SpecBuilder:
     def _check_comment(self, row: OptionDefinition, option: Option) -> Option:
         """Handle an inline comment in a value that the option's handler would not reject."""
         comments = self._draft.get_comments()
-        if options.takes_text(row):
+        if options.takes_text(row) and not option.base:
             comments.check_text(option, is_name=row.field in _NAME_FIELDS)
         elif row.target == options.LIMIT:
             return comments.clean(option, row.parse)
@@ -260,7 +266,9 @@ class SpecBuilder:
 
     def _report_invalid(self, row: OptionDefinition, option: Option, reason: str) -> None:
         """Report an invalid value as a warning if uWSGI tolerates it, otherwise as an error."""
-        if row.is_flag:
+        if option.base:
+            self._draft.error(option, reason)
+        elif row.is_flag:
             self._draft.warn(option, f"{reason}; treated as true, as in uWSGI")
             self._store(row, option.replace(value="true"))
         elif not option.value and options.is_ignored_if_empty(row):

@@ -66,7 +66,7 @@ def _select_extensions(candidates: Iterable[Option]) -> list[Option]:
     return [
         each
         for each in candidates
-        if not (each.daemon or each.placeholder)
+        if not (each.daemon or each.placeholder or each.base)
         and options.find_row(each.name) is not None
         and options.is_extension(each.name)
     ]

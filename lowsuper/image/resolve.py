@@ -15,7 +15,8 @@ from lowsuper.config.daemon.images import (
     split_file_reference,
 )
 from lowsuper.config.daemon.isolation import find_missing_caps
-from lowsuper.core.base.errors import ConfigError, SpawnPlanError, suppress
+from lowsuper.config.paths import find_origin
+from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.protection import is_below
@@ -29,6 +30,7 @@ from lowsuper.linux import passwd
 from lowsuper.linux.pathpolicy import find_left
 from lowsuper.process import exposure
 from lowsuper.process.container import find_linked_mount_point
+from lowsuper.process.plan import build_environment
 from lowsuper.process.user import identity_in_image, resolve_identity
 
 TYPE_CHECKING = False
@@ -217,8 +219,10 @@ class _Resolver:
         spec, jail = self._spec, self._spec.jail
         assert jail is not None
         if (found := self._find(reference)) is None:
-            return spec
+            return spec.replace(env=tuple(each for each in spec.env if not each.expands))
         root, settings = found
+        image_env = (EnvChange("HOME", "/root"), *settings.env)
+        spec = spec.replace(env=self._expand_env(image_env))
         kept = [*(each.target for each in jail.keeps), *jail.tmpfs]
         # The source of a daemon's mount is a path in the jail, which may itself be in the overlay.
         mounts = (each for daemon in spec.daemons for each in daemon.mounts)
@@ -245,7 +249,7 @@ class _Resolver:
         jail = jail.replace(
             root=root,
             overlay=True,
-            image_env=(EnvChange("HOME", "/root"), *settings.env),
+            image_env=image_env,
             hosts=tuple(
                 dict.fromkeys(line for each in daemons for line in list_host_entries(each))
             ),
@@ -253,6 +257,17 @@ class _Resolver:
         )
         chdir = spec.chdir or settings.directory
         return spec.replace(jail=jail, daemons=tuple(daemons), chdir=chdir)
+
+    def _expand_env(self, image_env: Sequence[EnvChange]) -> tuple[EnvChange, ...]:
+        """Return the `env` options, with each template expanded in the jail's image."""
+        env = self._spec.env
+        try:
+            values = build_environment({}, (*image_env, *env)).variables
+        except KernelError as error:
+            origin = find_origin(self._spec, ("env",), f"{error.subject}=")
+            self.problems.append(ConfigProblem(origin, error.advice))
+            values = {}
+        return tuple(EnvChange(x.name, values.get(x.name)) if x.expands else x for x in env)
 
     def check_ports(self) -> None:
         """Warn about daemons on the host's network whose images listen on the same port."""

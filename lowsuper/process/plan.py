@@ -7,7 +7,9 @@ files and starts no processes.
 from __future__ import annotations
 
 from lowsuper.core.base.capabilities import CAPABILITIES
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec import template
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -221,6 +223,11 @@ def _apply_changes(variables: dict[str, str], changes: Iterable[EnvChange]) -> N
     for change in changes:
         if change.value is None:
             variables.pop(change.name, None)
+        elif change.expands:
+            try:
+                variables[change.name] = template.expand(change.value, variables, strict=True)
+            except ValueError as error:
+                raise KernelError("env", 0, change.name, str(error)) from None
         else:
             variables[change.name] = change.value
 
@@ -255,6 +262,9 @@ def build_plan(
         settings: See `find_settings`.
         log: The absolute path of the file for LOG_FD.
         env_overrides: Environment changes that are applied last.
+
+    Raises:
+        KernelError: One of these cannot be expanded.
     """
     if identity is not None and identity.name:
         env = Environment(env.variables | identity_variables(identity))

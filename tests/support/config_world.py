@@ -25,6 +25,7 @@ from lowsuper.core.base.errors import ConfigError
 CWD = "/srv/app/conf"
 MAIN = f"{CWD}/main.ini"
 FACTS = {"cwd": CWD, "hostname": "box", "cpus": "2", "uid": "0", "user": "root", "reload": "0"}
+FACTS["directory"] = CWD
 
 
 class FakeEnvironment:

@@ -410,7 +410,7 @@ def split_user(fields: dict[str, Any]) -> str:
 def check_env_list(option: Option) -> list[ConfigProblem]:
     """Warn about `env = A=1,B=2`, which sets A to "1,B=2"."""
     variable = option.value.partition("=")[0]
-    for item in option.value.split(",")[1:]:
+    for item in () if option.base else option.value.split(",")[1:]:  # edition 2 knows its quotes
         name, equals, _ = item.strip().partition("=")
         if equals and name.isidentifier() and name.isupper() == variable.isupper():
             reason = "only one variable is set; the text after the comma is part of its value"

@@ -11,6 +11,7 @@ from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, lazy, pars
 from lowsuper.core.base import units
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
+from lowsuper.core.spec import template
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import STDIN_PIPE
@@ -142,11 +143,9 @@ def parse_env(text: str) -> tuple[EnvChange, ...]:
 
 def parse_env_template(text: str) -> tuple[EnvChange, ...]:
     """Parse an environment assignment whose value is expanded at each start."""
-    from lowsuper.core.spec.template import expand
-
     if is_variable_name(text):
         return (EnvChange(text, None),)
-    expand(text.partition("=")[2], None)
+    template.expand(text.partition("=")[2], None)
     return parse_env(text)
 
 
@@ -327,6 +326,7 @@ KEYS = (
     KeyDefinition(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
     KeyDefinition(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
     KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY, path="enter"),
+    _policy(("exponential_backoff",), units.parse_bool, "exponential_backoff", values.BOOLEAN),
     _policy(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
     _policy(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
     KeyDefinition(("pidfile",), parse_pidfile, "pidfile", values.PATH, path="entry"),

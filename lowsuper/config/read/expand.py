@@ -233,12 +233,14 @@ def compute_placeholder(name: str, look_up: LookUp) -> str | None:
     return value
 
 
-def advise_on_path(path: str, base: str) -> str:
-    """Return a hint for an unreadable `path` that is referenced in the file `base`."""
+def advise_on_path(path: str, option: Option) -> str:
+    """Return a hint for an unreadable `path` that an option names."""
     if "$(" in path or "%(" in path or "@(" in path:
         return "this option is processed before $(...), @(...) and %(...) are expanded, as in uWSGI"
-    if path.startswith(("/", "-")) or base in ("command line", "environment"):
+    if path.startswith(("/", "-")) or option.origin.file in ("command line", "environment"):
         return ""
+    if option.base:
+        return f"relative paths start at {option.base}; %(here) is the directory of this file"
     return "paths are relative to the working directory; use %d for the directory of this file"
 
 

@@ -63,9 +63,14 @@ class RequestExecutor:
     """Executes the configuration reader's I/O requests on the real system."""
 
     def __init__(
-        self, environ: Mapping[str, str], *, runs_commands: bool = True, is_reload: bool = False
+        self,
+        environ: Mapping[str, str],
+        *,
+        runs_commands: bool = True,
+        is_reload: bool = False,
+        directory: str = "",
     ) -> None:
-        self._environ = dict(environ)
+        self._environ, self._directory = dict(environ), directory
         self._runs_commands = runs_commands
         self._is_reload = is_reload
         self.inputs: list[InputFile] = []  # see `load_config`
@@ -76,16 +81,18 @@ class RequestExecutor:
         match request:
             case ReadFile():
                 response = _try_read(lambda: _read_text(request, self.inputs))
-            case RunCommand(text):
+            case RunCommand():
                 response = FileContents(UNKNOWN)
                 if self._runs_commands:
-                    response = _try_read(lambda: FileContents(_run(text, self._environ)))
-            case ListGlob(pattern):
-                response = _list_glob(pattern, self.inputs)
+                    response = _try_read(lambda: FileContents(_run(request, self._environ)))
+            case ListGlob(pattern, directory):
+                response = _list_glob(pattern, directory, self.inputs)
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
             case ReadDirectory(path):
                 response = _read_directory(path, self.inputs)
+            case GetHostInfo("directory"):
+                response = self._directory or os.getcwd()
             case GetHostInfo(name):
                 response = "01"[self._is_reload] if name == "reload" else _FACTS[name]()
             case FindPort(key, host):
@@ -100,17 +107,20 @@ def load_config(
     runs_commands: bool = True,
     is_reload: bool = False,
     inputs: list[InputFile] | None = None,
+    directory: str = "",
 ) -> MasterSpec:
     """Load the configuration specified by command-line arguments and the environment.
 
     If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
     value of the `if-reload` condition. `inputs` receives the files and directories that are
-    read under the path policy.
+    read under the path policy. `directory` names the working directory, with its links.
 
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
     """
-    source = RequestExecutor(environ, runs_commands=runs_commands, is_reload=is_reload)
+    source = RequestExecutor(
+        environ, runs_commands=runs_commands, is_reload=is_reload, directory=directory
+    )
     reader = load(arguments, environ)
     try:
         request = next(reader)
@@ -346,10 +356,14 @@ def _test_path(path: str, kind: str) -> bool:
     return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
 
 
-def _list_glob(pattern: str, inputs: list[InputFile]) -> tuple[str, ...] | RequestFailure:
+def _list_glob(
+    written: str, base: str, inputs: list[InputFile]
+) -> tuple[str, ...] | RequestFailure:
     """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
     import glob
 
+    prefix = "" if written.startswith("/") else os.path.join(base, "")
+    pattern = glob.escape(prefix) + written
     paths = sorted(glob.glob(pattern))
     listed, first = _find_listed(pattern, paths), pattern
     while glob.has_magic(first):  # it is searched even if nothing matches
@@ -364,7 +378,7 @@ def _list_glob(pattern: str, inputs: list[InputFile]) -> tuple[str, ...] | Reque
     except OSError:
         pass  # the directory has just been removed
     marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
-    return tuple(marked) or (pattern,)
+    return tuple(path.removeprefix(prefix) for path in marked) or (written,)
 
 
 def _find_listed(pattern: str, paths: Sequence[str]) -> list[str]:
@@ -391,7 +405,7 @@ def _find_port(key: str, host: str | None) -> str | RequestFailure:
 # Commands.
 
 
-def _run(text: str, environ: Mapping[str, str]) -> str:
+def _run(command: RunCommand, environ: Mapping[str, str]) -> str:
     """Run a shell command and return its standard output.
 
     Raises:
@@ -400,7 +414,8 @@ def _run(text: str, environ: Mapping[str, str]) -> str:
     import subprocess
 
     with subprocess.Popen(
-        ["/bin/sh", "-c", text],
+        ["/bin/sh", "-c", command.text],
+        cwd=command.directory or None,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         env=dict(environ),

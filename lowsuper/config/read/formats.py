@@ -13,6 +13,7 @@ from lowsuper.config.read.blocks import END_MARKERS
 from lowsuper.config.read.expand import SizeBudget
 from lowsuper.config.read.ini import (
     JSON,
+    SECTIONS,
     XML,
     YAML,
     ConfigLine,
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 _CONSTANTS = {"true": "1", "false": "0", "null": None}
 _MAX_YAML_NODES = 250_000
 _MAX_YAML_DEPTH = 200
-_SECTIONS = ("uwsgi", "lowsuper")
 
 
 class FormatError(ValueError):
@@ -76,7 +76,7 @@ def parse_text(
         try:
             for number, key, value, is_empty in entries:
                 budget.charge(len(key), 2)
-                if value is None and section in (selected, *_SECTIONS):
+                if value is None and section in (selected, *SECTIONS):
                     reason = "null is read as 0, as in uWSGI"
                     issues.append(SyntaxIssue(number, key, reason, "remove the option to unset it"))
                     lines.append(ConfigLine(number, section, key, "0", bare=False))
@@ -89,7 +89,7 @@ def parse_text(
                     lines.append(ConfigLine(number, section, key, value, is_empty))
         except FormatError:
             # Ignore errors in sections that belong to other tools.
-            if section == selected or section in _SECTIONS or is_daemon_or_machine(section):
+            if section == selected or section in SECTIONS or is_daemon_or_machine(section):
                 raise
     return ParsedFile(tuple(lines), tuple(headers), tuple(issues))
 
@@ -360,7 +360,7 @@ class _XmlReader:
             raise FormatError(
                 number, f"{self._key} must contain only text", "write &lt; for a literal <"
             )
-        elif not self._depth and depth < 3 and name in _SECTIONS:
+        elif not self._depth and depth < 3 and name in SECTIONS:
             section_id = attributes.get("id", self._selected)
             is_selected = not self._is_done and (not self._selected or section_id == self._selected)
             self.headers.append(

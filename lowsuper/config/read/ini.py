@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 
+SECTIONS = ("uwsgi", "lowsuper")
 DAEMON_PREFIX = "daemon:"
 MACHINE_SECTION = "machine"
 MACHINE = "[machine]"
@@ -47,6 +48,12 @@ def may_contain_comment(value: str) -> bool:
     return not _COMMENT_MARKS.isdisjoint(value)
 
 
+def may_set_edition(text: str) -> bool:
+    """Return whether the word edition is followed by a number anywhere in a file."""
+    rests = text.split("edition")[1:]
+    return any(each.lstrip(" \t\r\n=:'\"")[:1].isdigit() for each in rests)
+
+
 def is_daemon_or_machine(section: str) -> bool:
     """Return whether a section is [daemon:NAME] or [machine]."""
     return section.startswith(DAEMON_PREFIX) or section == MACHINE_SECTION
@@ -61,6 +68,7 @@ class ConfigLine(Record):
     value: str
     bare: bool  # written without "="
     shown_key: str = ""  # replaces the key in messages; see `config.secrets`
+    base: str = ""  # see `Option`
 
 
 class SyntaxIssue(Record):

@@ -5,6 +5,13 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.config.read.requests import FileContents
+    from lowsuper.core.spec.model import MasterSpec
+
 
 class Option(Record):
     """A configuration option with its value and source location."""
@@ -17,6 +24,19 @@ class Option(Record):
     fixed: bool = False  # the value is exempt from expansion
     placeholder: bool = False  # declared as a placeholder, or an unknown environment option
     replica: int = 0  # the replica that this copy of the option belongs to, or 0
+    base: str = ""  # set exactly in edition 2: the directory at which relative paths start
+
+
+class ConfigFile(Record):
+    """A configuration file that has been read, and its place among the others."""
+
+    path: str  # as in `ConfigOrigin`
+    section: str  # the selected one, or ""
+    source: FileContents
+    kind: str  # the format
+    base: str  # that of the option which names the file
+    is_first: bool
+    is_only: bool  # neither the command line nor the environment has another option
 
 
 class RawConfig(Record):
@@ -30,3 +50,5 @@ class RawConfig(Record):
     mentioned: frozenset[str]  # also those in skipped blocks and unread sections
     unread_sections: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
     foreign_format: str = ""  # description of another tool's file format, if detected
+    complete: Callable[[MasterSpec, list[ConfigProblem]], MasterSpec] | None = None
+    """Adds the defaults of an edition to the specification."""

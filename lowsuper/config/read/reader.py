@@ -22,16 +22,25 @@ from lowsuper.config.read.ini import (
     JSON,
     MACHINE,
     MACHINE_SECTION,
+    SECTIONS,
     XML,
     YAML,
     build_magic,
     find_format,
     find_magic,
     is_daemon_or_machine,
+    may_set_edition,
     parse_lines,
 )
-from lowsuper.config.read.option import Option, RawConfig
-from lowsuper.config.read.requests import UNKNOWN, GetHostInfo, ReadDirectory, RequestFailure
+from lowsuper.config.read.option import ConfigFile, Option, RawConfig
+from lowsuper.config.read.requests import (
+    UNKNOWN,
+    GetHostInfo,
+    ReadDirectory,
+    RequestFailure,
+    join_path,
+    within,
+)
 from lowsuper.core.base.units import parse_bool, strip_comment
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
@@ -39,11 +48,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from lowsuper.config.edition.reader import EditionReader
     from lowsuper.config.read.custom import CustomOptions
     from lowsuper.config.read.ini import ConfigLine, ParsedFile
     from lowsuper.config.read.requests import FileContents, RequestGenerator
 
-_SECTIONS = ("uwsgi", "lowsuper")
 _SEPARATORS = {INI: "\n%", YAML: "\n%,:", JSON: "\n%,:[", XML: "\n%<>"}
 """The characters whose count estimates the effort of parsing a file."""
 _LOG_OPTIONS = ("log", "log-format", "log-maxsize", "log-max-age", "log-backups", "log-backupname")
@@ -81,6 +90,9 @@ class ConfigReader:
         self._stray: list[Option] = []  # block markers with a value, outside a block
         self._unset: set[str] = set()  # unset environment variables already reported
         self._custom: CustomOptions | None = None  # created by the first `declare-option`
+        self._arguments: Sequence[Option] = ()  # empty: editions are ignored
+        self._edition: EditionReader | None = None  # created by the first `edition` line
+        self._ports: dict[str, str] = {}  # see `ports.look_up`
         self._facts: dict[str, str] = {}
         self._first_magic: dict[str, str] = {}
         self._last_file = ""  # path as written
@@ -104,6 +116,7 @@ class ConfigReader:
 
         `arguments` holds the environment options followed by the command-line options.
         """
+        self._arguments = arguments
         try:
             yield from self._read_all(arguments)
         except expand.LimitError as error:
@@ -111,7 +124,7 @@ class ConfigReader:
             del self._problems[_PROBLEMS_AT_LIMIT:]
             advice = "use fewer loops, included files and nested references"
             self._error(self._position.replace(value=""), str(error), advice)
-        return RawConfig(
+        config = RawConfig(
             tuple(self._options),
             tuple(self._problems),
             tuple(self._files),
@@ -121,6 +134,15 @@ class ConfigReader:
             tuple(dict.fromkeys(self._unread_sections)),
             self._foreign_format,
         )
+        return config if self._edition is None else self._edition.finish(config, self._environ)
+
+    def list_references(self, arguments: Sequence[Option]) -> RequestGenerator[set[str]]:
+        """Return the names that a configuration refers to if no file in it has an edition."""
+        for argument in arguments:
+            self._mentioned.update(expand.list_placeholders(argument.value))
+            yield from self._add(argument)
+        yield from self._inherit_all()
+        return self._mentioned | self._used
 
     def _read_all(self, arguments: Sequence[Option]) -> RequestGenerator[None]:
         for argument in arguments:
@@ -131,7 +153,7 @@ class ConfigReader:
             self._opener = None
         yield from self._expand_all()
         yield from self._inherit_all()
-        if self._strict:
+        if self._strict or self._edition is not None:
             self._require_known()
         if self._custom is not None:
             expanded = map(self._custom.expand, self._options)
@@ -240,17 +262,22 @@ class ConfigReader:
             raise expand.LimitError(f"too many options (limit: {_MAX_OPTIONS})")
 
     def _require_known(self) -> None:
-        """Reject undeclared placeholders in the whole configuration, for `strict` mode."""
+        """Reject undeclared placeholders in edition 2, or in all files for `strict` mode."""
         declared = self._custom or ()
         candidates: dict[str, None] = {}
         for option in self._options:
             is_undeclared = not (option.daemon or option.placeholder or option.name in declared)
-            if is_undeclared and not options.is_option(option.name):
+            if (
+                is_undeclared
+                and (self._strict or option.base)
+                and not options.is_option(option.name)
+            ):
                 candidates = candidates or dict.fromkeys(options.list_names())
                 advice = (
                     self._suggest(option.name, candidates) or "define a placeholder with set-ph"
                 )
-                self._error(option.origin, "unknown option in strict mode", advice)
+                reason = "unknown option" if option.base else "unknown option in strict mode"
+                self._error(option.origin, reason, advice)
 
     def _repeat(self, option: Option) -> RequestGenerator[None]:
         if self._is_full:
@@ -281,7 +308,7 @@ class ConfigReader:
     ) -> RequestGenerator[None]:
         """Execute a directive such as `include`, `set` or `for`."""
         if blocks.is_opener(keyword):
-            yield from self._open_block(keyword, option, in_block=in_block)
+            yield from within(option.base, self._open_block(keyword, option, in_block=in_block))
         elif keyword in FORMATS and keyword != "inherit":
             yield from self._load(option, is_template=keyword == "include")
         elif keyword in ("set", "set-ph", "set-placeholder"):
@@ -295,7 +322,7 @@ class ConfigReader:
                 self._custom = CustomOptions(self._problems, self._budget)
             self._custom.declare(option)
         elif keyword == "early-envdir":
-            yield from self._load_environment(option)
+            yield from within(option.base, self._load_environment(option))
 
     def _open_block(
         self, keyword: str, option: Option, *, in_block: bool
@@ -310,7 +337,7 @@ class ConfigReader:
         block = yield from blocks.open_block(keyword, option.value, self._environ, self._find_first)
         if isinstance(block, RequestFailure):
             if keyword == "for-readline":
-                advice = block.advice or expand.advise_on_path(option.value, option.origin.file)
+                advice = block.advice or expand.advise_on_path(option.value, option)
                 reason = f"{block.reason}; treated as an empty file, as in uWSGI"
                 self._warn(option.origin, reason, advice)
             else:
@@ -333,14 +360,17 @@ class ConfigReader:
         if not equals:
             self._error(option.origin, "expected NAME=value")
             return
-        if only_placeholder and options.is_option(name) and not options.is_extension(name):
+        if option.base:  # every name is available, and the value is expanded like any other
+            name, value = name.strip(), value.strip()
+        elif only_placeholder and options.is_option(name) and not options.is_extension(name):
             self._error(option.origin, f"{name} is an option and cannot be a placeholder")
             return
         new = Option(
             name,
             value,
             option.origin.replace(key=name, value=value),
-            fixed=only_placeholder,
+            fixed=only_placeholder and not option.base,
+            base=option.base,
             placeholder=only_placeholder or not options.is_option(name),
         )
         yield from self._add(new, in_block=in_block)
@@ -370,15 +400,18 @@ class ConfigReader:
             return
         if not self._may_read(option):
             return
-        source = yield from expand.read_source(path, is_trusted=True)
+        source = yield from within(
+            option.base if reference else "", expand.read_source(path, is_trusted=True)
+        )
         if isinstance(source, RequestFailure):
-            advice = source.advice or expand.advise_on_path(path, option.origin.file)
+            advice = source.advice or expand.advise_on_path(path, option)
             self._error(option.origin, source.reason, advice)
             return
         if source.text == UNKNOWN:
             self._warn(option.origin, "command not run, so its output was not checked")
             return
-        self._last_file = path
+        is_first = not self._last_file
+        self._last_file = path = join_path(option.base, path) if reference and source.path else path
         file_section = (source.path or path, section)
         if file_section in self._chain:
             chain = " -> ".join(
@@ -391,7 +424,9 @@ class ConfigReader:
         self._chain.append(file_section)
         magic = yield from self._build_magic(path, section, source, is_template=is_template)
         kind = FORMATS.get(options.normalize(option.name)) or find_format(path)
-        parsed = self._parse(kind, source.text, magic, section)
+        is_only = len(self._arguments) == len(self._chain) == 1
+        file = ConfigFile(path, section, source, kind, option.base, is_first, is_only)
+        parsed = yield from self._parse_file(file, magic)
         if parsed is not None:
             if source.path and _has_content(source.text, parsed, section):
                 self._files[source.path] = True
@@ -411,6 +446,24 @@ class ConfigReader:
             self._error(option.origin, reason)
         return not self._is_full
 
+    def _parse_file(
+        self, file: ConfigFile, magic: dict[str, str]
+    ) -> RequestGenerator[ParsedFile | None]:
+        """Parse a file according to its edition; see `_parse`."""
+        section, source, kind = file.section, file.source, file.kind
+        if self._arguments and kind != XML and (file.base or may_set_edition(source.text)):
+            if self._edition is None:
+                from lowsuper.config.edition.reader import EditionReader  # lazy for fast startup
+
+                references = ConfigReader(self._environ).list_references(self._arguments)
+                self._edition = EditionReader(self._problems, references)
+            parsed = yield from self._edition.parse(
+                file, lambda x: self._parse(kind, x, {}, section)
+            )
+            if parsed is not None:
+                return parsed
+        return self._parse(kind, source.text, magic, section)
+
     def _parse(
         self, kind: str, text: str, magic: dict[str, str], section: str
     ) -> ParsedFile | None:
@@ -418,7 +471,7 @@ class ConfigReader:
         self._position = ConfigOrigin(self._last_file, 0, "", "")
         inserted = sum(text.count(f"%{char}") * len(value) for char, value in magic.items())
         self._budget.charge(len(text) + inserted, sum(map(text.count, _SEPARATORS[kind])))
-        if "%%(" in text:
+        if magic and "%%(" in text:
             lines = enumerate(text.split("\n"), 1)
             self._doubled.update((self._last_file, n) for n, line in lines if "%%(" in line)
         if kind == INI:
@@ -439,8 +492,8 @@ class ConfigReader:
         parsed = parsed.replace(lines=secrets.hide_keys(parsed.lines))
         self._report_issues(path, parsed)
         for line in parsed.lines:
-            self._mentioned.update(expand.list_placeholders(line.value))
-        wanted = (section,) if section else _SECTIONS
+            self._mentioned.update(() if line.base else expand.list_placeholders(line.value))
+        wanted = (section,) if section else SECTIONS
         self._check_sections(option, path, parsed, wanted)
         with_daemons = not section or len(self._chain) == 1
         with_daemons = with_daemons and file_section[0] not in self._daemon_files
@@ -481,7 +534,7 @@ class ConfigReader:
         if not all(is_read) and (any(is_read) or len(self._chain) > 1):
             from lowsuper.config.advice.sections import find_ignored_daemons
 
-            self._problems += find_ignored_daemons(path, parsed, (*wanted, *_SECTIONS))
+            self._problems += find_ignored_daemons(path, parsed, (*wanted, *SECTIONS))
         if any(is_read):
             return
         from lowsuper.config.advice import hints  # lazy for fast startup
@@ -525,7 +578,7 @@ class ConfigReader:
 
     def _warn_outside_section(self, path: str, parsed: ParsedFile) -> None:
         for line in parsed.lines:
-            if not line.section:
+            if not line.section and not line.base:
                 origin = _option_of(path, line, "", fixed=True).origin
                 self._warn(origin, "option outside a section is ignored", "put it in [uwsgi]")
                 return
@@ -553,29 +606,34 @@ class ConfigReader:
         for index, option in enumerate(self._options):
             if not option.fixed and "@(" in option.value:
                 self._position = option.origin
+                reading = within(option.base, expand.replace_files(option, self._budget))
                 try:
-                    self._replace(index, (yield from expand.replace_files(option, self._budget)))
+                    self._replace(index, (yield from reading))
                 except expand.ExpandError as error:
                     self._report_expansion(option, error)
         indexes = self._index_names()
-        port_by_name: dict[str, str] = {}
 
         def look_up(name: str) -> str | None:
-            position = indexes.get(name, indexes.get(options.normalize(name)))
-            if position is None:
-                from lowsuper.config.daemon import ports  # lazy for fast startup
+            return self._look_up(name, indexes)
 
-                position = indexes.get(ports.DEFAULT + name)
-            if position is None:
-                return ports.look_up(name, port_by_name)
-            self._used.add(self._options[position].name)
-            return self._options[position].value
-
-        yield from self._find_ports(port_by_name, look_up)
+        yield from self._find_ports(self._ports, look_up)
         if self._replicate(look_up):
             indexes = self._index_names()
+        declared = {} if self._edition is None else self._edition.index_placeholders(self._options)
         for index, option in enumerate(self._options):
-            self._replace(index, self._expand_placeholders(option, look_up, indexes))
+            self._replace(index, self._expand_placeholders(option, indexes, declared))
+
+    def _look_up(self, name: str, indexes: Mapping[str, int]) -> str | None:
+        """Return the value of a built-in placeholder, or of an option that `indexes` has."""
+        position = indexes.get(name, indexes.get(options.normalize(name)))
+        if position is None:
+            from lowsuper.config.daemon import ports  # lazy for fast startup
+
+            position = indexes.get(ports.DEFAULT + name)
+        if position is None:
+            return ports.look_up(name, self._ports)
+        self._used.add(self._options[position].name)
+        return self._options[position].value
 
     def _replicate(self, look_up: expand.LookUp) -> bool:
         """Copy the options of daemons with `replicas`; return whether there may be any."""
@@ -614,24 +672,35 @@ class ConfigReader:
                 port_by_name.setdefault(port.value.partition(" ")[2].strip(), port.port)
 
     def _expand_placeholders(
-        self, option: Option, look_up: expand.LookUp, indexes: Collection[str]
+        self, option: Option, indexes: Mapping[str, int], declared: Mapping[str, int]
     ) -> str:
         """Expand the placeholders in a value and warn about the first undefined placeholder."""
         unknown: list[str] = []
         known: list[str] = []
+        edition = self._edition if option.base else None
 
-        def look_up_own(name: str) -> str | None:
-            return str(option.replica) if option.replica and name == "replica" else look_up(name)
+        def look_up(name: str) -> str | None:
+            if option.replica and name == "replica":
+                return str(option.replica)
+            return self._look_up(name, indexes if edition is None else declared)
 
         def find(key: str) -> str | None:
-            value = expand.compute_placeholder(key, look_up_own)
+            value = (expand.compute_placeholder if edition is None else edition.compute)(
+                key, look_up
+            )
             (unknown if value is None else known).append(key)
             return value
 
         value = self._expand_references(option, "%", find)
         row = options.find_row(option.name)
         # uWSGI's request log format uses %(...) for its own variables.
-        if option.daemon or (row is not None and row.names[0] not in _LOG_OPTIONS):
+        if not option.daemon and (
+            row is None or (row.names[0] in _LOG_OPTIONS and not option.base)
+        ):
+            return value
+        if edition is not None:
+            edition.check_placeholders(option.replace(value=value), unknown, declared, indexes)
+        else:
             if unknown:
                 name = secrets.quote(option.origin, unknown[0])
                 reason = f"undefined placeholder %({name}) is left unexpanded"
@@ -641,8 +710,8 @@ class ConfigReader:
                 reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
                 advice = f"in a command, write '%%''({name})'; for a variable, use envfile"
                 self._warn(option.origin, reason, advice)
-            if "$(" in value and not option.fixed:
-                self._warn_unset(option, value)
+        if "$(" in value and not option.fixed:
+            self._warn_unset(option, value)
         return value
 
     def _warn_unset(self, option: Option, value: str) -> None:
@@ -708,12 +777,14 @@ class ConfigReader:
 
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
     origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
-    return Option(line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed)
+    return Option(
+        line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed, base=line.base
+    )
 
 
 def _has_content(text: str, parsed: ParsedFile, section: str) -> bool:
     """Return whether a file has a section that lowsuper reads, or consists of comments."""
-    wanted = (section,) if section else _SECTIONS
+    wanted = (section,) if section else SECTIONS
     if any(name in wanted or is_daemon_or_machine(name) for _, name in parsed.headers):
         return True
     lines = [line.lstrip() for line in text.splitlines() if line.strip()]

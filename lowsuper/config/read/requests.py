@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 UNKNOWN = "\ufdd0"
 """A Unicode noncharacter that marks the output of a command that was not run."""
+PERCENT = "\ufdd1"
+"""Another one, for a percent sign that must not start a placeholder."""
 
 
 class ReadFile(Record):
@@ -33,12 +35,14 @@ class RunCommand(Record):
     """
 
     text: str
+    directory: str = ""  # "": the working directory
 
 
 class ListGlob(Record):
     """Request to expand a glob pattern. The response is a sorted tuple of paths."""
 
     pattern: str
+    directory: str = ""  # at which a relative pattern and its results start
 
 
 class CheckPath(Record):
@@ -57,7 +61,8 @@ class ReadDirectory(Record):
 class GetHostInfo(Record):
     """Request for a named piece of host information. The response is a string.
 
-    Names: cwd, hostname, cpus, uid, user, gid, group, time, micros, version, binary, reload.
+    Names: cwd, directory (the same, with the links through which it was entered), hostname, cpus,
+    uid, user, gid, group, time, micros, version, binary, reload.
     """
 
     name: str
@@ -105,3 +110,30 @@ if TYPE_CHECKING:
     T = TypeVar("T")
     RequestGenerator: TypeAlias = Generator[Request, Response, T]
     """A generator that yields I/O requests, receives responses and returns a T."""
+
+
+def join_path(directory: str, path: str) -> str:
+    """Resolve a path against a directory; an empty directory means the current one."""
+    if path.startswith("/") or not (directory and path):
+        return path
+    return f"{directory.rstrip('/')}/{path.removeprefix('./')}".removesuffix("/.") or "/"
+
+
+def within(directory: str, requests: RequestGenerator[T]) -> RequestGenerator[T]:
+    """Pass on requests as if `directory` were the working directory, unless it is empty."""
+    if not directory:
+        return (yield from requests)
+    try:
+        request = next(requests)
+        while True:
+            match request:
+                case ReadFile(path) | CheckPath(path) | ReadDirectory(path) if path != "-":
+                    request = request.replace(path=join_path(directory, path))
+                case RunCommand(text):
+                    request = RunCommand(text.replace(PERCENT, "%"), directory)
+                case ListGlob(pattern):
+                    request = ListGlob(pattern, directory)
+            request = requests.send((yield request))
+    except StopIteration as stop:
+        result: T = stop.value
+        return result

@@ -3,7 +3,8 @@
 The default follows uWSGI's `uwsgi_spawn_daemon`. A daemon that exits within 3 s waits one second
 per previous start, minus its uptime: at least 1 s, and at most `max_throttle` (default: 300 s).
 Unlike in uWSGI, the uptime excludes the preceding delay, and a run of `STABLE_UPTIME` resets the
-count. If `backoff` is configured, the delay instead doubles with each counted start.
+count. If `backoff` is configured, the delay instead doubles with each counted start. With
+`exponential_backoff` it also doubles, but only after an immediate first restart.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 QUICK_EXIT = 3 * SECOND
 STABLE_UPTIME = 30 * SECOND
 DEFAULT_MAX_DELAY = 300 * SECOND
+EXPONENTIAL_DELAYS = SECOND // 2, 30 * SECOND
+MAX_DOUBLINGS = 40  # a daemon may have failed millions of times
 
 BURST = 10  # repetitions of a triggered action that are allowed without delay
 INTERVAL = SECOND  # between further repetitions
@@ -56,13 +59,20 @@ def count_spawns(spawns: int, age: Ns) -> int:
     return 0 if age >= STABLE_UPTIME else spawns
 
 
-def restart_delay(spec: DaemonSpec, spawns: int, age: Ns) -> Ns:
+def restart_delay(spec: DaemonSpec, spawns: int, age: Ns, restarts: int = 0) -> Ns:
     """Return a daemon's restart delay in nanoseconds.
 
-    `spawns` and `age` are as in `default_restart_delay`.
+    `spawns` and `age` are as in `default_restart_delay`. `restarts` is the number of recorded
+    restarts. Unless it is less than `spawns`, the first of those starts was a restart too.
     """
-    if spec.backoff is None:
+    if spec.backoff is not None:
+        return _double(*spec.backoff, spawns - 1)
+    if not spec.exponential_backoff:
         return default_restart_delay(max(spawns, 1), age, spec.max_throttle)
-    initial_delay, max_delay = spec.backoff
-    # Cap the shift, because the daemon may have failed millions of times.
-    return Ns(min(initial_delay << min(max(spawns - 1, 0), 40), max_delay))
+    earlier = spawns if restarts >= spawns else spawns - 1
+    initial_delay, max_delay = EXPONENTIAL_DELAYS
+    return _double(initial_delay, spec.max_throttle or max_delay, earlier - 1) if earlier else 0
+
+
+def _double(initial_delay: Ns, max_delay: Ns, times: int) -> Ns:
+    return Ns(min(initial_delay << min(max(times, 0), MAX_DOUBLINGS), max_delay))

@@ -6,6 +6,8 @@ lowsuper-init(8).
 
 from __future__ import annotations
 
+from lowsuper.core.spec.model import EARLY
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,6 +25,7 @@ SUPPORTED_FIELDS = frozenset(
         *("quick_restart", "user", "group", "chdir", "env", "clean_env", "tty", "ns_init", "freq"),
         *("limits", "nice", "oom_score", "umask", "no_new_privs", "caps", "seccomp"),
         *("no_restart_codes", "ignore_sigpipe", "stop_first", "auto_revert"),
+        "exponential_backoff",
     )
 )
 """The fields that an early daemon may set.
@@ -47,6 +50,8 @@ def refusal_reason(spec: MasterSpec) -> str:
         return "startup hooks must run before any daemon"
     if (spec.user, spec.group) != (None, None) and not spec.master_as_root:
         return "the master switches users before starting daemons"
+    if all((each.chdir or "").startswith("/") for each in spec.daemons if each.start == EARLY):
+        spec = spec.replace(chdir=None)
     for name in ("chdir", "umask", "cgroup", "caps", "daemons_honour_stdin"):
         value = getattr(spec, name)
         if value is not None and value is not False:  # 0 is a valid umask

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.signals import SIGABRT
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon.backoff import count_spawns
 from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, AwaitingPidfile, Up
 from lowsuper.core.daemon.transitions import (
     DEFAULT_HEALTH_FAILS,
@@ -174,7 +175,8 @@ def _stop_faulty(
     started_at = (
         now if isinstance(log_event, StartTimedOut) or state.confirm_at else new_state.started_at
     )
+    spawns = count_spawns(state.spawns, now - started_at)
     new_state = new_state.replace(
-        spawns=state.spawns, restart_times=state.restart_times, started_at=started_at
+        spawns=spawns, restart_times=state.restart_times, started_at=started_at
     )
     return new_state, (Log(log_event), *actions)

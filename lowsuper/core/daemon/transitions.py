@@ -13,7 +13,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import commands
-from lowsuper.core.daemon.backoff import count_spawns, restart_delay
+from lowsuper.core.daemon.backoff import MAX_DOUBLINGS, count_spawns, restart_delay
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -191,8 +191,11 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
             times = f"{limit} time{'' if limit == 1 else 's'} within {format_duration(window)}"
             return RestartDecision(outcome=FAILED, reason=f"restarted {times} (max_restarts)")
         restart_times = (*restart_times, now)
+    if spec.exponential_backoff:  # its delay also depends on their number
+        restart_times = (*ended.restart_times, now)[-max(len(restart_times), MAX_DOUBLINGS) :]
     uptime = max(0, ended.since - ended.started_at)
-    return RestartDecision(restart_delay(spec, ended.spawns, uptime), restart_times)
+    delay = restart_delay(spec, ended.spawns, uptime, len(ended.restart_times))
+    return RestartDecision(delay, restart_times)
 
 
 def is_recycled(spec: DaemonSpec, status: int | None) -> bool:
@@ -454,7 +457,7 @@ def handle_exit(
         down, actions = enter_down(spec, state.run)
         exited = ControlDaemonExited(spec.name, status_or_failure(event.status))
         return down, (log, *cleanup, exited, *report, *actions)
-    if delay == 0 and not has_dependencies(spec):  # a smart daemon's pidfile was just checked
+    if delay == 0 and lookup_ok and not has_dependencies(spec):  # the pidfile was just checked
         starting = Starting(state.run + 1, now, ended.spawns + 1, False, decision.restart_times)
         new_state, actions = enter_starting(spec, starting)
         # Spawn before logging, to minimize restart latency.

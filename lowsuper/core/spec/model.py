@@ -477,6 +477,7 @@ POLICY_FIELDS = (
     *("post_stop", "stop_command", "reload_command", "on_failure", "start_timeout", "min_uptime"),
     *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
     *("no_restart_codes", "overlap", "stop_first", "auto_revert", *HEALTH_FIELDS),
+    "exponential_backoff",
 )
 """The fields that only the master uses, as the rows of `config.daemon.keys` declare."""
 

@@ -17,18 +17,25 @@ _TOKEN = re.compile(
 )
 
 
-def expand(text: str, variables: Mapping[str, str] | None) -> str:
+def expand(text: str, variables: Mapping[str, str] | None, *, strict: bool = False) -> str:
     """Expand a template; if `variables` is None, only check its syntax.
+
+    With `strict`, every variable without a default is required.
 
     Raises:
         ValueError: The template is malformed or too large, or a required variable is not set. The
             message never contains the value of a variable.
     """
-    return _expand(text, 0, variables, 0)[0]
+    return _expand(text, 0, variables, 0, strict=strict)[0]
+
+
+def list_variables(text: str) -> list[str]:
+    """Return the names of the variables that a template refers to."""
+    return [name for token in _TOKEN.finditer(text) if (name := token["bare"] or token["name"])]
 
 
 def _expand(
-    text: str, position: int, variables: Mapping[str, str] | None, depth: int
+    text: str, position: int, variables: Mapping[str, str] | None, depth: int, *, strict: bool
 ) -> tuple[str, int]:
     """Expand up to the closing brace of this depth; return the result and the end offset."""
     if depth > MAX_DEPTH:
@@ -42,10 +49,10 @@ def _expand(
         if token[0] == "${":
             raise ValueError("expected ${NAME} or ${NAME:-TEXT}; write $$ for a dollar sign")
         if token["operator"]:
-            value, position = _apply_operator(token, variables, depth)
+            value, position = _apply_operator(token, variables, depth, strict=strict)
             result += value
-        elif name := token["bare"] or token["name"]:
-            result += (variables or {}).get(name, "")
+        elif token["bare"] or token["name"]:
+            result += _look_up(token, variables, strict=strict)
         else:
             result += chr(int(token["code"])) if token["code"] else token[0][0]
         if len(result) > MAX_LENGTH:
@@ -60,14 +67,28 @@ def _expand(
     return result, len(text)
 
 
+def _look_up(token: re.Match[str], variables: Mapping[str, str] | None, *, strict: bool) -> str:
+    name = token["bare"] or token["name"]
+    if strict and variables is not None and name not in variables:
+        # The text after a stray dollar sign may be part of a password.
+        is_public = token["name"] or (
+            name.isupper() and not token.string[: token.start()][-1:].isalnum()
+        )
+        subject = f"variable {name}" if is_public else "the variable after a dollar sign"
+        raise ValueError(f"{subject} is not set; set it, or write $$ for a dollar sign")
+    return (variables or {}).get(name, "")
+
+
 def _apply_operator(
-    token: re.Match[str], variables: Mapping[str, str] | None, depth: int
+    token: re.Match[str], variables: Mapping[str, str] | None, depth: int, *, strict: bool
 ) -> tuple[str, int]:
     name, operator = token["name"], token["operator"]
     value = (variables or {}).get(name)
     is_set = bool(value) if ":" in operator else value is not None
     uses_word = operator[-1] == ("+" if is_set else "-")
-    word, end = _expand(token.string, token.end(), variables if uses_word else None, depth + 1)
+    word, end = _expand(
+        token.string, token.end(), variables if uses_word else None, depth + 1, strict=strict
+    )
     if operator[-1] == "?" and not is_set and variables is not None:
         raise ValueError(f"required variable {name} is not set" + (f": {word}" if word else ""))
     return word if uses_word else value or "", end

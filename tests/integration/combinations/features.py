@@ -66,6 +66,7 @@ FEATURES: dict[str, dict[str, str]] = {
     "on-failure": {"restart": "on-failure", "success_codes": "0 42"},
     "max-restarts": {"max_restarts": "2/10m", "on_give_up": "stop"},
     "backoff": {"backoff": "200ms..1s"},
+    "exponential-backoff": {"exponential_backoff": "true"},
     "quick-restart": {"quick_restart": "true"},
     "touch": {"touch": "{base}/touched/{name}"},
     "watch": {"watch": "{base}/sources/**", "watch_ignore": "*.log"},

@@ -263,3 +263,14 @@ def test_replaced_module_is_not_imported_directly(what, users):
     assert {
         name for name, texts in imports.items() if any(f"{x}.".startswith(prefix) for x in texts)
     } == users
+
+
+def test_only_the_configuration_reader_knows_about_editions():
+    """An edition is translated into settings. Other code may name it only in text for people."""
+    for name, path in MODULES.items():
+        if layer(name) != "config" and "edition" in (text := path.read_text(encoding="utf-8")):
+            fields = (
+                each for node in ast.walk(ast.parse(text)) for _, each in ast.iter_fields(node)
+            )
+            words = (each for each in fields if isinstance(each, str) and " " not in each)
+            assert [each for each in words if "edition" in each.lower()] == [], name

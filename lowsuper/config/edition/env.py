@@ -1,0 +1,112 @@
+"""The quotes and variables of `env` in edition 2.
+
+Only a dollar sign that the author wrote starts a variable, never one that `$(NAME)`, `@(FILE)` or a
+placeholder inserts. `mark` therefore replaces the written signs with Unicode noncharacters before
+the reader expands a value, and `to_template` resolves them afterwards.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config.edition.syntax import unquote
+from lowsuper.config.read.expand import find_references
+from lowsuper.core.spec import template
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.core.spec.values import EnvChange
+
+VARIABLE, DOLLAR = "\ufdd2", "\ufdd3"  # the start of a variable, and a literal dollar sign
+_NAME_START = "_abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
+_NAME_CHARACTERS = f"{_NAME_START}0123456789"
+_MAX_DEPTH = 32  # of the lines that refer to later ones
+
+
+def split(assignment: str) -> tuple[str, str, str]:
+    """Return `NAME=`, the value and its quote, which may also enclose the whole assignment."""
+    name, equals, value = unquote(assignment).partition("=")
+    if unquote(assignment) != assignment:
+        return name + equals, value, assignment[0]
+    bare = unquote(value.lstrip())
+    return (
+        (name + equals, value, "") if bare == value.lstrip() else (name + equals, bare, value[-1])
+    )
+
+
+def mark(assignment: str) -> str:
+    """Remove the quotes of an assignment and mark its dollar signs."""
+    name, value, quote = split(assignment)
+    if quote == "'" or not name.endswith("="):
+        return name + value
+    parts: list[str] = []
+    text, start = name + value, 0
+    for begin, end in find_references(text, "@"):  # the variables of a command are its shell's
+        parts += _mark_text(text[start:begin], "@("), text[begin:end]
+        start = end
+    return "".join(parts) + _mark_text(text[start:], "")
+
+
+def _mark_text(text: str, follower: str) -> str:
+    first, *rest = text.replace("$$", DOLLAR).split("$")
+    followers = [*(f"${each[:1]}" for each in rest[1:]), follower]
+    return first + "".join(map(_mark_variable, rest, followers))
+
+
+def _mark_variable(text: str, follower: str) -> str:
+    """Mark the text between two dollar signs; `follower` is the start of what follows it."""
+    if text.startswith("{"):
+        return VARIABLE + text
+    if not text or text[0] not in _NAME_START:
+        return f"${text}"
+    rest = text.lstrip(_NAME_CHARACTERS)
+    if (rest + follower).startswith(("%(", "@(", "$(")):  # inserted text is not part of the name
+        return f"{VARIABLE}{{{text.removesuffix(rest)}}}{rest}"
+    return VARIABLE + text
+
+
+def looks_like_several(assignment: str) -> bool:
+    """Return whether an assignment looks like several, as in `A=1 B=2` or `A="1",B="2"`."""
+    name, value, quote = split(assignment)
+    if quote and quote not in value:
+        return False
+    words = (each.lstrip("'\"").partition("=") for each in value.replace(",", " ").split()[1:])
+    return any(
+        equals and word.isidentifier() and word.isupper() == name.isupper()
+        for word, equals, _ in words
+    )
+
+
+def to_template(change: EnvChange) -> EnvChange:
+    """Resolve the marks in a value; it becomes a template if it has a variable."""
+    if change.value is None:
+        return change
+    text = change.value.replace(DOLLAR, "$")
+    change = change.replace(name=change.name.replace(DOLLAR, "$").replace(VARIABLE, "$"))
+    if VARIABLE not in text:
+        return change.replace(value=text)
+    return change.replace(value=text.replace("$", "$$").replace(VARIABLE, "$"), expands=True)
+
+
+def sort_changes(changes: Sequence[EnvChange]) -> tuple[EnvChange, ...]:
+    """Move the lines of a variable before a template that refers to it, if all come later."""
+    lines: dict[str, list[int]] = {}
+    for index, change in enumerate(changes):
+        lines.setdefault(change.name, []).append(index)
+    seen: set[int] = set()
+    ordered: list[EnvChange] = []
+
+    def visit(index: int, depth: int) -> None:
+        seen.add(index)
+        change = changes[index]
+        is_followed = change.expands and depth < _MAX_DEPTH
+        for name in template.list_variables(change.value or "") if is_followed else ():
+            if name in lines and lines[name][0] not in seen:
+                for later in lines[name]:
+                    visit(later, depth + 1)
+        ordered.append(change)
+
+    for index in range(len(changes)):
+        if index not in seen:
+            visit(index, 0)
+    return tuple(ordered)

@@ -1,0 +1,117 @@
+"""Rewrite the values of edition 2, before and after the reader expands them."""
+
+from __future__ import annotations
+
+from lowsuper.config.daemon import keys
+from lowsuper.config.daemon.images import split_file_reference
+from lowsuper.config.edition import env
+from lowsuper.config.edition.syntax import remove_comments, unquote
+from lowsuper.config.instance import options
+from lowsuper.config.read import keyval
+from lowsuper.config.read.ini import MACHINE, MACHINE_SECTION, is_daemon_or_machine
+from lowsuper.config.read.requests import PERCENT, join_path
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.config.read.ini import ConfigLine
+    from lowsuper.config.read.option import Option
+
+_MARKS = str.maketrans({PERCENT: "%", env.VARIABLE: "$", env.DOLLAR: "$"})
+_DESTINATIONS = ("", "stdout", "stderr", "null", "ring", "syslog", "journal")
+_NOT_FILES = ("none", "auto", "inherit", "true", "false", "yes", "no", "on", "off")
+_POLICIES = ("", "off", "default", "strict")
+
+
+def prepare(line: ConfigLine, path: str, here: str, problems: list[ConfigProblem]) -> ConfigLine:
+    """Resolve the quotes, the escapes and `%(here)` in a value as it was written."""
+
+    def report(reason: str, advice: str, *, is_error: bool = False) -> None:
+        origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
+        problems.append(ConfigProblem(origin, reason, advice=advice, is_error=is_error))
+
+    def rewrite(name: str, value: str) -> str:
+        if name == "env" and env.looks_like_several(value):
+            report("only one variable is set", "use one env line for each, or quote the value")
+        return env.mark(value) if name == "env" else value
+
+    if not line.section:
+        report("option outside a section", "put it in [lowsuper]", is_error=True)
+    value = line.value.replace("%%(", f"{PERCENT}(")
+    if "%(here)s" in value:
+        report("the s after %(here) becomes part of the path", "remove it")
+    if _takes_text(line):
+        if ";" in value and remove_comments(value, ";") != value:
+            report("the text after ; is part of the value", "start a comment with #, or use quotes")
+        if line.key != "env":
+            name, text, _ = env.split(value)
+            value = name + text if options.normalize(line.key) == "run-env" else unquote(value)
+    value = _rewrite_settings(line.key, value, rewrite)
+    return line.replace(value=value.replace("%(here)", here))
+
+
+def _takes_text(line: ConfigLine) -> bool:
+    """Return whether a value is a single path, name or assignment."""
+    if is_daemon_or_machine(line.section):
+        key = keys.find_key(line.key)
+        return line.section != MACHINE_SECTION and key is not None and keys.takes_text(key)
+    row = options.find_row(line.key)
+    return row is not None and (options.takes_text(row) or row.target == options.DEFAULT_LOG)
+
+
+def _rewrite_settings(name: str, value: str, rewrite: Callable[[str, str], str]) -> str:
+    """Apply a function to a setting, or to each item of `attach-daemon2`."""
+    if options.normalize(name) != "attach-daemon2":
+        return rewrite(options.normalize(name), value)
+    try:
+        items = keyval.parse_items(value)
+    except ValueError:
+        return value  # the builder reports the error
+    changed = [
+        each.replace(value=each.value and rewrite(options.normalize(each.key), each.value))
+        for each in items
+    ]
+    return value if changed == items else keyval.format_items(changed)
+
+
+def unmark(origin: ConfigOrigin) -> ConfigOrigin:
+    """Return a source location whose value can be printed."""
+    return (
+        origin if origin.value.isascii() else origin.replace(value=origin.value.translate(_MARKS))
+    )
+
+
+def translate(option: Option, problems: list[ConfigProblem]) -> Option:
+    """Return an expanded option as a file without an edition would have it."""
+
+    def rewrite(name: str, value: str) -> str:
+        if name in ("log", "log-stderr"):
+            try:
+                return _name_log(keyval.unquote(value))
+            except ValueError as error:
+                problems.append(ConfigProblem(option.origin, str(error), option.daemon))
+                return "null"
+        # These files are read with the configuration, before the master changes directory.
+        if name in ("image", "namespace-image"):
+            transport, path, rest = split_file_reference(value)
+            return f"{transport}:{join_path(option.base, path)}{rest}" if path else value
+        is_policy = name in ("seccomp", "namespace-seccomp") and value not in _POLICIES
+        return join_path(option.base, value) if is_policy or name == "envdir" else value
+
+    value = option.value.replace(PERCENT, "%")
+    if option.base and not option.placeholder and option.daemon != MACHINE:
+        value = _rewrite_settings(option.name, value, rewrite)
+    return option.replace(value=value, origin=unmark(option.origin))
+
+
+def _name_log(text: str) -> str:
+    """Add the slash that marks a log as a file; reject what would create an unintended one."""
+    first = text.partition("/")[0]
+    if first.partition(":")[0] in _DESTINATIONS and (":" in first or first == text):
+        return text
+    if text.lower() in _NOT_FILES or ":" in first or first.startswith(("~", "$", "%")):
+        names = ", ".join(_DESTINATIONS[1:])
+        raise ValueError(f"expected a path or one of {names}; for a file of this name, prefix ./")
+    return text if "/" in text else f"./{text}"

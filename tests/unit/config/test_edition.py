@@ -1,0 +1,257 @@
+"""`edition = 2`: each rule, and the files that it covers."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.daemon.early_start import refusal_reason, unsupported_fields
+from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.process.plan import build_environment
+from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
+
+HEAD = "[lowsuper]\nedition = 2\n"
+WEB = "[daemon:web]\ncommand = web\n"
+
+
+def load(keys="", options="", files=None, **world):
+    """Return the specification of a file with one daemon, which must have no warnings."""
+    spec = load_text(f"{HEAD}{options}\n{WEB}{keys}\n", files, **world)
+    assert spec.notices == ()
+    return spec
+
+
+def daemon(keys="", options="", files=None, **world):
+    return load(keys, options, files, **world).daemons[0]
+
+
+def command(text, options="", files=None, **world):
+    spec = load_text(f"{HEAD}{options}\n[daemon:web]\ncommand = {text}\n", files, **world)
+    assert spec.notices == ()
+    return spec.daemons[0].command.text
+
+
+def variables(spec, **inherited):
+    return build_environment(inherited, spec.env).variables
+
+
+def find(keys="", options="", files=None):
+    """Return the line of each problem, and whether it is an error."""
+    problems = problems_of(f"{HEAD}{options}\n{WEB}{keys}\n", files)
+    return [(each.origin.line, each.is_error) for each in problems]
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("date +%Y-%m-%d 50% %% %n%", "date +%Y-%m-%d 50% %% %n%"),
+        ("web '%(h)s %(asctime)s %(uid)d'", "web '%(h)s %(asctime)s %(uid)d'"),
+        ("%(here)/web %(workers) %(workers + 1) %(run-dir)", f"{CWD}/web 4 5 /tmp"),
+        ("web '%%(here) %%(workers) %(a b)'", "web '%(here) %(workers) %(a b)'"),
+        ("web $(USER) @(secret) %(password)", "web anna a%%(b a%%(b"),
+        ("web http://a/#b # comment", "web http://a/#b"),
+        ("web 'a # b' \"c \\\" # d\"\t# it's", 'web \'a # b\' "c \\" # d"'),
+        ("web # one\n  -a \\\n# two\n; three\n\t--b=c", "web -a --b=c"),
+        ("sh -c 'a &&\n  [ b # c ]' # d", "sh -c 'a && [ b # c ]'"),
+        ("\n  web\n  daemon", "web daemon"),
+    ],
+)
+def test_command(written, meant):
+    options = "uid = app\nset-placeholder = workers=4\nset-placeholder = password=@(secret)"
+    files = {f"{CWD}/secret": "a%%(b\n"}
+    assert command(written, options, files, environ={"USER": "anna"}) == meant
+
+
+def test_block_in_a_daemon_section_can_be_indented():
+    assert daemon("if-not-env = X\n    uid = app\nendif =").user == "app"
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("V=ab%cd%n", "ab%cd%n"),
+        ('V="My # shop, A=1" # comment', "My # shop, A=1"),
+        ('"V=a b"', "a b"),
+        ('V=""a""', '"a"'),
+        ("V=O'Brien # comment", "O'Brien"),
+        ("V='$A $$ ${'", "$A $$ ${"),
+        ("V=$A:${A}b:${NONE:-c$A}", "a:ab:ca"),
+        ("V=$$A $$(A) $1 $ 5$", "$A $(A) $1 $ 5$"),
+        ("V=$A@(secret)$A$(INSERTED)", 'a"p$A$$"a$A'),
+        ("V=@(secret)", '"p$A$$"'),
+        ("V=$A@(exec://echo $B)", "a$C"),
+        ("V=1\nenv = V=2$V\nenv = V=3$V", "321"),
+        ("V=$A$REPLICA\nenv = A=later$A\nreplicas = 1", "latera1"),
+    ],
+)
+def test_env(written, meant):
+    world = {"environ": {"INSERTED": "$A"}, "commands": {"echo $B": "$C"}}
+    spec = daemon(f"env = {written}", files={f"{CWD}/secret": '"p$A$$"'}, **world)
+    assert variables(spec, A="a")["V"] == meant
+
+
+def test_unset_variable_is_an_error_that_shows_no_password():
+    with pytest.raises(KernelError, match="DB_HOST"):
+        variables(daemon("env = URL=db://$DB_HOST/"))
+    with pytest.raises(KernelError) as error:
+        variables(daemon("env = PW=hunter$Secret"))
+    assert "Secret" not in str(error.value)
+    problems = problems_of(f"{HEAD}env = A=hunter$Secret\n{WEB}env = B=hunter${{Secret\n")
+    assert [each.is_error for each in problems] == [True, True]
+    assert not any("Secret" in format_problem(each) for each in problems)
+
+
+def test_env_option_and_items():
+    options = 'env = A="1$A"\nattach-daemon2 = cmd=a,env=B="$A,",log=a.log,chdir=x,envfile=.env'
+    spec = load(options=options, environ={"A": "0"})
+    first = spec.daemons[0]
+    assert variables(first, **variables(spec)) == {"A": "10", "B": "10,"}
+    assert (first.log.path, first.envfile) == ("./a.log", ("x/.env",))
+
+
+@pytest.mark.parametrize(
+    ("keys", "options", "line"),
+    [
+        ("  uid = app", "", 6),
+        ("  no_new_privs", "", 6),
+        ("\n  --flag", "", 7),
+        ("[deamon:db]\ncommand = db", "", 6),
+        ("[settings]", "", 6),
+        ("log = none", "", 6),
+        ("log = append:/var/log/web.log", "", 6),
+        ("log = ~/web.log", "", 6),
+        ("", "chdri = /srv", 3),
+        ("", "vacuum = flase", 3),
+        ("uid = app", "env = A=${HOME:-/}/bin", 3),
+    ],
+)
+def test_error(keys, options, line):
+    assert find(keys, options) == [(line, True)]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "chdir = %(hree)/app",
+        "chdir = %(chdir)/app",
+        "chdir = %(here)s/app",
+        "chdir = /app/%(process_num)02d",
+        "chdir = /app ; comment",
+        'env = A="1",B="2"',
+        "env = A=1\n  B=2",
+    ],
+)
+def test_near_miss_is_a_warning(keys):
+    assert find(keys, "chdir = /srv") == [(6, False)]
+
+
+def test_paths_start_at_the_file():
+    text = f"{HEAD}chdir = app\nlogto = m.log\ninclude = more.ini\nenvdir = env\n"
+    more = f'{WEB}chdir = "a b"\nenvfile = -.env\nenvfile = /e\nenv = A=@(a)\n'
+    more += "[daemon:db]\nimage = oci-archive:db.tar\nchdir = x\nenvfile = .env\n"
+    files = {"/etc/a.ini": text, "/etc/more.ini": more, "/etc/a": "1", "/etc/env": {"B": "2"}}
+    spec = FakeEnvironment(files).load("--daemonize", "d.log", "/etc/a.ini")
+    web, db = spec.daemons
+    assert (spec.chdir, spec.logto, spec.daemonize) == ("/etc/app", "/etc/m.log", "d.log")
+    assert (web.envfile, db.envfile) == (("-a b/.env", "/e"), (".env",))
+    assert db.image == "oci-archive:/etc/db.tar"
+    assert variables(web, **variables(spec)) == {"A": "1", "B": "2"}
+
+
+def test_jail_keeps_its_own_directory():
+    spec = load(options="namespace = /jail\npidfile = m.pid\nexec-asap = ./prepare")
+    assert (spec.chdir, spec.pidfile) == (None, f"{CWD}/m.pid")
+    assert spec.hooks[0].action == ChangeDirectory(CWD)
+
+
+def test_daemon_can_still_start_early():
+    spec = load("start = early", "logto = /data/log")
+    assert (refusal_reason(spec), [*unsupported_fields(spec.daemons[0])]) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("keys", "options", "stamps", "date"),
+    [
+        ("", "", None, None),
+        ("log = web.log", "", True, None),
+        ("", "log = all.log", True, None),
+        ("", "logto = m.log", True, "rfc3339"),
+        ("", "logto = m.log\nlog-date = %H", True, "%H"),
+        ("", "logto = m.log\nlog-timestamps = false", None, None),
+        ("log = syslog", "logto = /dev/stdout", None, None),
+        ("log = /dev/console", "", None, None),
+        ("log = journal\nlog_stderr = web.err", "", "files", None),
+        ("log = web.log\nlog_direct = true", "", None, None),
+        ("log = web.log\nlog_timestamps = false", "", False, None),
+    ],
+)
+def test_timestamps(keys, options, stamps, date):
+    spec = load(keys, options)
+    assert (spec.daemons[0].log_timestamps, spec.log_date) == (stamps, date)
+
+
+def test_defaults_can_be_overridden():
+    def defaults(spec):
+        return spec.auto_revert, spec.log_mkdir, bool(spec.daemons[0].exponential_backoff)
+
+    assert defaults(load()) == (True, True, True)
+    assert defaults(load("backoff = 1s", "auto-revert = no\nlog-mkdir = no")) == (False,) * 3
+
+
+def test_includes_are_covered_unless_they_are_for_uwsgi():
+    files = {
+        f"{CWD}/d/new.ini": "[daemon:new]\ncommand = %n %(here)\n",
+        f"{CWD}/old.ini": "[uwsgi]\nx = 1\n[daemon:old]\ncommand = %n %(x)\n",
+    }
+    options = "include = d/new.ini\ninclude = old.ini\ninclude = :more\n[more]\nvacuum = 1"
+    new, old, _ = load("", options, files).daemons
+    assert (new.command.text, new.exponential_backoff) == (f"%n {CWD}/d", True)
+    assert (old.command.text, old.exponential_backoff, old.auto_revert) == ("old 1", None, False)
+
+
+def test_included_file_does_not_change_the_one_that_includes_it():
+    text = "[lowsuper]\nattach-daemon = %n\ninclude = new.ini\n"
+    spec = load_text(text, {f"{CWD}/new.ini": HEAD + WEB})
+    old, new = spec.daemons
+    assert (spec.chdir, old.command.text, old.auto_revert) == (None, "main", False)
+    assert (old.exponential_backoff, new.exponential_backoff) == (None, True)
+
+
+@pytest.mark.parametrize("extension", ["json", "yaml"])
+def test_other_formats(extension):
+    web = {"command": "web 50%", "env": ['A="a # $B"'], "log": "web.log"}
+    text = json.dumps({"lowsuper": {"edition": 2}, "daemon:web": web})
+    spec = FakeEnvironment({f"/etc/a.{extension}": text}).load(f"/etc/a.{extension}")
+    assert (spec.chdir, spec.daemons[0].command.text) == ("/etc", "web 50%")
+    assert variables(spec.daemons[0], B="b")["A"] == "a # b"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "edition = 1",
+        "edition = community",
+        "edition = 2\nprocname = %(edition)",
+        "edition = 2019\nif-opt = edition=2019\nendif =",
+        "edition = 2\ninclude = %duser.ini",
+    ],
+)
+def test_file_keeps_the_dialect(lines):
+    files = {f"{CWD}/user.ini": "[uwsgi]\nprocname = %(edition)\n"}
+    spec = load_text(f"[lowsuper]\n{lines}\nattach-daemon = %n\n", files)
+    assert (spec.chdir, spec.daemons[0].command.text) == (None, "main")
+
+
+def test_command_runs_once_although_includes_are_read_twice():
+    text = f"{HEAD}include = exec://generate\n"
+    world = FakeEnvironment({MAIN: text}, commands={"generate": WEB})
+    assert len(world.load("main.ini").daemons) == 1
+    assert [each.text for each in world.requests if hasattr(each, "text")] == ["generate"]
+
+
+def test_unknown_edition_is_one_error():
+    problems = problems_of(f"[lowsuper]\nedition = 3\n{WEB}")
+    assert [(each.origin.line, each.is_error) for each in problems] == [(2, True)]
