@@ -5,16 +5,17 @@ from __future__ import annotations
 from os.path import join, normpath
 
 from lowsuper.core.base.units import format_duration
+from lowsuper.core.base.wildcards import has_pattern
 from lowsuper.core.reload.succession import find_exclusive_mounts
 from lowsuper.core.spec.command import ends_with_exec
 from lowsuper.core.spec.lifecycle import RELOAD_COMMAND, STOP_COMMAND
-from lowsuper.core.spec.patterns import select, split_pattern
+from lowsuper.core.spec.patterns import select, split_lists, split_pattern
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from lowsuper.check.outlook import Outlook
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -85,34 +86,42 @@ def _check_touch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
 
 def _check_watch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
     directory = outlook.base
+
+    def exists(path: str) -> bool:
+        return not outlook.files.lacks(join(directory, path))
+
     if daemon.watch_ignore and not daemon.watch:
         yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"
-    for value in daemon.watch:
-        root = join(directory, split_pattern(value)[0])
-        if _is_list(value) and outlook.files.lacks(join(directory, value)):
-            yield "watch", value, "lists are not supported", "repeat watch for each pattern"
-        elif outlook.files.lacks(root):
-            advice = "a relative pattern starts at the master's working directory"
-            yield "watch", value, f"{root} does not exist yet", advice
-        logs = (
-            each.path for each in (daemon.log, daemon.log_stderr) if each and each.kind == "file"
-        )
-        for path in filter(None, (daemon.pidfile, *logs)):
-            if _is_watched(path, value, daemon, directory):
-                reason = f"includes {path}, so the daemon restarts continually"
-                yield "watch", value, reason, f"add watch_ignore = {path.rpartition('/')[2]}"
+    watched, ignored = split_lists(daemon.watch, exists), split_lists(daemon.watch_ignore, exists)
+    for key, patterns in (("watch", watched), ("watch_ignore", ignored)):
+        for value in patterns:
+            root = split_pattern(value)[0]
+            if _is_list(value, exists):
+                yield key, value, "taken as a single pattern", "separate patterns with commas"
+            elif key == "watch" and not exists(root):
+                advice = "a relative pattern starts at the master's working directory"
+                yield key, value, f"{join(directory, root)} does not exist yet", advice
+    for value in watched:
+        if daemon.pidfile and _is_watched(daemon.pidfile, value, ignored, directory):
+            reason = f"includes {daemon.pidfile}, so the daemon restarts continually"
+            yield "watch", value, reason, f"add watch_ignore = {daemon.pidfile.rpartition('/')[2]}"
 
 
-def _is_list(pattern: str) -> bool:
-    """Return whether a pattern seems to be several, in the syntax of `touch` or `requires`."""
-    return ";" in pattern or sum("*" in word for word in pattern.split()) > 1
+def _is_list(pattern: str, exists: Callable[[str], bool]) -> bool:
+    """Return whether a pattern seems to be several, with another separator than the comma."""
+    root, parts = split_pattern(pattern)
+    rest = "/".join(parts) if exists(root) else pattern  # a real path may contain anything
+    if exists(pattern) or not (len(rest.split()) > 1 or set(rest) & set(";:|")):
+        return False
+    words = pattern.split()  # "old *.py" is one name, unless a word exists
+    return len({*map(has_pattern, words)}) == 1 or any(map(exists, words))
 
 
-def _is_watched(path: str, pattern: str, daemon: DaemonSpec, directory: str) -> bool:
+def _is_watched(path: str, pattern: str, ignored: tuple[str, ...], directory: str) -> bool:
     def locate(each: str) -> str:
         return normpath(join(directory, each))
 
-    root, top = select(pattern, daemon.watch_ignore, locate)
+    root, top = select(pattern, ignored, locate)
     if not f"{locate(path)}/".startswith(f"{root.rstrip('/')}/"):
         return False
     selection = top

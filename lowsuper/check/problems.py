@@ -36,7 +36,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.hook import Exec
 from lowsuper.core.spec.model import HOOK_PHASES, has_smart_daemons
-from lowsuper.core.spec.patterns import split_pattern
+from lowsuper.core.spec.patterns import split_lists, split_pattern
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import passwd
@@ -291,7 +291,7 @@ def _check_triggers(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> No
     at = daemon.origin.of_key
     if daemon.tty is not None and outlook.files.lacks(outlook.locate(daemon.tty)):
         found.warn(at("tty", daemon.tty), f"file {daemon.tty} does not exist")
-    for pattern in daemon.watch:
+    for pattern in split_lists(daemon.watch, lambda x: not outlook.files.lacks(outlook.locate(x))):
         _check_watched(outlook, at("watch", pattern), split_pattern(pattern)[0], found)
     for path in daemon.touch:
         _check_touch(outlook, at("touch", path), path, found)

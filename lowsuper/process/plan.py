@@ -155,6 +155,7 @@ MASTER_VARIABLES = frozenset(
     )
 )
 MASTER_PREFIX = "LOWSUPER_"
+KEPT_VARIABLES = ("PARENT_LOWSUPER",)  # with clean_env; see `control.discovery`
 
 
 class Environment:
@@ -215,7 +216,8 @@ def inherit_environment(spec: DaemonSpec, common: Environment) -> Environment:
     if spec.image is not None:
         common = Environment({})
     elif spec.clean_env:
-        common = Environment({"PATH": DEFAULT_PATH})
+        kept = {x: common.variables[x] for x in KEPT_VARIABLES if x in common.variables}
+        common = Environment({"PATH": DEFAULT_PATH, **kept})
     return change_environment(common, spec.image_env)
 
 

@@ -100,8 +100,8 @@ def parse_pattern(text: str) -> tuple[str]:
     if not text or "\0" in text:
         raise ValueError("expected a pattern such as src/**/*.py")
     if "," in text.partition("{")[2].partition("}")[0]:
-        raise ValueError("alternatives in braces are unsupported; repeat the key instead")
-    if any("**" in part and part != "**" for part in text.split("/")):
+        raise ValueError("alternatives in braces are unsupported; list the patterns instead")
+    if any("**" in part and part.strip() != "**" for part in text.replace(",", "/").split("/")):
         raise ValueError("** must be a whole path component, as in src/**/*.py")
     return (text,)
 

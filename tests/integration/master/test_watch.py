@@ -133,17 +133,18 @@ def test_change_starts_a_failed_manual_daemon_but_not_an_unstarted_one(masters):
         ("watch = src/*.py;src/*.js", True),
         ("watch = src/*.py src/*.js", True),
         ("watch = src/old *.py", False),
-        ("watch = src\nlog = src/app.log", True),
+        ("watch = src/*.py, src/*.js", False),
+        ("watch = src\nwatch_ignore = public logs", True),
+        ("watch = src\nlog = src/app.log", False),
         ("watch = src\npidfile = ./src/pid\ndaemonize = true", True),
-        ("watch = src\nlog = src/app.log\nwatch_ignore = *.log", False),
-        ("watch = src/*.py\nlog = src/app.log", False),
+        ("watch = src\npidfile = src/pid\ndaemonize = true\nwatch_ignore = *.log, pid", False),
     ],
 )
 def test_check_warns_about_lists_and_the_daemons_own_files(masters, keys, warns):
     edit(masters, "src/app")
     path = masters.write("[uwsgi]\nchdir = {T}\n" + daemon("app", keys))
     result = Shell(masters.directory / ".run").pipe("check", str(path))
-    assert ("warning: app: watch=" in result.stdout + result.stderr) == warns
+    assert ("warning: app: watch" in result.stdout + result.stderr) == warns
 
 
 def test_daemon_that_writes_a_watched_file_is_reported(masters):
@@ -160,7 +161,7 @@ def test_lists_are_split_and_own_logs_are_ignored(masters):
     for name in ("a,b/x", "src/x", "lib/x"):
         edit(masters, name)
     (masters.directory / "link").symlink_to("src")
-    keys = "watch = src, lib\nwatch = a,b\nwatch_ignore = *.tmp, uploads"
+    keys = "watch = src/**, lib\nwatch = a,b\nwatch_ignore = *.tmp, uploads"
     master = masters.start(
         SETTLE
         + daemon("app", keys)
