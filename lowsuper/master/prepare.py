@@ -255,6 +255,8 @@ class StartPreparer:
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
+        if spec.image is None and not spec.clean_env:
+            environment = self._exec_context.with_pwd(spec, environment)
         if spec.legion is None or self._context.legions is None:
             return environment
         return self._context.legions.daemon_environment(spec, environment)

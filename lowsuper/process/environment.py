@@ -19,6 +19,7 @@ from lowsuper.core.spec import hook
 from lowsuper.core.spec.model import master_of
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.plan import (
     Environment,
     build_environment,
@@ -95,6 +96,11 @@ class WorkingDirectory:
     def base(self) -> str:
         """The absolute path of the directory before any hook changed it, or "" if unknown."""
         return (self._spec and self._spec.chdir) or self._start
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether the configuration or a hook has chosen the directory."""
+        return bool(self.changes or (self._spec and self._spec.chdir))
 
     @property
     def path(self) -> str:
@@ -210,6 +216,7 @@ class ExecContext:
         self._hook_variables: dict[str, EnvChange] = {}
         self.directory = WorkingDirectory(log_line)
         self.environment = Environment({})
+        self._located = self.environment, "", self.environment  # the last result of `with_pwd`
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the configured environment, working directory and umask.
@@ -238,6 +245,27 @@ class ExecContext:
         """Return the environment that a daemon inherits from its generation."""
         old = daemon.generation
         return self.environment if old is None else self.environment_with(old.env)
+
+    def with_pwd(self, daemon: DaemonSpec, environment: Environment) -> Environment:
+        """Return an inherited environment whose PWD names the daemon's working directory."""
+        if daemon.root is not None:
+            path = os.path.join("/", daemon.chdir or "")
+        elif daemon.chdir or self.directory.is_configured:
+            base = self.directory.path  # relative in a jail with a separate root
+            path = os.path.join(
+                base if os.path.isabs(base) else canonical_path("."), daemon.chdir or ""
+            )
+        else:
+            return environment
+        if environment.variables.get("PWD") != self._inherited.get("PWD"):  # set explicitly
+            return environment
+        if self._located[:2] != (environment, path):  # daemons usually share both
+            is_indirect = daemon.root is None and ".." in path.split("/")
+            change = EnvChange(
+                "PWD", canonical_path(path) if is_indirect else os.path.normpath(path)
+            )
+            self._located = environment, path, change_environment(environment, (change,))
+        return self._located[2]
 
     def complete(self, daemon: DaemonSpec, generation: Generation) -> DaemonSpec:
         """Return a daemon with the umask and directory that it can no longer inherit."""

@@ -79,6 +79,21 @@ def test_apply_keeps_the_directory_of_a_hook(masters, site):
     assert master.stop() == 0
 
 
+@pytest.mark.parametrize(
+    ("option", "key", "expected"),
+    [
+        ("chdir = one", "", "one"),
+        ("chdir = one", "chdir = sub/", "one/sub"),
+        ("chdir = one\nchdir2 = sub", "", "one/sub"),
+        ("", "chdir = current/sub", "current/sub"),
+        ("chdir = one\nenv = PWD=%dchosen", "", "chosen"),
+    ],
+)
+def test_pwd_names_the_working_directory(masters, site, option, key, expected):
+    text = f"{option}\n[daemon:a]\ncommand = printenv PWD\nrestart = never\n{key}\n"
+    masters.start(text, env={"PWD": str(site)}).wait_output(f"{site}/{expected}$")
+
+
 def test_master_that_was_started_inside_the_link_follows_it(masters, site, monkeypatch):
     (site / "one/test.ini").write_text(f"{APP}touch = env\n")
     (site / "two/test.ini").write_text(f"{APP}env = RELEASE=new\n")
