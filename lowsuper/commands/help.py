@@ -19,7 +19,6 @@ from lowsuper.commands.subcommands import (
 from lowsuper.config.advice.hints import find_advice
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
-from lowsuper.convert.uwsgi import IGNORED_REASONS
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import SUBCOMMANDS
@@ -29,6 +28,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 _MAX_SUGGESTIONS = 12
+_IGNORED_REASONS = {
+    options.IGNORED_APPLICATION: "application server option, ignored by lowsuper",
+    options.IGNORED_LOG: "ignored; output goes to logto or to the daemon's log",
+    options.IGNORED_LOCK: "not needed; lowsuper allows only one master per configuration",
+    options.IGNORED_CRON: "scheduled URL requests are not supported; use cron with curl",
+}
 
 
 class HelpEntry(Record):
@@ -79,7 +84,7 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
     if (refusal := options.explain_unsupported(word)) is not None:
         yield f"{word} (uWSGI option)\n    {'; '.join(filter(None, refusal))}\n"
     elif category := options.ignored_category(word):
-        yield f"{word} (uWSGI option)\n    Ignored: {IGNORED_REASONS[category]}.\n"
+        yield f"{word} (uWSGI option)\n    Ignored: {_IGNORED_REASONS[category]}.\n"
 
 
 def _suggest(word: str) -> str:

@@ -8,6 +8,7 @@ import re
 import sys
 
 from lowsuper.config.read.files import RequestExecutor
+from lowsuper.config.read.reader import split_section
 from lowsuper.config.read.requests import FileContents, ReadFile
 from lowsuper.convert import compose, procfile, refusals, supervisord, systemd, uwsgi
 from lowsuper.convert.model import ConvertError
@@ -15,6 +16,7 @@ from lowsuper.convert.writer import write
 from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
+from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,14 +27,13 @@ if TYPE_CHECKING:
 USAGE = """\
 usage: lowsuper convert [--strict] [--images] [--from FORMAT] FILE
 
-Convert another supervisor's configuration file and print the result. For example:
+Print another supervisor's configuration in lowsuper's format:
 
-  lowsuper convert /etc/supervisor/supervisord.conf > new.ini && lowsuper check new.ini
+  lowsuper convert supervisord.conf > new.ini && lowsuper check new.ini
 
-FORMAT is uwsgi, supervisord, procfile, compose or systemd. By default it is detected from the
-file's name and content. No command from the file is run. Settings that are not converted exactly
-are reported on standard error and in comments; with --strict, the exit status is then 1.
-With --images, the services of a Compose file run in their images instead of on the host.
+  --from FORMAT  uwsgi, supervisord, procfile, compose or systemd
+  --images       run the services of a Compose file in their images
+  --strict       fail if a setting is reported as lost or changed
 """
 FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
 _MAX_CHARACTERS = 1 << 20  # per file, and per [include] pattern
@@ -85,21 +86,30 @@ def main(args: Sequence[str]) -> int:
         _print_error(f"--from {requested_format}: must be one of {', '.join(FORMATS)}")
         return 2
     try:
-        text, losses = convert_with_losses(rest[0], requested_format, images=images)
+        text, losses = convert_with_losses(
+            rest[0], requested_format, images=images, destination=_find_destination(rest[0])
+        )
     except ConvertError as error:
         _print_error(f"{rest[0]}: {error}")
         return 1
     stdio.write(text)
     for loss in losses:
         _print_error(loss)
-    count = text.count("\n[daemon:")
-    _print_error(f"daemons converted: {count}; settings lost or changed: {len(losses)}")
     if "\n;[daemon:" in text and "\n[daemon:" not in text:
-        _print_error(
-            f"{rest[0]}: every daemon needs manual editing; see the comments in the output"
-        )
+        _print_error(f"{rest[0]}: every daemon needs manual editing; see the comments")
         return 1
     return 1 if is_strict and losses else 0
+
+
+def _find_destination(path: str) -> str:
+    """Return the directory in which the output is saved, or "" if that is unknown.
+
+    The output of a pipe is expected next to the input only if the user works in that directory.
+    """
+    if os.path.isfile(output := canonical_path("/proc/self/fd/1")):
+        return os.path.dirname(output)
+    directory = os.path.dirname(os.path.abspath(path))
+    return directory if directory == canonical_path(".") else ""
 
 
 def _print_error(text: str) -> None:
@@ -113,30 +123,34 @@ def convert(path: str, requested_format: str = "") -> str:
 
 
 def convert_with_losses(
-    path: str, requested_format: str = "", *, images: bool = False
+    path: str, requested_format: str = "", *, images: bool = False, destination: str = ""
 ) -> tuple[str, list[str]]:
-    """Convert a file; return the configuration and a message for each inexact setting.
+    """Convert a file; return the configuration and a message for each kind of loss.
 
     Args:
-        path: The input file, or `-` for standard input.
+        path: The input file, `FILE:SECTION` for uWSGI, or `-` for standard input.
         requested_format: The input format, or "" to detect it.
         images: Whether Compose services run in their images.
+        destination: The directory in which the result is saved, or "" for absolute paths.
 
     Raises:
         ConvertError: The file is unreadable, is invalid or defines no daemons.
     """
+    path, section = (path, "") if os.path.lexists(path) else split_section(path)
     text = _read(path)
-    kind = requested_format or detect_format(path, text)
+    kind = requested_format or ("uwsgi" if section else detect_format(path, text))
+    if section and kind != "uwsgi":
+        raise ConvertError("only a section of a uWSGI file can be selected")
     if images and kind != "compose":
         raise ConvertError(f"--images requires a Compose file (parsed as {kind})")
     absolute_path = os.path.abspath("stdin" if path == "-" else path)
     try:
-        config = _parse(kind, text, absolute_path, images=images)
+        config = _parse(kind, text, absolute_path, section, images=images)
     except RecursionError:
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
-    return write(config, absolute_path, kind, refusals.find)
+    return write(config, absolute_path, kind, refusals.find, destination)
 
 
 def detect_format(path: str, text: str) -> str:
@@ -157,7 +171,7 @@ def detect_format(path: str, text: str) -> str:
     return detected
 
 
-def _parse(kind: str, text: str, path: str, *, images: bool) -> ConvertedConfig:
+def _parse(kind: str, text: str, path: str, section: str, *, images: bool) -> ConvertedConfig:
     if kind == "supervisord":
         return supervisord.parse(text, path, _read_matching_files)
     if kind == "procfile":
@@ -166,7 +180,7 @@ def _parse(kind: str, text: str, path: str, *, images: bool) -> ConvertedConfig:
         return compose.parse(text, path, _read_optional, images=images)
     if kind == "systemd":
         return systemd.parse(text, path, _read_optional)
-    return uwsgi.parse(text, path)
+    return uwsgi.parse(text, path, section)
 
 
 def _read(path: str) -> str:
@@ -195,7 +209,5 @@ def _read_matching_files(pattern: str) -> list[tuple[str, str]]:
         files.append((path, _read(path)))
         remaining -= len(files[-1][1]) + 1
         if remaining < 0:
-            raise ConvertError(
-                f"files matching {pattern} exceed {_MAX_CHARACTERS >> 20} MiB in total"
-            )
+            raise ConvertError(f"files matching {pattern} exceed {_MAX_CHARACTERS >> 20} MiB")
     return files

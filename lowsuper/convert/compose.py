@@ -9,8 +9,8 @@ import re
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert import compose_command, compose_container, compose_network, order
 from lowsuper.convert.compose_project import ProjectReader, as_list, as_mapping
-from lowsuper.convert.compose_values import NO_EQUIVALENT, ServiceValues, format_value, locate
-from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
+from lowsuper.convert.compose_values import ServiceValues, format_value, locate
+from lowsuper.convert.model import UNSUPPORTED, ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.convert.yaml_loader import Scalar
 from lowsuper.core.base.errors import KernelError
 from lowsuper.process.variables import parse_dotenv
@@ -32,6 +32,7 @@ _CONVERTERS = {
     "environment": compose_command.convert_environment,
     "env_file": compose_command.convert_env_files,
     "stdin_open": compose_command.convert_stdin,
+    "ports": compose_network.report_ports,
     "ulimits": compose_container.convert_ulimits,
     "security_opt": compose_container.convert_security_options,
 }
@@ -39,25 +40,26 @@ _IMAGE_CONVERTERS = {
     "volumes": compose_container.convert_volumes,
     "extra_hosts": compose_network.convert_extra_hosts,
 }
-_HOST_PORTS = "ports are not mapped; the daemon listens directly on the host's ports"
+_UNMERGED = "cannot read the referenced file; merge the files with docker compose config"
 _REASONS = {
-    "extends": "cannot read the referenced file; merge the files with docker compose config",
-    "include": "cannot resolve this entry; merge the files with docker compose config",
-    "image": "the image's files, user and isolation are not used; see --images",
-    "build": "images are not built; provide an image, or install the programs on the host",
-    "ports": _HOST_PORTS,
-    "expose": _HOST_PORTS,
-    "volumes": "volumes are not managed; use mounts = SOURCE:TARGET for bind mounts",
-    "networks": "the daemon uses the host network",
-    "network_mode": "the daemon uses the host network",
-    "links": "the daemon uses the host network",
-    "container_name": "the daemon is named after the service",
-    "healthcheck": "a oneshot daemon is ready when it exits successfully",
+    "extends": _UNMERGED,
+    "include": _UNMERGED,
+    "volumes": "not mounted without an image; use mounts = SOURCE:TARGET",
+    "network_mode": "the daemon uses the host's network",
     "secrets": "use credential = NAME:FILE, or the mounts key if the daemon has an image",
-    "tty": "use tty = /dev/... to attach a terminal",
 }
-_HANDLED_KEYS = ("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir")
-_OFF_BY_DEFAULT = ("privileged", "read_only", "tty", "init")
+_HANDLED_KEYS = (
+    *("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir", "profiles"),
+    *("cap_add", "cap_drop", "image", "build", "init", "healthcheck"),
+    *("container_name", "networks", "links", "expose"),
+)
+"""The keys that `_convert_key` skips, because they are read elsewhere or a general rule applies."""
+_DEFINITIONS = ("services", "version", "name", "secrets", "configs")
+_DEFAULT_OPTIONS = {
+    "volumes": {"driver": "local", "external": "false"},
+    "networks": {"driver": "bridge", "external": "false", "internal": "false"},
+}
+_OFF_BY_DEFAULT = ("privileged", "read_only", "tty")
 _RESTART_POLICIES = {
     **dict.fromkeys(("", "no", "false", "none"), "never"),
     **dict.fromkeys(("always", "unless-stopped", "any"), "always"),
@@ -68,12 +70,8 @@ _DEPENDENCY_KEYS = {
     "service_healthy": "requires",
     "service_completed_successfully": "requires",
 }
-_DEPENDENCY_REASONS = {  # by condition, and whether the other service has a readiness probe
-    ("service_started", True): "the daemon also waits for the service's health check",
-    ("service_healthy", False): "the service has no health check here; set its ready key",
-}
 _INSTRUCTION = re.compile(r"^[ \t]*(FROM|USER)[ \t]+(\S.*)", re.IGNORECASE | re.MULTILINE)
-_VOLUME_DEFAULTS = {"driver": "local", "external": "false"}
+_PROJECT_NAME = "COMPOSE_PROJECT_NAME"
 _DOCKER_BACKOFF = "100ms..1m"
 _ROOT = ("0", "root")
 
@@ -101,7 +99,7 @@ def parse(
     project = _Project(path, read_optional, images=images)
     for other, content in reader.documents.items():
         if content and other != path:
-            project.config.add_comment(f"Merged with {other}.")
+            project.config.note(f"Merged with {os.path.relpath(other, os.path.dirname(path))}.")
     return project.convert(document)
 
 
@@ -109,7 +107,7 @@ class _Project:
     """Single-use converter for a merged Compose document."""
 
     def __init__(self, path: str, read_optional: Callable[[str], str], *, images: bool) -> None:
-        self.config = ConvertedConfig()
+        self.config = ConvertedConfig(os.path.dirname(path))
         self.path = path
         self.read_optional = read_optional
         self.uses_images = images
@@ -119,40 +117,36 @@ class _Project:
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
-        self._variables: dict[str, dict[str, str]] = {}  # by project directory
+        self._dotenvs: dict[str, dict[str, str]] = {}  # by project directory
 
-    def find_variables(self, directory: str) -> dict[str, str]:
-        """Return the current variables of the main project or of an included one."""
-        if directory not in self._variables:
-            main = os.path.dirname(self.path)
-            inherited = dict(os.environ) if directory == main else self.find_variables(main)
+    def read_dotenv(self, directory: str) -> dict[str, str]:
+        """Return the variables in the .env file of the main project or of an included one."""
+        if directory not in self._dotenvs:
+            main = self.config.directory
+            inherited = {} if directory == main else self.read_dotenv(main)
             path = os.path.join(directory, ".env")
             try:
-                own = parse_dotenv(self.read_optional(path), path, inherited)
+                own = parse_dotenv(self.read_optional(path), path, {**inherited, **os.environ})
             except (KernelError, ConvertError) as error:
                 self.config.comment_on(path, None, str(error))
                 own = {}
-            self._variables[directory] = own | inherited
-        return self._variables[directory]
+            self._dotenvs[directory] = own | inherited
+        return self._dotenvs[directory]
 
     def convert(self, document: Mapping) -> ConvertedConfig:
         config = self.config
         config.at(1)
         config.set("reload-mercy", "10")
-        for name in ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_PROFILES"):
-            if self.find_variables(os.path.dirname(self.path)).get(name):
-                config.comment_on(name, None, "the conversion ignores this environment variable")
-        for key, value in document.items():
-            if value and key not in ("services", "version", "name") and not key.startswith("x-"):
-                locate(config, key)
-                if key == "volumes" and self.uses_images:
-                    self._report_volume_options(value)
-                else:
-                    config.comment_on(key, format_value(value), _REASONS.get(key, NO_EQUIVALENT))
+        variables = {**self.read_dotenv(config.directory), **os.environ}
+        for name in filter(
+            variables.get, ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_PROFILES")
+        ):
+            config.comment_on(name, None, "the conversion ignores this environment variable")
+        self._report_definitions(document)
         services = {
             key: as_mapping(each) for key, each in as_mapping(document.get("services")).items()
         }
-        self._collect_names(services)
+        self._collect_names(services, variables)
         converters = [_Service(self, name, each) for name, each in services.items()]
         for step in (_Service.read_dependencies, _Service.convert, _Service.add_daemons):
             for service in converters:
@@ -165,26 +159,34 @@ class _Project:
         for service in converters:
             service.add_dependencies()
         order.add_indirect(config)
-        _report_port_conflicts({service.name: service for service in converters})
+        _report_port_conflicts(converters)
         return config
 
-    def _report_volume_options(self, volumes: Value) -> None:
-        """Report the volumes that are more than a directory which belongs to the project."""
-        for name, value in as_mapping(volumes).items():
-            options = as_mapping(value)
-            if any(item not in (None, _VOLUME_DEFAULTS.get(key)) for key, item in options.items()):
-                locate(self.config, name)
-                self.config.comment_on("volumes", name, "the options of the volume are ignored")
+    def _report_definitions(self, document: Mapping) -> None:
+        """Report the top-level keys that do more than declare what the services use."""
+        for key, value in document.items():
+            locate(self.config, key)
+            if key in _DEFAULT_OPTIONS:
+                for name, options in as_mapping(value).items():
+                    defaults = {**_DEFAULT_OPTIONS[key], "name": as_mapping(options).get("name")}
+                    if any(
+                        x not in (None, defaults.get(k)) for k, x in as_mapping(options).items()
+                    ):
+                        self.config.comment_on(key, name, "the options are ignored")
+            elif value and key not in _DEFINITIONS and not key.startswith("x-"):
+                self.config.comment_on(key, format_value(value), _REASONS.get(key, UNSUPPORTED))
 
-    def _collect_names(self, services: dict[str, Mapping]) -> None:
+    def _collect_names(self, services: dict[str, Mapping], variables: dict[str, str]) -> None:
         self.service_names.update(services)
+        names = (compose_network.list_names(*each, variables) for each in services.items())
+        self.host_names = " ".join(dict.fromkeys(name for each in names for name in each))
+        self.config.note("Every port that a daemon listens on is open on the host.")
         if self.uses_images:
-            names = (compose_network.list_names(*each) for each in services.items())
-            self.host_names = " ".join(dict.fromkeys(name for each in names for name in each))
-        elif len(services) > 1:
-            self.config.add_comment(
-                f"To resolve service names, add this to /etc/hosts: 127.0.0.1 {' '.join(services)}"
-            )
+            self.config.note("Files outside of mounts are deleted whenever a daemon exits.")
+        else:
+            self.config.note("The programs run on the host; see lowsuper convert --images.")
+            if len(services) > 1:
+                self.config.note(f"Add this to /etc/hosts: 127.0.0.1 {self.host_names}")
 
 
 def _find_stage_user(dockerfile: str, target: str) -> str:
@@ -201,10 +203,13 @@ def _find_stage_user(dockerfile: str, target: str) -> str:
     return users.get(target.lower() or stage, unknown)
 
 
-def _report_port_conflicts(services: dict[str, _Service]) -> None:
-    ports = {name: service.list_ports() for name, service in services.items()}
-    for name, other, port in compose_network.find_conflicts(ports):
-        services[name].report_port(port, f"the service {other}")
+def _report_port_conflicts(services: list[_Service]) -> None:
+    daemons = {daemon.name: (daemon, each) for each in services for daemon in each.replicas}
+    ports = {name: service.ports for name, (_, service) in daemons.items()}
+    for *names, port in compose_network.find_conflicts(ports):
+        for daemon, service in (daemons[name] for name in reversed(names)):
+            locate(daemon.config, service.name)
+            daemon.comment_on("ports", port, "port conflict; give each daemon its own port")
 
 
 class _Service:
@@ -216,13 +221,13 @@ class _Service:
         self._service = service
         self._daemon = DaemonSection(name, project.config)
         directory = os.path.dirname(name.path if isinstance(name, Scalar) else project.path)
-        self._values = ServiceValues(self._daemon, directory, project.find_variables(directory))
-        self._values.main_directory = os.path.dirname(project.path)
-        self._values.volume_owners = project.volume_owners
-        self._has_image = project.uses_images and bool(service.get("image"))
+        dotenv = project.read_dotenv(directory)
+        self._values = ServiceValues(self._daemon, directory, dotenv, project.volume_owners)
+        self._has_image = project.uses_images and bool(service.get("image") or service.get("build"))
         self._dependencies: list[tuple[str, str]] = []  # condition and service
         self._optional: set[str] = set()  # dependencies with `required: false`
-        self._replicas: list[DaemonSection] = []
+        self.replicas: list[DaemonSection] = []
+        self.ports = compose_network.list_ports(service, self._values.variables)
         self._count = 1
 
     def _get(self, *keys: str) -> Value:
@@ -285,30 +290,27 @@ class _Service:
                 compose_command.convert_healthcheck(
                     values, value, is_restarted=is_restarted, has_image=self._has_image
                 )
-            elif value and key not in (*_HANDLED_KEYS, "profiles", "cap_add", "cap_drop"):
+            elif value and key not in _HANDLED_KEYS:
                 self._convert_key(key, value)
         if values.needs_dotenv:
-            for directory in dict.fromkeys((values.directory, os.path.dirname(self._project.path))):
-                daemon.set("expand_file", "-" + os.path.join(directory, ".env"))
-        variables = self._project.find_variables(values.directory)
-        if "COMPOSE_PROJECT_NAME" in str(self._service) and "COMPOSE_PROJECT_NAME" not in variables:
+            for directory in dict.fromkeys((values.directory, daemon.config.directory)):
+                daemon.set("expand_file", "-" + daemon.config.mark_relative(f"{directory}/.env"))
+        if _PROJECT_NAME in str(self._service) and _PROJECT_NAME not in values.variables:
             locate(self._project.config, self.name)
-            values.report("COMPOSE_PROJECT_NAME", None, "not set by lowsuper; add it to .env")
+            values.report(_PROJECT_NAME, None, "not set by lowsuper; add it to .env")
 
     def _convert_image(self) -> None:
         daemon, values = self._daemon, self._values
         image = values.resolve("image", self._get("image"))
-        daemon.set("image", compose_container.image_reference(image))
+        daemon.set("image", compose_container.image_reference(image) if image else "...")
+        if self._get("build") and image:
+            values.report("build", None, "not built; the image must be in its registry")
+        elif not image:
+            daemon.disable("build", "no image; build one, set image and uncomment the section")
         overridden = compose_network.list_extra_hosts(self._service)
         names = " ".join(x for x in self._project.host_names.split() if x not in overridden)
         if names and self._get("network_mode") != "none":
             daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
-        if not self._service.keys() & {"network_mode", "ports", "expose"}:
-            values.report("image", self._get("image"), _HOST_PORTS)
-        if self.name not in self._project.oneshots:
-            reason = "files outside volumes are deleted at each exit; keep all data in volumes"
-            values.report("image", self._get("image"), reason)
-        compose_network.report_variable_names(values, self._service)
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")
@@ -323,16 +325,9 @@ class _Service:
                     self._values.report("entrypoint", None, reason)
             elif command is not None and not text:
                 self._values.report("command", None, "cannot be empty; the image's Cmd is used")
-        elif self._project.uses_images and self._service.get("build"):
-            self._daemon.disabled_reason = (
-                f"{self.name} has no image: build one and set the image key."
-            )
         elif not text or text.lstrip("'\"").startswith("-"):
-            problem = "only command arguments" if text else "no command"
-            source = "another file" if "extends" in self._service else "its image; see --images"
-            self._daemon.disabled_reason = (
-                f"{self.name} has {problem} in this file: the command is in {source}."
-            )
+            source = "another file" if "extends" in self._service else "the image; see --images"
+            self._daemon.disable("command", f"the program is named only in {source}")
             if not text:
                 self._daemon.set("command", "...")
 
@@ -346,14 +341,12 @@ class _Service:
             self._daemon.require_user("user", format_value(text), "the user name is empty")
         elif "extends" in self._service:
             self._get("extends")
-            self._daemon.require_user(
-                "extends", None, "the service named in extends may set a user"
-            )
+            self._daemon.require_user("extends", None, "the other service may set a user")
         elif not self._has_image:
             builder = self._find_dockerfile_user()
             is_root = builder in _ROOT
             if not is_root:
-                self._daemon.require_user("build", None, f"the Dockerfile sets USER {builder}")
+                self._daemon.require_user("USER", builder, "set by the Dockerfile")
         if group:
             self._daemon.set("gid", group)
         if self._get("cap_add") or self._get("cap_drop"):
@@ -394,8 +387,9 @@ class _Service:
         if not count.isdecimal() or len(count) > 4:
             raise ValueError(f"invalid replica count {count}")
         self._count = max(int(count), 1)
+        if self._count > 1:
+            self._daemon.set("groups", sanitize_name(self.name))
         if not int(count) or self._get("profiles"):
-            self._daemon.note(f"Start this service with lowsuper start {self.name}.")
             self._daemon.set("start", "manual")
 
     def _list_names(self) -> list[str]:
@@ -428,16 +422,10 @@ class _Service:
             self._daemon.set("type", "oneshot")
             self._daemon.set("restart", "never")
             if restart != "never":
-                values.report(
-                    "restart", policy, "not applied to a service that must run to completion"
-                )
+                values.report("restart", policy, "not applied to a service that must complete")
             return False
-        if restart != "always":
-            self._daemon.set("restart", restart)
+        self._daemon.set("restart", restart)
         if count.strip("0"):
-            values.report(
-                "restart", f"{policy}:{count}", "the restart limit applies per day, not in total"
-            )
             self._daemon.set("max_restarts", f"{count}/1d")
         return restart != "never"
 
@@ -456,10 +444,8 @@ class _Service:
         elif key == "network_mode" and (mode := values.resolve(key, value)) in ("none", "host"):
             if mode == "none":
                 self._daemon.set("namespaces", "net")
-        elif key in ("image", "init") and self._has_image:
-            pass
         elif key not in _OFF_BY_DEFAULT or value != "false":
-            values.report(key, value, _REASONS.get(key, NO_EQUIVALENT))
+            values.report(key, value, _REASONS.get(key, UNSUPPORTED))
 
     def _convert_deploy(self, deploy: Value) -> None:
         values = self._values
@@ -475,28 +461,13 @@ class _Service:
         if self._daemon.get("ready"):
             self._project.probed.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
-        if self._count > 1:
-            self._daemon.set("groups", sanitize_name(self.name))
-            if self._has_image:
-                compose_container.report_shared_volumes(self._values, self._get("volumes"))
         for name in self._list_names():
-            daemon = self._project.config.add_daemon(name, size)
+            daemon = self._project.config.add_daemon(name, size + 50 * len(self.ports))
             daemon.lines += dict.fromkeys(self._daemon.lines)
-            daemon.disabled_reason = self._daemon.disabled_reason
-            self._replicas.append(daemon)
+            daemon.disabled_by = self._daemon.disabled_by
+            self.replicas.append(daemon)
             if daemon.starts_automatically:
                 self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
-        for protocol, first, _ in sorted(self.list_ports()) if self._count > 1 else ():
-            self.report_port(f"{first}/{protocol}", "another replica")
-
-    def list_ports(self) -> set[compose_network.PortRange]:
-        variables = self._project.find_variables(self._values.directory)
-        return compose_network.list_ports(self._service, variables)
-
-    def report_port(self, port: str, other: str) -> None:
-        self._get("ports" if "ports" in self._service else "expose")
-        reason = f"port conflict with {other}, which needs the same port; change it in one of them"
-        self._replicas[-1].comment_on("ports", port, reason)
 
     def add_dependencies(self) -> None:
         for condition, other in self._dependencies:
@@ -505,14 +476,16 @@ class _Service:
                 key = "wants"
             locate(self._project.config, other)
             names = " ".join(self._project.daemon_names.get(other, ()))
-            for daemon in self._replicas:
+            reason = ""
+            if not names:
+                reason = "ignored because the service does not start automatically"
+            elif condition == "service_healthy" and other not in self._project.probed:
+                reason = "the service has no health check here; set its ready key"
+            elif key == "after" and other in self._project.oneshots:
+                reason = "the daemon waits until the service has completed"
+            for daemon in self.replicas:
                 daemon.config.count_size(len(names) or 100)
                 if names:
                     daemon.set(key, names)
-                    reason = _DEPENDENCY_REASONS.get((condition, other in self._project.probed))
-                    if key == "after" and other in self._project.oneshots:
-                        reason = "the daemon waits until the service has completed"
-                else:
-                    reason = "ignored because the service does not start automatically"
                 if reason:
                     daemon.comment_on("depends_on", other, reason)

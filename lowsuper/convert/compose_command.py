@@ -15,7 +15,6 @@ from lowsuper.core.spec.template import expand, split_compose
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.compose_project import Mapping
     from lowsuper.convert.compose_values import ServiceValues
     from lowsuper.convert.yaml_loader import Value
 
@@ -25,15 +24,12 @@ _HEALTH_KEYS = {
     "start_period": "health_grace",
 }
 _DEFAULT_HEALTH_INTERVAL = "30s"
-_HEALTH_REASONS = {"start_interval": "readiness is checked at increasing intervals"}
 _PROBE_TIMEOUT = 10 * SECOND
 _DATABASE_CLIENT = re.compile(r"(?<!which )\b(pg_isready|psql|mysql|mysqladmin|mariadb)\b")
 _NO_NETWORK = "listen_addresses=|--skip-networking"
 """The arguments with which the official images start a temporary database server."""
 _IS_INITIALIZING = rf"cat /proc/[0-9]*/cmdline 2>&- | tr '\0' '\n' | grep -Eqx '{_NO_NETWORK}'"
-_TYPED_TAGS = tuple(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "timestamp"))
-_REWRITTEN = re.compile(r"-?0[\dxb]|\+|.*_|.*\.(\d*0)?$|-?\.|.*\d[eE]|\d{4}-")
-"""Matches the unquoted numbers and dates that Compose does not pass on as written."""
+_BOOLEAN_TAG = "tag:yaml.org,2002:bool"
 
 
 def convert_command(values: ServiceValues, parts: list[Value]) -> str:
@@ -71,11 +67,7 @@ def _as_line(values: ServiceValues, part: Value) -> str:
     if isinstance(part, str) and find_variables(part):
         locate(values.daemon.config, part)
         return part
-    words = _as_templates(values, part)
-    for word in filter(find_variables, words):
-        locate(values.daemon.config, word)
-        values.report("command", word, "the value of the variable must not contain an apostrophe")
-    return shlex.join(words)
+    return shlex.join(_as_templates(values, part))
 
 
 def convert_environment(values: ServiceValues, environment: Value) -> None:
@@ -84,10 +76,8 @@ def convert_environment(values: ServiceValues, environment: Value) -> None:
     for name, value in as_mapping(environment).items():
         locate(daemon.config, name)
         text = as_text(value)
-        if getattr(value, "tag", "") in _TYPED_TAGS:
-            text = text.lower() if text.lower() in ("true", "false") else text
-            if _REWRITTEN.match(text):
-                values.report(name, None, "kept as written; Compose normalizes this unquoted value")
+        if getattr(value, "tag", "") == _BOOLEAN_TAG and text.lower() in ("true", "false"):
+            text = text.lower()
         if "$" in name:
             values.report("environment", name, "a variable name cannot contain a variable")
         elif value is None:
@@ -151,16 +141,6 @@ def _read_health_time(value: Value) -> int:
     return time if isinstance(time, int) else 0
 
 
-def _report_timeout(values: ServiceValues, options: Mapping, *, is_restarted: bool) -> None:
-    """Report a timeout that differs from that of lowsuper's probes."""
-    limit, reason = _PROBE_TIMEOUT, "a check times out after 10 s"
-    if is_restarted:
-        limit = min(limit, _read_health_time(options.get("interval")))
-        reason = "a health check times out after health_every or 10 s, whichever is shorter"
-    if not limit or limit != _read_health_time(options.get("timeout")):
-        values.report("healthcheck: timeout", options.get("timeout", "30s"), reason)
-
-
 def convert_healthcheck(
     values: ServiceValues, value: Value, *, is_restarted: bool, has_image: bool
 ) -> None:
@@ -177,18 +157,22 @@ def convert_healthcheck(
     if words[:1] == ["CMD-SHELL"]:
         words = ["CMD", "sh", "-c", *words[1:]]
     if words[:1] != ["CMD"] or len(words) < 2:
-        values.report("healthcheck", value, "the test command is defined by the image")
+        values.report("healthcheck", None, "the image's test command is not used; set ready")
         return
     numbered = enumerate(words[1:])
     check = " ".join(_probe_argument(values, f"HEALTHCHECK_ARG{n}", x) for n, x in numbered)
     condition = _avoid_temporary_server(values, words) if has_image else ""
     daemon.set("ready", f"exec:{condition}{check}")
-    _report_timeout(values, options, is_restarted=is_restarted)
-    if not is_restarted:
-        reason = "used for readiness only, because a failed check would stop the daemon permanently"
-        values.report("healthcheck", value, reason)
-        return
-    values.report("healthcheck", None, "unlike Compose, lowsuper restarts an unhealthy daemon")
+    limit = _read_health_time(options.get("interval")) if is_restarted else _PROBE_TIMEOUT
+    if "timeout" in options and _read_health_time(options["timeout"]) > min(limit, _PROBE_TIMEOUT):
+        reason = "a check times out after its interval or 10 s, whichever is shorter"
+        values.report("healthcheck.timeout", options["timeout"], reason)
+    if is_restarted:
+        _convert_health(values, check, options)
+
+
+def _convert_health(values: ServiceValues, check: str, options: dict[str, Value]) -> None:
+    daemon = values.daemon
     daemon.set("health", f"exec:{check}")
     # Zero selects the default.
     options = {
@@ -201,5 +185,5 @@ def convert_healthcheck(
     for key, item in values.items(options):
         if key in _HEALTH_KEYS:
             daemon.set(_HEALTH_KEYS[key], values.resolve(key, item))
-        elif key not in ("test", "disable", "timeout"):
-            values.report(f"healthcheck: {key}", item, _HEALTH_REASONS.get(key, "unknown key"))
+        elif key not in ("test", "disable", "timeout", "start_interval"):
+            values.report(f"healthcheck.{key}", item)

@@ -33,7 +33,7 @@ LIMIT_KEYS = {
 _CPU_PERIOD = 100_000  # microseconds
 _SIZE = re.compile(r"(\d+\.?\d*) ?([kmgt]?)i?b?", re.IGNORECASE)
 _NETWORK_CAPS = {"net_admin", "net_raw"}
-_HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", ""}
+_HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", "z", "Z", ""}
 
 
 def image_reference(name: str) -> str:
@@ -113,8 +113,8 @@ def convert_capabilities(values: ServiceValues, service: Mapping, *, is_root: bo
         caps -= _NETWORK_CAPS
     names = ",".join(sorted(caps))
     if names and not is_root:
-        reason = f"no capabilities are granted; if the service runs as root, set caps = {names}"
-        values.report("cap_add" if added else "cap_drop", None, reason)
+        reason = "not granted, because the user is unknown or not root; for root, set these caps"
+        values.daemon.comment_on("caps", names, reason)
     if is_root or dropped:
         values.daemon.set("caps", names if names and is_root else "none")
 
@@ -127,7 +127,7 @@ def find_host_path(values: ServiceValues, volumes: Value, path: str) -> str:
         mounts[target.rstrip("/") + "/"] = source if is_bind else ""
     target = max((each for each in mounts if f"{path}/".startswith(each)), key=len, default="")
     source = mounts.get(target, "")
-    return source and os.path.normpath(os.path.join(source, path[len(target) :]))
+    return source and (os.path.join(source, path[len(target) :]).rstrip("/") or "/")
 
 
 def convert_volumes(values: ServiceValues, volumes: Value) -> None:
@@ -135,10 +135,9 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
     parsed = [(entry, _parse_volume(values, entry)) for entry in as_list(volumes)]
     # The last entry for a target wins.
     by_target = {volume[1].rstrip("/") or "/": (entry, volume) for entry, volume in parsed}
-    config = values.daemon.config
     for target in sorted(by_target):  # parents first
         entry, (source, _, is_read_only, is_bind) = by_target[target]
-        locate(config, next(iter(entry), None) if isinstance(entry, dict) else entry)
+        locate(values.daemon.config, next(iter(entry), None) if isinstance(entry, dict) else entry)
         if isinstance(entry, dict) and (
             entry.get("type") not in ("bind", "volume")
             or "subpath" in as_mapping(entry.get("volume"))
@@ -146,32 +145,45 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
             values.report("volumes", target, "only whole volumes and bind mounts are converted")
             continue
         is_copied = not is_bind and not _has_nocopy(entry)
-        if not is_bind:
-            parent = os.path.join(values.main_directory, ".volumes")  # volumes are shared by name
-            name = source or values.daemon.name + target
-            name = name if "\0" in name else sanitize_name(name)
-            owner = source or f"{values.daemon.name}:{target}"
-            if values.volume_owners.setdefault(name, owner) != owner:
-                name += f"-{zlib.crc32(os.fsencode(owner)):08x}"
-            source = os.path.join(parent, name)
-            reason = f"stored in {source}; copy the data of an existing volume there"
-            values.report("volumes", target, reason)
-            if not is_copied:
-                config.set("hook-as-root", mkdirs_hook(parent, "700"))
-                config.set("hook-as-root", mkdirs_hook(source))
-        elif isinstance(entry, str) and "\0" not in source and not os.path.exists(source):
-            config.set("hook-as-root", mkdirs_hook(source))
+        if is_bind:
+            _provide_source(values, source, target, may_create=isinstance(entry, str))
+        else:
+            source = _place_volume(values, source, target, is_copied=is_copied)
         mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
         options = ",".join(["ro"] * is_read_only + ["copy"] * is_copied)
         values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
 
 
-def report_shared_volumes(values: ServiceValues, volumes: Value) -> None:
-    """Report the anonymous volumes of a service with replicas."""
-    for entry in as_list(volumes):
-        source, target, _, _ = _parse_volume(values, entry)
-        if not source and (not isinstance(entry, dict) or entry.get("type") == "volume"):
-            values.report("volumes", target, "all replicas share this anonymous volume")
+def _provide_source(values: ServiceValues, source: str, target: str, *, may_create: bool) -> None:
+    """Create the missing source of a bind mount as Compose does, if it can be a directory."""
+    is_missing = "\0" not in source and not os.path.exists(source)
+    if source.startswith("/dev/") or any(
+        x.endswith((".sock", ".socket")) for x in (source, target)
+    ):
+        if is_missing or source.endswith("/docker.sock"):
+            values.report("volumes", source, "lowsuper does not provide this socket or device")
+    elif is_missing and may_create:
+        values.daemon.config.set("hook-as-root", mkdirs_hook(source))
+
+
+def _place_volume(values: ServiceValues, volume: str, target: str, *, is_copied: bool) -> str:
+    """Return the directory of a volume, which is anonymous if its name is empty."""
+    config = values.daemon.config
+    parent = config.mark_relative(f"{config.directory}/.volumes")
+    name = volume or values.daemon.name + target
+    name = name if "\0" in name else sanitize_name(name)
+    owner = volume or f"{values.daemon.name}:{target}"
+    if values.volume_owners.setdefault(name, owner) != owner:
+        name += f"-{zlib.crc32(os.fsencode(owner)):08x}"
+    path = os.path.join(parent, name)
+    if volume and not os.path.exists(path):
+        values.report("volumes", name, "copy any existing data to .volumes/NAME before the start")
+    elif not volume and values.daemon.get("groups"):
+        values.report("volumes", target, "all replicas share this anonymous volume")
+    if not is_copied:
+        config.set("hook-as-root", mkdirs_hook(parent, "700"))
+        config.set("hook-as-root", mkdirs_hook(path))
+    return path
 
 
 def _has_nocopy(entry: Value) -> bool:

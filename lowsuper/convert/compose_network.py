@@ -6,7 +6,7 @@ import re
 
 from lowsuper.config.daemon.hosts import parse_hosts
 from lowsuper.convert.compose_project import as_list, as_mapping
-from lowsuper.convert.compose_values import as_text, find_variables, format_value, locate
+from lowsuper.convert.compose_values import as_text, locate
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.template import expand
 
@@ -41,21 +41,12 @@ def _list_aliases(service: Mapping) -> list[Value]:
     return [each for group in (*candidates, *aliases) for each in as_list(group)]
 
 
-def report_variable_names(values: ServiceValues, service: Mapping) -> None:
-    """Report the host names that `list_names` omits because they contain variables."""
-    for value in _list_aliases(service):
-        if find_variables(format_value(value)):
-            locate(values.daemon.config, value)
-            reason = "a name with a variable is not resolved; add it to its clients' hosts key"
-            values.report("host name", value, reason)
-
-
-def list_names(name: str, service: Mapping) -> list[str]:
-    """Return the valid, constant host names that Compose resolves to a service or its links."""
+def list_names(name: str, service: Mapping, variables: dict[str, str]) -> list[str]:
+    """Return the valid host names that Compose resolves to a service or its links."""
     names = []
-    for value in (name, *_list_aliases(service)):
+    for text in _interpolate((name, *_list_aliases(service)), variables):
         with suppress(ValueError):
-            names += parse_hosts(f"{LOOPBACK} {as_text(value).split(':')[-1]}")[0].split()[1:]
+            names += parse_hosts(f"{LOOPBACK} {text.split(':')[-1]}")[0].split()[1:]
     return names
 
 
@@ -78,6 +69,25 @@ def convert_extra_hosts(values: ServiceValues, value: Value) -> None:
                 values.daemon.set("hosts", line if "\0" in line else parse_hosts(line)[0])
             except ValueError as error:
                 values.report("extra_hosts", name, str(error))
+
+
+def report_ports(values: ServiceValues, ports: Value) -> None:
+    """Report the entries of `ports` that select another port, or only some of the addresses."""
+    for entry in as_list(ports):
+        locate(values.daemon.config, entry)
+        parts = (
+            map(entry.get, ("host_ip", "published", "target"))
+            if isinstance(entry, dict)
+            else [entry]
+        )
+        text = ":".join(_interpolate(parts, values.variables))
+        address, published, target = f"::{text.partition('/')[0]}".rsplit(":", 2)
+        if address.strip(":[]") not in ("", "0.0.0.0"):  # nothing is bound here
+            reason = "the address is not enforced; make the program listen only there"
+            values.report("ports", text, reason)
+        if published not in ("", "0", target):
+            reason = "not mapped; the daemon listens on the container's port"
+            values.report("ports", text.lstrip(":"), reason)
 
 
 def list_ports(service: Mapping, variables: dict[str, str]) -> set[PortRange]:

@@ -6,7 +6,12 @@ import os
 import re
 
 from lowsuper.convert.compose_project import as_mapping
-from lowsuper.convert.model import variable_marker
+from lowsuper.convert.model import (
+    FROM_ENVIRONMENT,
+    SECRET,
+    UNSUPPORTED,
+    variable_marker,
+)
 from lowsuper.convert.quoting import protect_template
 from lowsuper.convert.yaml_loader import Scalar
 from lowsuper.core.base.units import parse_bool
@@ -19,7 +24,6 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
     from lowsuper.convert.yaml_loader import Value
 
-NO_EQUIVALENT = "no equivalent in lowsuper"
 _MAX_DISPLAY_LENGTH = 200
 _VARIABLE = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)", re.ASCII)
 _CONSTANT = re.compile(
@@ -57,13 +61,19 @@ def locate(config: ConvertedConfig, value: Value) -> None:
 class ServiceValues:
     """Translates the values of one service and reports those that change their meaning."""
 
-    def __init__(self, daemon: DaemonSection, directory: str, variables: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        daemon: DaemonSection,
+        directory: str,
+        dotenv: Mapping[str, str],
+        volume_owners: dict[str, str],
+    ) -> None:
         self.daemon = daemon
+        self.volume_owners = volume_owners  # directory name -> volume, for the whole project
         self.directory = directory
-        self.main_directory = directory  # differs for a service of an included file
-        self.volume_owners: dict[str, str] = {}  # directory name -> volume, for the whole project
         self.needs_dotenv = False
-        self._variables = variables
+        self.variables = {**dotenv, **os.environ}
+        self._dotenv = dotenv
 
     def items(self, value: Value) -> Iterator[tuple[str, Value]]:
         """Iterate over a mapping without its extension keys, updating the location."""
@@ -72,9 +82,9 @@ class ServiceValues:
             if not key.startswith("x-"):
                 yield key, item
 
-    def report(self, key: str, value: Value, reason: str = NO_EQUIVALENT) -> None:
+    def report(self, key: str, value: Value, reason: str = UNSUPPORTED) -> None:
         """Report a value that is dropped or changed."""
-        self.daemon.comment_on(key, format_value(value) or None, reason)
+        self.daemon.comment_on(key, None if reason == UNSUPPORTED else format_value(value), reason)
 
     def template(self, text: str) -> str:
         """Return a value as a template that is expanded at each start, or raise ValueError."""
@@ -85,30 +95,28 @@ class ServiceValues:
     def resolve(self, key: str, value: Value) -> str:
         """Interpolate a value for a key that does not accept templates.
 
-        Defaults and constants are substituted now. Other variables become markers.
+        Defaults, constants and the project's own variables are substituted now, unless they may be
+        secrets. Other variables become markers.
         """
-        text = as_text(value)
-        names = find_variables(text)
-        if not names:
-            return expand(text, {})
+        text, config = as_text(value), self.daemon.config
         # A variable without a default stays a reference even if it is not set yet.
         plain = set(re.findall(r"\$\{(\w+)(?:\}|:?\?)", text) + re.findall(r"\$(\w+)", text))
-        values, deferred = {}, []
-        for name in dict.fromkeys(names):
-            current = self._variables.get(name)
-            if not _CONSTANT.fullmatch(current) if current else name in plain:
+        values = {}
+        for name in find_variables(text):
+            current = self.variables.get(name)
+            is_own = name in self._dotenv and not SECRET.search(name)
+            if name == "PWD" and current != self._dotenv.get(name):
+                values[name] = config.mark_relative(config.directory)
+            elif not is_own and (not _CONSTANT.fullmatch(current) if current else name in plain):
                 values[name] = variable_marker("$", name)
-                deferred.append(name)
-            elif current is not None:
-                values[name] = current
-        if deferred:
-            reason = (
-                f"export {', '.join(deferred)} before starting lowsuper; "
-                ".env and defaults do not apply"
-            )
-        else:
-            reason = "using the variable's current or default value"
-        self.report(key, text, reason)
+                if name != "HOME":
+                    self.report(name, None, "export this variable before starting lowsuper")
+            else:
+                values |= {} if current is None else {name: current}
+                if current != self._dotenv.get(name):
+                    self.report(key, text, FROM_ENVIRONMENT)
+                else:
+                    self.daemon.note("taken from .env or a default during the conversion", name)
         return expand(text, values)
 
     def constant(self, key: str, value: Value) -> str:
@@ -127,7 +135,9 @@ class ServiceValues:
         text = self.resolve(key, value) if text is None else text
         if text == "~" or text.startswith("~/"):
             text = variable_marker("$", "HOME") + text[1:]
-        if text.startswith("\0") and self._variables.get(text.split("\0")[1][1:], "/")[:1] == "/":
+        if text.startswith("\0") and self.variables.get(text.split("\0")[1][1:], "/")[:1] == "/":
             return text
+        if text.startswith("/"):
+            return text.rstrip("/") or "/"
         base = os.path.dirname(value.path) if isinstance(value, Scalar) else self.directory
-        return os.path.normpath(os.path.join(base, text))
+        return self.daemon.config.mark_relative(os.path.join(base, text))

@@ -4,6 +4,8 @@ Values are stored unescaped. A variable that is expanded later is enclosed in NU
 cannot occur in the input. Its first character selects the output syntax. `\0$NAME\0` becomes
 `$(NAME)`, which lowsuper expands when it loads the configuration. `\0{NAME:-text\0` becomes
 `"${NAME:-text}"` and `\0~NAME\0` becomes `$NAME`; the command's shell expands these two.
+
+A path that was relative has `RELATIVE_MARK` after the directory of the input file. It stays valid.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ _MAX_OUTPUT_SIZE = 1 << 22
 _LINE_SIZE = 48  # counted for each input line, in addition to its text
 UNDETERMINED_USER = "<choose-a-user>"
 LIFECYCLE_KEYS = ("pre_start", "post_stop", "stop_command", "reload_command")
-NEW_LOG_REASON = "a new file gets mode 0640; create it beforehand if other users must read it"
+RELATIVE_MARK = "/./././."
+UNSUPPORTED = "not supported"
+FROM_ENVIRONMENT = "a variable was replaced by its value in the current environment"
+SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
 
@@ -40,23 +45,20 @@ class Setting(Record):
 
 
 class Comment(Record):
-    """A comment in the generated configuration, usually about an unsupported setting."""
+    """A comment in the generated configuration. Those with the same text are written as one."""
 
-    text: str
+    text: str  # must not name a daemon or a value, so that it can be shared
     is_loss: bool = False  # the result behaves differently from the input
     location: str = ""  # FILE:LINE in the input; an empty FILE means the main file
-    key: str = ""  # the setting that a loss is about
+    subject: str = ""  # the setting that the text is about
 
 
-class DaemonSection:
-    """A `[daemon:NAME]` section of the generated configuration."""
+class Section:
+    """A section of the generated configuration."""
 
-    def __init__(self, name: str, config: ConvertedConfig) -> None:
-        self.name = name
+    def __init__(self, config: ConvertedConfig) -> None:
         self.config = config
-        self.location = config.location
         self.lines: list[Setting | Comment] = []
-        self.disabled_reason = ""  # if not empty, the whole section is commented out
 
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
         """Append a `key = value` line to the section."""
@@ -75,14 +77,28 @@ class DaemonSection:
         """Report a loss: explain why a setting was dropped or changed."""
         self.lines.append(setting_comment(key, value, reason, self.config.location))
 
-    def note(self, text: str) -> None:
+    def note(self, text: str, subject: str = "") -> None:
         """Append a comment that does not count as a loss."""
-        self.lines.append(Comment(text))
+        self.lines.append(Comment(text, subject=subject))
 
     def require_user(self, key: str, value: str | None, reason: str) -> None:
         """Report that the user is unknown, and prevent a start until someone chooses one."""
         self.comment_on(key, value, f"{reason}; replace {UNDETERMINED_USER} with a user name")
         self.set("uid", UNDETERMINED_USER)
+
+
+class DaemonSection(Section):
+    """A `[daemon:NAME]` section of the generated configuration."""
+
+    def __init__(self, name: str, config: ConvertedConfig) -> None:
+        super().__init__(config)
+        self.name = name
+        self.location = config.location
+        self.disabled_by: Comment | None = None  # if set, the whole section is commented out
+
+    def disable(self, key: str, reason: str) -> None:
+        """Report why the daemon cannot be started, and comment out its section."""
+        self.disabled_by = setting_comment(key, None, reason, self.config.location)
 
     @property
     def is_scheduled(self) -> bool:
@@ -92,14 +108,15 @@ class DaemonSection:
     @property
     def starts_automatically(self) -> bool:
         """Whether the daemon starts automatically, so that other daemons can depend on it."""
-        return not self.disabled_reason and not self.get("start")
+        return not self.disabled_by and not self.get("start")
 
 
-class ConvertedConfig:
+class ConvertedConfig(Section):
     """The generated configuration: master options and daemon sections."""
 
-    def __init__(self) -> None:
-        self.master: list[Setting | Comment] = []
+    def __init__(self, directory: str = "/") -> None:
+        super().__init__(self)
+        self.directory = directory  # of the input file
         self.daemons: list[DaemonSection] = []
         self.verbatim_lines: list[str] = []  # copied to the output unchanged
         self.used_names: set[str] = set()  # daemon names already in use
@@ -109,6 +126,11 @@ class ConvertedConfig:
     def at(self, line: int, path: str = "") -> None:
         """Set the input location of what is added next; `path` defaults to the main file."""
         self.location = f"{path}:{line}" if line else path
+
+    def mark_relative(self, path: str) -> str:
+        """Return a valid form of an absolute path that the writer can make relative again."""
+        relative = os.path.relpath(path, self.directory)
+        return f"{self.directory.rstrip('/')}{RELATIVE_MARK}" + f"/{relative}" * (relative != ".")
 
     def count_size(self, size: int) -> None:
         """Count characters towards the output limit; raise ConvertError beyond it."""
@@ -143,31 +165,25 @@ class ConvertedConfig:
         self.daemons.append(DaemonSection(name, self))
         return self.daemons[-1]
 
-    def add_comment(self, text: str) -> None:
-        """Append a comment to the `[lowsuper]` section."""
-        self.master.append(Comment(text))
-
-    def set(self, key: str, value: str, *, raw: bool = False) -> None:
-        """Append an option to the `[lowsuper]` section."""
-        self.master.append(Setting(key, value, raw, self.location))
-
-    def comment_on(self, key: str, value: str | None, reason: str) -> None:
-        """Report a loss: explain why a global option was dropped or changed."""
-        self.master.append(setting_comment(key, value, reason, self.location))
-
-
-_SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
-
 
 def setting_comment(key: str, value: str | None, reason: str, location: str = "") -> Comment:
-    """Return a comment about a setting, hiding the value if it may be a secret."""
-    value_suffix = "" if value is None else " = " + ("..." if _SECRET.search(key) else value)
-    return Comment(f"{key}{value_suffix}: {reason}", is_loss=True, location=location, key=key)
+    """Return a loss, hiding the value if it may be a secret."""
+    subject = f"{key} = {value}" if value and not SECRET.search(key) else key
+    return Comment(reason, is_loss=True, location=location, subject=subject)
 
 
 def is_new_log(path: str) -> bool:
-    """Return whether lowsuper would create a log file, with a mode that excludes other users."""
+    """Return whether lowsuper would create a log file."""
     return not path.startswith(("/dev/", "/proc/")) and not os.path.exists(path)
+
+
+def report_log(daemon: DaemonSection, key: str, log: str, *, is_stderr: bool) -> None:
+    """Report how a `log` value differs from the source program's destination."""
+    if log in ("journal", "syslog") and is_stderr:
+        daemon.comment_on(key, None, "standard error gets the priority err instead of info")
+    elif "/" in log and is_new_log(log) and daemon.get("uid") not in ("", "root"):
+        reason = "a new log gets mode 0640; create it beforehand if the daemon's user must read it"
+        daemon.comment_on(key, None, reason)
 
 
 def find_user(user: str) -> pwd.struct_passwd | None:

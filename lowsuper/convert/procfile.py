@@ -6,8 +6,7 @@ import os
 import re
 
 from lowsuper.convert.model import ConvertedConfig, ConvertError
-from lowsuper.convert.programs import keep_shell
-from lowsuper.convert.quoting import template
+from lowsuper.convert.quoting import keep_shell
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.command import parse_command
 from lowsuper.process import envfile
@@ -33,12 +32,9 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
     """
     base_dir = os.path.dirname(path)
     env_path = os.path.join(base_dir, ".env")
-    config = ConvertedConfig()
-    config.set("chdir", base_dir)
+    config = ConvertedConfig(base_dir)
+    config.set("chdir", config.mark_relative(base_dir))
     config.set("reload-mercy", "5")
-    config.add_comment(
-        "Daemons restart on exit. To stop all when one exits, as honcho does, set control = true."
-    )
     syntax = _choose_syntax(config, env, env_path)
     seen: set[str] = set()
     for number, line in enumerate(text.splitlines(), 1):
@@ -60,12 +56,10 @@ def parse(text: str, path: str, env: str) -> ConvertedConfig:
             raise ConvertError(f"line {number}: {error}") from None
         daemon.set("env_default", f"PORT=${{PORT-{_FIRST_PORT}}}")
         daemon.set("env_default", f"HONCHO_PROCESS_NAME={name}.1")
-        daemon.set("env_default", f"PWD={template(base_dir)}")  # as a shell would set it
-        daemon.set("envfile", f"-{env_path}")
+        daemon.set("envfile", f"-{config.mark_relative(env_path)}")
         if syntax != "sh":
             daemon.set("envfile_syntax", syntax)
         if name == "release":
-            daemon.note("Runs once, before the other daemons start.")
             daemon.set("type", "oneshot")
             daemon.set("restart", "never")
         else:
@@ -102,7 +96,7 @@ def _choose_syntax(config: ConvertedConfig, env: str, path: str) -> str:
         values = _try_parse(line, "sh") if line else {}
         if line and (values is None or values != _try_parse(line, "honcho")):
             config.at(number, path)
-            config.comment_on(".env", None, "lowsuper and Honcho read this line differently")
+            config.comment_on(f"line {number}", None, "read differently than by Honcho")
     return "sh"
 
 

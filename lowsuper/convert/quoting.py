@@ -7,11 +7,18 @@ quotes.
 
 from __future__ import annotations
 
+import os
 import re
-import shlex
+import shutil
 
 from lowsuper.config.read.expand import find_references
-from lowsuper.convert.model import REFERENCE, ConvertError, display_text, variable_marker
+from lowsuper.convert.model import (
+    REFERENCE,
+    RELATIVE_MARK,
+    ConvertError,
+    display_text,
+    variable_marker,
+)
 from lowsuper.core.spec.command import parse_command
 
 _SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
@@ -67,7 +74,7 @@ def mkdirs_hook(path: str, *attributes: str) -> str:
 
 def quote_hook_path(path: str) -> str:
     """Quote a path for use as an argument of a hook."""
-    if " " not in path and not REFERENCE.search(path):
+    if " " not in path and RELATIVE_MARK not in path and not REFERENCE.search(path):
         return path
     mark = "'" if '"' in path else '"'
     if mark in path:
@@ -123,13 +130,23 @@ def keep_or_join(text: str, words: list[str]) -> str:
     return text if same else join(words)
 
 
-def split(text: str) -> list[str]:
-    """Split a command into arguments with shlex, as supervisord and Compose do.
+def keep_shell(text: str, directory: str) -> str:
+    """Return a command that still uses a shell if its program is a script without a #! line.
 
     Raises:
-        ValueError: A quote is unterminated.
+        ValueError: The command is invalid.
     """
-    return shlex.split(text)
+    command = parse_command(text)
+    program = command.argv[0]
+    try:
+        path = os.path.join(directory, program) if "/" in program else shutil.which(program)
+        if command.shell or not path or not os.path.isfile(path):
+            return text
+        with open(path, "rb") as file:
+            head = file.read(4)
+    except (OSError, ValueError):
+        return text
+    return f"exec {text}" if head and not head.startswith((b"#!", b"\x7fELF")) else text
 
 
 def escape_placeholders(text: str) -> str:
@@ -138,8 +155,11 @@ def escape_placeholders(text: str) -> str:
     Empty quotes are inserted between the `%` and `(` of `'%(name)s'`. The command substitution
     `$(name)` becomes `$( name)`.
     """
-    if not any(find_references(text, symbol) for symbol in _PLACEHOLDER_PREFIXES):
-        return text
+    has_placeholder = any(find_references(text, symbol) for symbol in _PLACEHOLDER_PREFIXES)
+    return _break_placeholders(text) if has_placeholder else text
+
+
+def _break_placeholders(text: str) -> str:
     parts: list[str] = []
     outer: list[str] = []  # the quote character enclosing each open $(
     quoted = ""

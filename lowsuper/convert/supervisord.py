@@ -11,21 +11,23 @@ import glob
 import itertools
 import os
 import re
+import shlex
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert import order
 from lowsuper.convert.model import (
-    NEW_LOG_REASON,
+    FROM_ENVIRONMENT,
     REFERENCE,
+    UNSUPPORTED,
     ConvertedConfig,
     ConvertError,
     display_text,
     is_new_log,
+    report_log,
     user_name,
     variable_marker,
 )
-from lowsuper.convert.programs import list_sources
-from lowsuper.convert.quoting import join_templates, keep_or_join, split, template
+from lowsuper.convert.quoting import join_templates, keep_or_join, template
 from lowsuper.convert.supervisord_file import BOOLEANS, Parser, parse_environment, resolve
 
 TYPE_CHECKING = False
@@ -47,21 +49,17 @@ _DEFAULT_PRIORITY = 999
 _UNLIMITED_LOG_SIZE = "1000000G"
 _USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """lowsuper changes these variables along with the user, whereas supervisord does not."""
-_MAX_STOP_WAIT = 60
-"""A longer `stopwaitsecs` is reported, because it can also delay a restart."""
 _SERVER_START = r"((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?|postfix) +(re)?start"
-_INIT_SCRIPT = re.compile(rf"([\w/]*/)?{_SERVER_START}")
-_LEAVES_SERVER = re.compile(rf"((?<![&\\])&|\b{_SERVER_START})[\s;]*(exit( 0)?\s*)?\Z")
-"""Matches a script whose last command starts a process in the background."""
-_TRUNCATION = re.compile(r"((?<!>)>|\btee )[ \t]*(/dev/std(out|err)|/(dev|proc/self)/fd/[12])\b")
-_SUPERVISOR_USES = {
+_LAUNCHER = re.compile(rf"\A([\w/]*/)?{_SERVER_START}\Z|\bcelery\b.{{0,200}}\bmulti +(re)?start\b")
+"""Matches a command that is known to leave a server in the background."""
+_LEAVES_SERVER = "processes that it leaves behind may be stopped; run a server in the foreground"
+_COMMAND_REASONS = {
     r"\bsupervisorctl\b": "supervisorctl cannot control lowsuper; use lowsuper or after",
     r"\bkill\b.{0,80}(\$\{?PPID\b|supervisord?\.pid)": (
         "the signal may not reach the master; use control = true to stop lowsuper"
     ),
+    rf"( --(detach|daemonize|background|fork)|(?<![&\\])&|\b{_SERVER_START})\Z": _LEAVES_SERVER,
 }
-_DETACH_OPTIONS = frozenset(("--detach", "--daemonize", "--background", "--fork"))
-
 _CONTROL_SECTIONS = ("unix_http_server", "supervisorctl", "rpcinterface:supervisor")
 _SECTION_REASONS = {
     "inet_http_server": "not supported; lowsuper is controlled through a Unix socket",
@@ -72,29 +70,20 @@ _LISTENER_REASON = (
     "= true or on_give_up = exit to stop lowsuper when a daemon exits or fails"
 )
 _REASONS = {
-    "serverurl": "lowsuper has no XML-RPC server",
-    "stdout_capture_maxbytes": "capture mode is not supported",
-    "stderr_capture_maxbytes": "capture mode is not supported",
-    "stdout_events_enabled": "output events are not supported",
-    "stderr_events_enabled": "output events are not supported",
+    **dict.fromkeys(("stdout_capture_maxbytes", "stderr_capture_maxbytes"), UNSUPPORTED),
+    **dict.fromkeys(("serverurl", "strip_ansi"), UNSUPPORTED),
+    **dict.fromkeys(
+        ("dependent_startup", "dependent_startup_wait_for"),
+        "use after = NAMES instead, and remove start = manual",
+    ),
     "minprocs": "set rlimit_nproc for each daemon instead",
-    "strip_ansi": "not supported; output is logged unchanged",
-    "dependent_startup": "use after = NAMES instead, and remove start = manual",
-    "dependent_startup_wait_for": "use after = NAMES to wait for other daemons",
     "socket_owner": "the socket file is always owned by the daemon's user",
-    "socket_backlog": "the backlog is always the system maximum",
 }
-_NOTES = {
-    "loglevel": "lowsuper has no log levels",
-    "childlogdir": "output without a log file is kept in memory (log = ring)",
-    "nocleanup": "lowsuper creates no temporary log files",
-    "identifier": "use instance = NAME to name the master",
-    "pidfile": "a running supervisord still uses this file; set pidfile if other tools read it",
-    "silent": "lowsuper logs to standard error",
-}
-"""Keys that affect only supervisord itself, and therefore do not count as losses."""
-_SWITCHES = ("_enabled", "_capture_maxbytes", "strip_ansi")
-"""Suffixes of the unsupported keys that have no effect if they are false or 0."""
+_IGNORED_KEYS = (
+    *("loglevel", "childlogdir", "nocleanup", "identifier", "pidfile", "silent", "killasgroup"),
+    *("stdout_events_enabled", "stderr_events_enabled", "socket_backlog"),
+)
+"""Keys that affect only supervisord itself, or for which the manual states a general rule."""
 _DEFAULT_VALUES = {"serverurl": "auto", "minprocs": "200"}
 _STREAMS = {
     **dict.fromkeys(("/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "/proc/1/fd/1"), "stdout"),
@@ -119,16 +108,16 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
     Raises:
         ConvertError: The configuration is invalid.
     """
-    parser, config = Parser(), ConvertedConfig()
+    parser, config = Parser(), ConvertedConfig(os.path.dirname(path))
     config.count_file(text)
     parser.add_file(text, path)
     include = parser.section("include", config)
     include.names["host_node_name"] = os.uname().nodename
     missing: list[str] = []
     for pattern in dict.fromkeys(include.text("files").split()):
-        full_pattern = os.path.join(os.path.dirname(path), pattern)
+        full_pattern = os.path.normpath(os.path.join(os.path.dirname(path), pattern))
         if REFERENCE.search(pattern):
-            include.report("files", "the file patterns were expanded using the current environment")
+            include.report("files", FROM_ENVIRONMENT)
         files = read_matching(os.path.join(os.path.dirname(path), resolve(pattern)))
         if not files:
             missing.append(display_text(full_pattern))
@@ -183,7 +172,7 @@ def _split(text: str) -> list[str]:
     Raises:
         ValueError: A quote is unterminated.
     """
-    words = split(text)
+    words = shlex.split(text)
     for index, word in enumerate(words):
         if "\n" in word and index and _SCRIPT_OPTION.fullmatch(words[index - 1]):
             script = word if "'" in word else word.replace("\\\n", "")
@@ -218,7 +207,6 @@ class _SupervisordConverter:
             self._config.set("chmod-socket", f"{self._socket_mode:03o}")
         self._convert_priorities()
         order.add_indirect(self._config)
-        self._report_groups()
 
     def _open(self, title: str) -> Section:
         section = self._parser.section(title, self._config)
@@ -237,7 +225,6 @@ class _SupervisordConverter:
         elif kind == "eventlistener":
             self._config.comment_on(f"[{title}] command", section.raw("command"), _LISTENER_REASON)
         elif title in _CONTROL_SECTIONS:
-            self._config.add_comment(f"[{title}]: not needed; lowsuper has its own control socket")
             for key in ("chown", "chmod"):
                 if section.raw(key).lstrip("0") not in ("", "700"):
                     section.report(key, "see lowsuper-control(7) for access by other users")
@@ -249,27 +236,18 @@ class _SupervisordConverter:
         priority = section.number("priority", _DEFAULT_PRIORITY)
         programs = section.text("programs")
         if REFERENCE.search(programs):
-            section.report(
-                "programs", "the program list was expanded using the current environment"
-            )
+            section.report("programs", FROM_ENVIRONMENT)
         for program in resolve(programs).replace(",", " ").split():
             self._groups.setdefault(program, {})[name] = priority
         _report_unread(section)
 
     def _convert_master(self) -> None:
-        uses_stdout = any(
-            _STREAMS.get(self._open(title).raw("stdout_logfile")) == "stdout"
-            for title in self._parser.sections()
-        )
         config, section = self._config, self._open("supervisord")
         nodaemon = section.flag("nodaemon")
-        if section.entries and not (nodaemon or uses_stdout):
-            config.add_comment("lowsuper runs in the foreground; use daemonize = FILE to detach.")
         variables = parse_environment(section.text("environment", is_expanded_twice=True))
         for name, text in variables.items():
             if any(each[2] != name and each[2] in variables for each in REFERENCE.finditer(text)):
-                reason = f"{name} may get the new value of a variable instead of the inherited one"
-                config.comment_on("environment", None, reason)
+                config.comment_on("environment", name, "may get a variable's new value")
             config.set("env", f"{name}={_require_variables(text)}")
             self._names[f"ENV_{name}"] = text
             if name in _USER_VARIABLES:
@@ -277,9 +255,8 @@ class _SupervisordConverter:
         options = {"user": "uid", "directory": "chdir", "umask": "umask"}
         for key, option in options.items():
             value = section.text(key)
-            if value and nodaemon and key in ("directory", "umask"):
-                config.add_comment(f"{key}: has no effect in supervisord with nodaemon = true")
-            elif key in section.entries:
+            # supervisord applies the directory and the umask only when it detaches.
+            if key in section.entries and (key == "user" or not nodaemon):
                 config.set(option, user_name(value) if key == "user" else _expand_home(value))
         if section.entries and not nodaemon and "umask" not in section.entries:
             config.set("umask", "022")
@@ -288,31 +265,28 @@ class _SupervisordConverter:
             section.report(
                 "minfds", "rlimit_nofile sets this limit even if a higher one is inherited"
             )
-        self._convert_master_log(section, foreground=nodaemon or uses_stdout)
+        self._convert_master_log(section, foreground=nodaemon)
         _report_unread(section)
 
     def _convert_master_log(self, section: Section, *, foreground: bool) -> None:
-        if section.raw("loglevel").lower() in ("debug", "trace", "blather"):
-            section.report("loglevel", "the output of daemons is not copied to the master's log")
-        for key, note in _NOTES.items():
-            if section.raw(key):
-                self._config.add_comment(f"{key}: not needed; {note}")
+        uses_stdout = any(
+            _STREAMS.get(self._open(title).raw("stdout_logfile")) == "stdout"
+            for title in self._parser.sections()
+        )
         size = section.size("logfile_maxbytes", "50MB")
         backups = section.number("logfile_backups", 10)
         file = section.text("logfile")
         if file in _STREAMS:
             return
-        if foreground:
+        if foreground or uses_stdout:
             # logto would also redirect daemons that write to the master's standard output.
-            section.report("logfile", "lowsuper logs to standard error; use logto for a log file")
+            self._config.note("lowsuper logs to standard error; use logto for a file", "logfile")
             return
         self._has_log = True
         # supervisord opens its log after it has changed its user.
         is_root = section.raw("user") in ("", "root", "0")
         option = "logto" if is_root or not os.path.isabs(section.text("logfile")) else "logto2"
         self._config.set(option, _expand_home(file))
-        if is_new_log(file):
-            section.report("logfile", NEW_LOG_REASON)
         if size != "0":
             self._config.set("log-maxsize", size)
             self._config.set("log-backups", str(backups))
@@ -336,13 +310,9 @@ class _SupervisordConverter:
                 self._convert_socket(daemon, section)
             if group or count > 1:
                 daemon.set("groups", sanitize_name(group or name))
-            if count > 1 and number == first:
-                daemon.note(f"numprocs: these sections can be merged with replicas = {count}.")
             _report_unread(section)
-            self._priorities[daemon.name] = (
-                self._groups[name][group] if group else priority,
-                priority,
-            )
+            group_priority = self._groups[name][group] if group else priority
+            self._priorities[daemon.name] = group_priority, priority
 
     def _convert_process(self, section: Section) -> DaemonSection:
         env = parse_environment(section.text("environment"))
@@ -350,12 +320,9 @@ class _SupervisordConverter:
         name = section.text("process_name", "%(program_name)s")
         section.target = daemon = self._config.add_daemon(name, len(section.names))
         if daemon.name != name:
-            daemon.comment_on("process_name", name, f"renamed to {daemon.name}")
-        sources = _convert_command(daemon, section)
+            daemon.comment_on("process_name", name, "renamed")
+        _convert_command(daemon, section)
         section.raw("environment")
-        if not any(each.startswith("eventlistener:") for each in self._parser.sections()):
-            for stream in ("stdout", "stderr"):
-                section.raw(f"{stream}_events_enabled")  # no effect without a listener
         identity = {
             "SUPERVISOR_PROCESS_NAME": name,
             "SUPERVISOR_GROUP_NAME": str(section.names["group_name"]),
@@ -376,7 +343,6 @@ class _SupervisordConverter:
         _convert_stop(daemon, section)
         _convert_restart(daemon, section)
         _convert_logs(daemon, section, can_inherit=not self._has_log)
-        _report_truncation(daemon, section, sources)
         if self._nofile_limit:
             daemon.set("rlimit_nofile", str(self._nofile_limit))
         return daemon
@@ -391,23 +357,8 @@ class _SupervisordConverter:
             raise ConvertError(f"socket_mode = {display_text(text)}: expected an octal mode")
         mode = int(text, 8)
         if self._socket_mode not in (None, mode):
-            section.report(
-                "socket_mode",
-                "all sockets share one mode; using only the permissions that they have in common",
-            )
+            section.report("socket_mode", "all sockets get only their common permissions")
         self._socket_mode = mode if self._socket_mode is None else mode & self._socket_mode
-
-    def _report_groups(self) -> None:
-        """Report the groups whose names do not select all of their members."""
-        automatic = {each.get("groups") for each in self._config.daemons if not each.get("start")}
-        for daemon in self._config.daemons:
-            group, self._config.location = daemon.get("groups"), daemon.location
-            if group != daemon.name and group in self._config.used_names:
-                reason = f"the name selects only the daemon {group}; rename the group"
-                daemon.comment_on("groups", group, reason)
-            elif group and group in automatic and daemon.get("start"):
-                reason = f"lowsuper start {group} skips this daemon; start it by its own name"
-                daemon.comment_on("autostart", "false", reason)
 
     def _convert_priorities(self) -> None:
         """Order each daemon `after` the daemons with the next lower priority number."""
@@ -424,21 +375,20 @@ class _SupervisordConverter:
 
 
 def _report_unread(section: Section) -> None:
-    for key in list(section.unread):
+    for key in [each for each in section.unread if each not in _IGNORED_KEYS]:
         value = section.raw(key).lower()
-        is_off = key.endswith(_SWITCHES) and BOOLEANS.get(value) == "false"
         if key not in _REASONS:
-            section.note(f"{key}: ignored, as supervisord has no such key in this section")
-        elif not is_off and value != _DEFAULT_VALUES.get(key):
+            section.target.note("ignored, as supervisord has no such key in this section", key)
+        elif BOOLEANS.get(value) != "false" and value != _DEFAULT_VALUES.get(key):
             section.report(key, _REASONS[key])
 
 
-def _convert_command(daemon: DaemonSection, section: Section) -> list[str]:
-    """Convert `command`; return its text and that of the scripts that it runs.
-
-    A FastCGI program receives its socket as standard input.
-    """
-    directory, text = section.text("directory", "."), section.text("command")
+def _convert_command(daemon: DaemonSection, section: Section) -> None:
+    """Convert `command`. A FastCGI program receives its socket as standard input."""
+    # With these settings, supervisord accepts a command that starts a server and exits.
+    may_exit = not section.number("startsecs", 1)
+    may_exit &= BOOLEANS.get(section.raw("autorestart").lower()) != "true"
+    text = section.text("command")
     daemon.config.count_size(len(text))
     try:
         words = _split(text)
@@ -446,23 +396,20 @@ def _convert_command(daemon: DaemonSection, section: Section) -> list[str]:
         raise ConvertError(f"command = {display_text(text)}: {error}") from None
     if not words:
         raise ConvertError("missing command")
-    sources = list_sources(words, directory)
-    for pattern, reason in _SUPERVISOR_USES.items():
-        if any(re.search(pattern, each) for each in sources):
-            section.report("command", reason)
-    if _INIT_SCRIPT.fullmatch(text):
-        reason = (
-            "sleep keeps the server from being stopped; run it in the foreground to supervise it"
-        )
-        section.report("command", reason)
+    if _LAUNCHER.search(text):
+        section.report("command", "sleep keeps the server running, but does not supervise it")
         text = f"""/bin/sh -c '"$@" && exec /bin/sleep infinity' sh {text}"""
-        words = split(text)
-    elif words[-1] in _DETACH_OPTIONS or any(map(_LEAVES_SERVER.search, sources)):
-        section.report("command", "a server in the background is stopped; run it in the foreground")
+        words = shlex.split(text)
+    else:
+        reasons = [
+            x for pattern, x in _COMMAND_REASONS.items() if re.search(pattern, " ".join(words))
+        ]
+        for reason in reasons or [_LEAVES_SERVER] * may_exit:
+            section.report("command", reason)
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
     if REFERENCE.search(text):
-        if split(line := text.replace("\n", " ")) == split(text):
+        if shlex.split(line := text.replace("\n", " ")) == shlex.split(text):
             text = line
         daemon.set("command", wrapper + template(_require_variables(text.strip())))
         daemon.set("expand_command", "line")
@@ -471,29 +418,12 @@ def _convert_command(daemon: DaemonSection, section: Section) -> list[str]:
     else:
         daemon.set("command", wrapper + join_templates(words))
         daemon.set("expand_command", "words")
-    return sources
-
-
-def _report_truncation(daemon: DaemonSection, section: Section, sources: list[str]) -> None:
-    """Report a program that reopens the master's output, which `log` passes on without a pipe."""
-    is_direct = {daemon.get("log"), daemon.get("log_stderr")} & {"stdout", "stderr"}
-    if is_direct and daemon.get("uid") in ("", "root") and any(map(_TRUNCATION.search, sources)):
-        reason = ">/dev/stdout or >/dev/stderr erases lowsuper's output if that is a file; use >>"
-        section.report("command", reason)
 
 
 def _convert_stop(daemon: DaemonSection, section: Section) -> None:
-    if "stopwaitsecs" in section.entries:
-        seconds = max(0, section.number("stopwaitsecs", 10))
-        daemon.set("stop_timeout", f"{seconds}s")
-        if seconds > _MAX_STOP_WAIT and BOOLEANS.get(section.raw("autorestart").lower()) != "false":
-            section.report(
-                "stopwaitsecs", "a restart waits up to this long for remaining processes"
-            )
+    daemon.set("stop_timeout", f"{max(0, section.number('stopwaitsecs', 10))}s")
     if not section.flag("stopasgroup"):
         daemon.set("stop_group", "false")
-    if not section.flag("killasgroup", "true"):
-        section.report("killasgroup", "stopping a daemon always stops all of its processes")
 
 
 def _convert_restart(daemon: DaemonSection, section: Section) -> None:
@@ -509,17 +439,13 @@ def _convert_restart(daemon: DaemonSection, section: Section) -> None:
             section.report("exitcodes", "exit code 0 always counts as success")
     if policy != "true" and codes not in ("", "0"):
         daemon.set("success_codes", codes)
-    if policy != "false":
-        _convert_retries(daemon, section, retries, startsecs)
-        return
-    daemon.set("restart", "never")
-    if startsecs and retries:
-        section.report(
-            "autorestart", "the daemon is not restarted, even if it exits within startsecs"
-        )
+    if policy == "false":
+        daemon.set("restart", "never")
+    elif not startsecs or retries <= _MAX_RETRIES:
+        _convert_retries(daemon, retries, startsecs)
 
 
-def _convert_retries(daemon: DaemonSection, section: Section, retries: int, startsecs: int) -> None:
+def _convert_retries(daemon: DaemonSection, retries: int, startsecs: int) -> None:
     """Convert `startretries` to a restart limit that only frequent early exits can reach.
 
     supervisord waits 1, 2, 3, ... seconds after an exit within `startsecs`, and otherwise restarts
@@ -527,10 +453,6 @@ def _convert_retries(daemon: DaemonSection, section: Section, retries: int, star
     second that supervisord would wait. It resets its count after a run that lasts `startsecs`, so
     the interval is too short to reach the limit if every second run does.
     """
-    if startsecs and retries > _MAX_RETRIES:
-        reason = "treated as unlimited, with backoff; use max_restarts = N/TIME to set a limit"
-        section.report("startretries", reason)
-        return
     daemon.set("max_throttle", "1s")
     if startsecs:
         count = max(1, retries * (retries + 1) // 2)
@@ -538,10 +460,6 @@ def _convert_retries(daemon: DaemonSection, section: Section, retries: int, star
         early_exits = count // 2  # each is followed by a delay of one second
         interval = early_exits + (count - early_exits) * stable_cycle
         daemon.set("max_restarts", f"{count}/{interval}s")
-        if retries not in (count, _DEFAULT_RETRIES):
-            section.report(
-                "startretries", f"converted to a retry limit of {count}, with a delay of one second"
-            )
 
 
 def _expand_home(path: str) -> str:
@@ -557,20 +475,17 @@ def _read_log(section: Section, stream: str) -> tuple[str, tuple[str, int] | Non
     rotation = section.size(f"{key}_maxbytes", "50MB"), section.number(f"{key}_backups", 10)
     file = section.text(key, "auto", is_expanded_twice=True).strip()
     if REFERENCE.search(file) and (current := resolve(file)).lower() in _STREAMS:
-        section.report(key, f"variable replaced by its current value, {current}")
+        section.target.comment_on(key, current, FROM_ENVIRONMENT)
         file = current
     elif REFERENCE.fullmatch(file):
         section.report(key, "the variable must name a regular file")
     if section.flag(f"{stream}_syslog"):
         if _STREAMS.get(file.lower()) in ("ring", "null", "syslog"):
             return "syslog", None
-        reason = f"a stream has only one destination; keeping {key}, or use log = syslog"
+        reason = "a stream has only one destination; keeping the file, or use log = syslog"
         section.report(f"{stream}_syslog", reason)
     if file.lower() not in _STREAMS:
         return _expand_home(file) if "/" in file or file[0] == "\0" else f"./{file}", rotation
-    for name in (f"{key}_maxbytes", f"{key}_backups"):
-        if file.lower() == "auto" and name in section.entries:
-            section.report(name, "use log = ring:SIZE to set the buffer size")
     return _STREAMS[file.lower()], None
 
 
@@ -584,14 +499,12 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
         return
     section.raw("stdout_logfile")  # selects the location
     daemon.set("log", output)
-    if rotation and is_new_log(output):
-        section.report("stdout_logfile", NEW_LOG_REASON)
-    if error_rotation and errors != output and is_new_log(errors):
-        section.report("stderr_logfile", NEW_LOG_REASON)
+    report_log(daemon, "stdout_logfile", output, is_stderr=errors == output)
     if errors != output:
         # Only `log` can be a ring buffer, so the master's output replaces the temporary file.
         section.raw("stderr_logfile")
         daemon.set("log_stderr", "stderr" if errors == "ring" else errors)
+        report_log(daemon, "stderr_logfile", errors, is_stderr=True)
     if rotation and error_rotation and rotation != error_rotation:
         section.report("stderr_logfile", "rotated with the settings of stdout_logfile")
     size, backups = rotation or error_rotation or ("0", 0)

@@ -8,9 +8,9 @@ import re
 import shlex
 
 from lowsuper.convert.model import (
+    FROM_ENVIRONMENT,
     REFERENCE,
     ConvertError,
-    DaemonSection,
     display_text,
     variable_marker,
 )
@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.convert.model import ConvertedConfig
+    from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ #]{0,3}\d{0,3}(?:\.\d{1,3})?)([sdiuxXofr]))?")
 _MAX_VALUE_LENGTH = 1 << 17
@@ -87,7 +87,9 @@ class Section:
     def text(self, key: str, default: str = "", *, is_expanded_twice: bool = False) -> str:
         """Return a value in which environment variables are markers."""
         value = self.raw(key, default)
-        self.names["here"] = os.path.dirname(self._config.location)
+        self.names["here"] = here = os.path.dirname(self._config.location)
+        if f"{here}/".startswith(f"{self._config.directory}/"):
+            self.names["here"] = self._config.mark_relative(here)
         text = expand(value, self.names)
         return text.replace("%%", "%") if is_expanded_twice else text
 
@@ -116,11 +118,6 @@ class Section:
         """Report that a key is not converted exactly."""
         self.target.comment_on(key, self.raw(key), reason)
 
-    def note(self, text: str) -> None:
-        """Add a comment that does not count as a loss."""
-        target = self.target
-        (target.note if isinstance(target, DaemonSection) else target.add_comment)(text)
-
     def _constant(
         self, key: str, default: str, expected: str, is_valid: Callable[[str], object]
     ) -> str:
@@ -132,7 +129,7 @@ class Section:
             advice = f"; run {names} lowsuper convert ..." if names else ""
             raise ConvertError(f"{key} = {display_text(text)}: expected {expected}{advice}")
         if names:
-            self.report(key, f"variable replaced by its current value, {value}")
+            self.target.comment_on(key, value, FROM_ENVIRONMENT)
         return value
 
 

@@ -11,10 +11,8 @@ from lowsuper.convert.model import (
     ConvertError,
     DaemonSection,
     Setting,
-    display_text,
     variable_marker,
 )
-from lowsuper.convert.programs import list_sources, read_script
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd_restart import ANY_CODE, read_statuses, read_timeout
 from lowsuper.convert.systemd_syntax import split_words, unquote
@@ -30,10 +28,6 @@ if TYPE_CHECKING:
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")
 _RESULT_VARIABLE = re.compile(r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID)\b")
-_OTHER_VARIABLE = re.compile(r"\$\{?(?!MAINPID\b)[A-Za-z_]")
-_BACKGROUND = re.compile(
-    r"(?<![&>|])&(?![&>])|--(daemon|detach|fork|background)|-agent\b| (re)?start\b|\bsetsid\b"
-)
 _MAIN_PID = variable_marker("~", "MAINPID")
 _TYPES = ("simple", "exec", "idle", "forking", "oneshot", "dbus", "notify", "notify-reload")
 _HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esac; exit $s'
@@ -43,10 +37,7 @@ _SET_LISTEN_PID = 'LISTEN_PID=$$ exec "$@"'
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
-    "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
-    "Delegate": "lowsuper manages the daemon's cgroup",
     "SupplementaryGroups": "add the user to these groups instead",
-    "SystemCallFilter": "not enforced; see seccomp in lowsuper-exec(5)",
 }
 
 
@@ -91,7 +82,7 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
     if active_path and not active_text:
         daemon.comment_on(name, None, f"masked by {active_path}, but the daemon is started")
     elif active_text not in ("", text) and active_path != path:
-        daemon.disabled_reason = f"systemd uses {active_path} instead; convert that file"
+        daemon.disable(name, f"systemd uses {active_path} instead; convert that file")
     service = Unit(daemon, name, text, path, read)
     try:
         triggers = Triggers(service, directory, named, read)
@@ -116,6 +107,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     commands = _collect_commands(unit, kind, is_held=is_held)
     ignores_failure = "-" in commands["command"][0].prefixes
     success = [ANY_CODE] if ignores_failure else read_statuses(unit, "SuccessExitStatus")
+    if unit.raw("SuccessExitStatus") and any(x.key == "ExecStart" for x in commands["pre_start"]):
+        unit.report("SuccessExitStatus", "applies only to the last command")
     if is_held:
         _hold(unit, kind, commands, success, has_sockets=bool(triggers.sockets))
     systemd_conditions.apply(unit)
@@ -127,49 +120,6 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     triggers.apply()
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
-    _report_failure_handling(unit)
-    _report_command_context(unit, commands)
-    if earlier := [each for each in commands["pre_start"] if each.key == "ExecStart"]:
-        _report_earlier_commands(unit, earlier)
-
-
-def _report_failure_handling(unit: Unit) -> None:
-    """Report the settings that act differently after a crash or a failed start."""
-    daemon = unit.daemon
-    if unit.raw("KillMode") == "mixed" and daemon.get("restart") != "never":
-        unit.report("KillMode", "a restart waits up to TimeoutStopSec for remaining processes")
-    if daemon.get("ready") == "notify" and daemon.get("restart") == "on-failure":
-        unit.report("Type", "an exit with status 0 before READY=1 causes no restart")
-    if all(map(daemon.get, ("stop_command", "ready", "start_timeout"))):
-        unit.report("ExecStop", "also runs after a start timeout")
-    if daemon.get("pidfile") and unit.raw("Restart") == "always":
-        reason = "if the server exits with 0 and leaves a process, the restart is 10 s late (freq)"
-        unit.report("Restart", reason)
-
-
-def _report_command_context(unit: Unit, commands: dict[str, list[_Command]]) -> None:
-    """Report the settings that apply differently to the lifecycle commands."""
-    later = [*commands["reload_command"], *commands["stop_command"], *commands["post_stop"]]
-    if unit.raw("Nice") and any("+" in each.prefixes for each in (*commands["pre_start"], *later)):
-        unit.report("Nice", "not applied to the commands with the prefix +")
-    for each in later if unit.daemon.get("envfile") else ():
-        if _OTHER_VARIABLE.search(display_text(" ".join(each.words))):
-            unit.daemon.config.location = each.location
-            unit.daemon.comment_on(each.key, None, "EnvironmentFile is not read again")
-
-
-def _may_leave_processes(commands: list[_Command]) -> bool:
-    return any(_BACKGROUND.search(text) for each in commands for text in list_sources(each.words))
-
-
-def _report_earlier_commands(unit: Unit, commands: list[_Command]) -> None:
-    """Report the settings that do not apply to ExecStart commands that became `pre_start`."""
-    if not unit.flag("RemainAfterExit") and _may_leave_processes(commands):
-        unit.report("ExecStart", "processes that one command leaves behind end before the next")
-    if unit.raw("SuccessExitStatus"):
-        unit.report("SuccessExitStatus", "applies only to the last command")
-    if any(line.key.startswith("cgroup_") for line in unit.daemon.lines):
-        unit.report("ExecStart", "only the last command runs within the cgroup limits")
 
 
 def _convert_post_start(unit: Unit) -> None:
@@ -182,8 +132,9 @@ def _convert_post_start(unit: Unit) -> None:
         unit.report("ExecStartPost", "not run; lowsuper has no command for after a start")
         return
     job = daemon.config.add_daemon(f"{daemon.name}-post")
-    _report_post_start(unit, job.name, commands)
-    unit.daemon, options = job, list(daemon.config.master)
+    reason = "runs as a separate daemon, with its own namespaces and without MAINPID"
+    unit.report("ExecStartPost", f"{reason}; its failure does not stop the service")
+    unit.daemon, options = job, list(daemon.config.lines)
     systemd_exec.apply(
         unit, _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
     )
@@ -191,29 +142,12 @@ def _convert_post_start(unit: Unit) -> None:
     job.lines = [
         line for line in job.lines if isinstance(line, Setting) or line not in daemon.lines
     ]
-    unit.daemon, daemon.config.master = daemon, options
+    unit.daemon, daemon.config.lines = daemon, options
     job.set("type", "oneshot")
     job.set("restart", "never")
     job.set("requires", daemon.name)
     if "-" in commands[-1].prefixes:
         job.set("success_codes", ANY_CODE)
-
-
-def _report_post_start(unit: Unit, name: str, commands: list[_Command]) -> None:
-    """Report how the daemon `name` differs from the ExecStartPost commands."""
-    daemon, reason = unit.daemon, f"runs once, as the daemon {name}, and not after a restart"
-    if any("-" not in each.prefixes for each in commands):
-        reason += "; its failure does not stop the service"
-    unit.report("ExecStartPost", reason)
-    if daemon.get("pidfile"):
-        unit.report("ExecStartPost", "runs once the pidfile exists, even if ExecStart still runs")
-    if any("MAINPID" in text for each in commands for text in list_sources(each.words)):
-        unit.report("ExecStartPost", "MAINPID is not set")
-    if any("+" not in each.prefixes for each in commands):
-        if daemon.get("private_tmp"):
-            unit.report("ExecStartPost", "does not share the service's private /tmp")
-        if any(line.value in ("net", "ipc") for line in daemon.find("namespaces")):
-            unit.report("ExecStartPost", "does not share the service's network or IPC namespace")
 
 
 # Commands.
@@ -335,7 +269,7 @@ def _hold(
         if any("MAINPID" in word for each in commands[key] for word in each.words):
             unit.report(name, "ignored because the main process is unknown")
             commands[key] = []
-    if _may_leave_processes(commands["reload_command"]):
+    if commands["reload_command"]:
         unit.report("ExecReload", "a server that this command starts is killed; use a restart")
 
 
@@ -359,8 +293,7 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
                 reason = f"prefix {char} ignored; the command runs with the daemon's privileges"
                 daemon.comment_on(command.key, None, reason)
         text = (join_templates if uses_templates else join)(list(command.words))
-        script = read_script(command.words[0]) if key in ("stop_command", "post_stop") else ""
-        if found := _RESULT_VARIABLE.search(f"{text} {script}"):
+        if found := _RESULT_VARIABLE.search(text):
             daemon.comment_on(command.key, None, f"lowsuper does not set {found[1]}")
         daemon.set(key, "".join(char for char in supported if char in command.prefixes) + text)
     if uses_templates:
@@ -377,12 +310,8 @@ def _convert_type(unit: Unit, kind: str, *, is_held: bool) -> None:
         daemon.set("pidfile", path := os.path.join("/run", pidfile))
         if not unit.raw("RootDirectory"):  # systemd removes the file when the service ends
             daemon.set("post_stop", "-" + join(["/bin/rm", "-f", path]))
-    elif pidfile:
-        daemon.note(f"PIDFile = {pidfile}: not needed for a program in the foreground")
     elif kind == "forking" and not is_held:
-        unit.report(
-            "Type", "run the daemon in the foreground, or set pidfile to the file it writes"
-        )
+        unit.report("Type", "run the daemon in the foreground, or set its pidfile")
     if is_held:
         daemon.set("ready", "fd:9")
     elif kind == "oneshot":
@@ -400,8 +329,6 @@ def _convert_notifications(unit: Unit, kind: str) -> None:
     access = unit.choice("NotifyAccess", "none", ("none", "main", "exec", "all"))
     if access != "none":
         daemon.set("notify_access", "all" if access == "all" else "main")
-    if access == "exec":
-        unit.report("NotifyAccess", "only the main process can send notifications")
     if kind != "oneshot" and (watchdog := read_timeout(unit, "WatchdogSec", "0")):
         daemon.set("watchdog", watchdog)
 

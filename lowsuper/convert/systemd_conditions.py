@@ -36,9 +36,7 @@ def apply(unit: Unit) -> None:
         if not os.path.exists(path) or not _CONDITION.fullmatch(point):
             reason = "cannot find its file system; use requires = mount:PATH"
             unit.daemon.comment_on("RequiresMountsFor", path, reason)
-        elif point == "/":
-            unit.daemon.note(f"RequiresMountsFor = {path}: currently on the root file system")
-        else:
+        elif point != "/":
             unit.daemon.set("requires", f"mount:{point}")
 
 
@@ -53,14 +51,11 @@ def _convert_test(unit: Unit, kind: str, name: str, value: str) -> None:
     # A privileged command cannot use an environment file that belongs to another user.
     files = [unit.expand(each).removeprefix("-") for each in unit.values("EnvironmentFile")]
     prefix = "" if any(os.path.exists(each) and os.stat(each).st_uid for each in files) else "+"
-    has_post_stop = unit.raw("ExecStopPost")
     unit.daemon.config.location = location
     test = unit.find_program("test")
     unit.daemon.set("pre_start", f"{prefix}{test} {'! ' * len(negation)}{operator} {path}")
     if not prefix:
         unit.daemon.comment_on(kind + name, value, "tested with the daemon's privileges")
-    if has_post_stop:
-        unit.daemon.comment_on(kind + name, value, "ExecStopPost also runs if this is not met")
     if kind == "Condition" and is_true(path) == bool(negation):
         reason = "currently not met; the daemon fails to start instead of being skipped"
         unit.daemon.comment_on(kind + name, value, reason)

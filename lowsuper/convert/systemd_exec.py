@@ -7,11 +7,10 @@ import re
 
 from lowsuper.convert import systemd_limits, systemd_mounts
 from lowsuper.convert.model import (
-    NEW_LOG_REASON,
     UNDETERMINED_USER,
     ConvertError,
     find_user,
-    is_new_log,
+    report_log,
     user_name,
 )
 from lowsuper.convert.quoting import mkdirs_hook, template
@@ -45,6 +44,7 @@ _SECCOMP_KEYS = (
     *("RestrictAddressFamilies", "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID"),
     *("SystemCallArchitectures", "SystemCallFilter", "SystemCallLog"),
 )
+_RECEIVERS = ("journal", "syslog")
 _PRIVILEGED = re.compile(r"(^| ; )[-@:]*[+!]")
 _ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.ASCII | re.DOTALL)
 
@@ -87,9 +87,7 @@ def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
     if unit.is_user_unit:
         daemon.require_user("User", None, "a user unit runs as the owner of its service manager")
     elif INSTANCE in user:
-        daemon.require_user(
-            "User", unit.raw("User"), "the user name depends on the template instance"
-        )
+        daemon.require_user("User", unit.raw("User"), "depends on the template instance")
     elif unit.flag("DynamicUser") and (user in ("root", "0") or find_user(user) is None):
         daemon.require_user("DynamicUser", "yes", "dynamic users are not supported")
     else:
@@ -138,10 +136,7 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
         unit.daemon.config.set("hook-as-root", mkdirs_hook(path, mode, *filter(None, owner)))
         if owner:
             _report_existing_data(unit, key, path, owner[0])
-    if key == "RuntimeDirectory" and (
-        unit.choice(f"{key}Preserve", "false", ("true", "false", "restart")) != "true"
-    ):
-        unit.report(key, "the directory is not removed when the daemon stops")
+    unit.raw(f"{key}Preserve")  # the directory is always preserved
     return paths
 
 
@@ -161,10 +156,7 @@ def _read_user_variables(unit: Unit, user: str) -> dict[str, str]:
     if user in ("", UNDETERMINED_USER) or not is_privileged:
         return {}
     variables = {"USER": user, "LOGNAME": user}
-    if entry := find_user(user):
-        return variables | {"HOME": entry.pw_dir}
-    unit.report("User", "no such user; commands that run as root do not get its HOME")
-    return variables
+    return variables | ({"HOME": entry.pw_dir} if (entry := find_user(user)) else {})
 
 
 def _read_environment(unit: Unit) -> dict[str, str]:
@@ -210,9 +202,7 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
             continue
         if re.search(r"[*?[]", path):
             daemon.comment_on(
-                "EnvironmentFile",
-                value,
-                "wildcards are not supported; add an envfile for each file",
+                "EnvironmentFile", value, "no wildcards; add an envfile for each file"
             )
         daemon.set("envfile", path)
     if has_files:
@@ -245,9 +235,14 @@ def _convert_streams(unit: Unit) -> None:
     errors = _read_output(unit, "StandardError", "inherit", inherited=output)
     if errors != output:
         daemon.set("log_stderr", errors or "stderr")
-    has_tag = {output, errors} & {"journal", "syslog"}
-    if has_tag and unit.text("SyslogIdentifier") not in ("", daemon.name):
-        unit.report("SyslogIdentifier", "the tag is the daemon's name; rename the daemon")
+    if {output, errors} & {*_RECEIVERS}:
+        reason = (
+            "standard error gets the priority err, and prefixes such as <3> stay in the text; "
+            "under systemd, remove the log keys to avoid this"
+        )
+        unit.report("StandardOutput" if output in _RECEIVERS else "StandardError", reason)
+        if unit.text("SyslogIdentifier") not in ("", daemon.name):
+            unit.report("SyslogIdentifier", "the tag is the daemon's name; rename the daemon")
 
 
 def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
@@ -256,13 +251,10 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
     if kind in ("file", "append", "truncate") and file.startswith("/"):
         if kind != "append":
             unit.report(key, "output is appended to the file")
-        if is_new_log(file) and not unit.daemon.get("umask").endswith("7"):
-            unit.report(key, NEW_LOG_REASON)
+        if not unit.daemon.get("umask").endswith("7"):
+            report_log(unit.daemon, key, file, is_stderr=False)
         return file
-    receiver, plus, _ = kind.partition("+")
-    if receiver in ("journal", "syslog"):
-        if plus:
-            unit.report(key, "the output is not copied to the console")
+    if (receiver := kind.removesuffix("+console")) in _RECEIVERS:
         return receiver
     if kind not in ("", "inherit", "null"):
         unit.report(key, "the daemon writes to lowsuper's output")
@@ -284,10 +276,7 @@ def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
         if value := unit.text(key):
             daemon.set(new_key, value)
     if unit.raw("RootImage"):
-        daemon.location = daemon.config.location
-        daemon.disabled_reason = (
-            "RootImage: disk images are not supported; mount the image and set the root key"
-        )
+        daemon.disable("RootImage", "not supported; mount the image and set the root key")
     is_read_only = is_dynamic or unit.raw("ProtectSystem") == "strict" or unit.raw("ReadOnlyPaths")
     if not is_read_only and not unit.raw("RootDirectory"):
         protects_etc = unit.raw("ProtectSystem") == "full"
@@ -320,7 +309,7 @@ def _convert_capabilities(unit: Unit, *, is_root: bool) -> None:
         return
     caps = ambient if bounding is None else bounding if is_root else bounding & ambient
     if missing := caps & systemd_limits.find_missing_capabilities(unit):
-        unit.daemon.comment_on("caps", ",".join(sorted(missing)), "unavailable on this host")
+        unit.daemon.comment_on("caps", ",".join(sorted(missing)), systemd_limits.LOWERED)
     unit.daemon.set("caps", ",".join(sorted(caps - missing)) or "none")
     if caps != bounding and not unit.daemon.get("no_new_privs"):
         key = "AmbientCapabilities" if bounding is None else "CapabilityBoundingSet"

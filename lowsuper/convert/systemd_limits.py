@@ -35,6 +35,7 @@ _CGROUP_KEYS = {
 _PERCENTAGE = re.compile(r"(\d{1,3}(?:\.\d{1,2})?)%", re.ASCII)
 _SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) *([KMGTPE]?)B?", re.ASCII)
 _DEFAULT_TASKS_PERCENTAGE = 15
+LOWERED = "reduced to what this host permits"
 
 
 def apply(unit: Unit) -> None:
@@ -43,7 +44,7 @@ def apply(unit: Unit) -> None:
     if nice := unit.raw("Nice"):
         unit.daemon.set("nice", nice)
     if (score := unit.raw("OOMScoreAdjust")).startswith("-") and not can_raise:
-        unit.report("OOMScoreAdjust", "ignored because this host lacks CAP_SYS_RESOURCE")
+        unit.report("OOMScoreAdjust", LOWERED)
     elif score:
         unit.daemon.set("oom_score", score)
     _convert_cgroup_limits(unit)
@@ -97,8 +98,7 @@ def _convert_size(text: str) -> str:
 def _convert_percentage(unit: Unit, key: str, percentage: float) -> str:
     """Return a share of this host's memory or tasks as an absolute value, or "" for no limit."""
     if key == "TasksMax" and percentage > _DEFAULT_TASKS_PERCENTAGE:
-        unit.report(key, "this only raises systemd's default limit; lowsuper sets no limit")
-        return ""
+        return ""  # this only raises systemd's default limit, and lowsuper has none
     if key == "TasksMax":
         total = min(
             int(unit.read(f"/proc/sys/kernel/{each}")) for each in ("pid_max", "threads-max")
@@ -107,7 +107,7 @@ def _convert_percentage(unit: Unit, key: str, percentage: float) -> str:
         total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     else:
         raise ConvertError(f"{key}: a percentage is not allowed")
-    unit.report(key, "replaced by its current value on this host")
+    unit.daemon.note("a percentage of this host's capacity", key)
     return str(int(total * percentage / 100))
 
 
@@ -118,7 +118,7 @@ def _lower_to_host(unit: Unit, key: str, value: str) -> str:
     is_higher = _count_bytes(size) > hard if size else value == "infinity"
     if hard == resource.RLIM_INFINITY or not is_higher:
         return value
-    unit.report(key, f"lowered to {hard} because this host lacks CAP_SYS_RESOURCE")
+    unit.report(key, LOWERED)
     return str(hard)
 
 

@@ -13,7 +13,7 @@ from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from lowsuper.convert.model import DaemonSection
     from lowsuper.convert.systemd_unit import Unit
@@ -23,44 +23,44 @@ _TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # nothing is created there
 _SHARED_DEVICES = ("/dev/shm", "/dev/mqueue", "/dev/hugepages")  # noqa: S108
 _SYSTEM = ("/usr", "/boot", "/efi")
 _UNENFORCED = ("InaccessiblePaths", "InaccessibleDirectories", "TemporaryFileSystem")
+"""Keys that may hide a home directory."""
 _READ_ONLY = {"true": _SYSTEM, "full": (*_SYSTEM, "/etc"), "strict": ("/",)}
 
 
 def apply(unit: Unit, writable: list[str]) -> None:
     """Set `mounts`, after the protections. `writable` lists the directories of the service."""
     daemon, root = unit.daemon, unit.text("RootDirectory").rstrip("/")
-    writable = [*writable, *([] if root else _list_unprotected_homes(unit))]
+    writable = [*writable, *_list_unprotected_homes(unit)]
     mounts = {path: f"{path}:{path}" for path in writable}
     binds: dict[str, str] = {}  # target -> source
-    for key in ("BindPaths", "BindReadOnlyPaths", "ReadWritePaths", "ReadOnlyPaths"):
-        is_bind = key.startswith("Bind")
-        for word in unit.words(key):
-            source, *rest = word.lstrip("-+").split(":")
-            if ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and not is_bind):
-                reason = "unsupported path or option; add it to the mounts key manually"
-                daemon.comment_on(key, word, reason)
-                continue
-            target = os.path.normpath(rest[0] if rest else source)
-            if not is_bind:
-                target = target if "+" in word[:2] else target.removeprefix(root) or "/"
-                parent = _find_parent(target, binds)
-                if not parent and _is_settled(daemon, key, word, target, writable):
-                    continue
-                source = binds[parent] + target.removeprefix(parent) if parent else root + target
-            elif daemon.get("protect_home") == "true" and _find_parent(target, _HOMES):
-                daemon.note(f"{key} = {word}: hidden by ProtectHome, as in systemd")
-                continue
-            stays_read_only = not is_bind and mounts.get(target, "").endswith(":ro")
-            if stays_read_only or (
-                word[:1] == "-" and not _keeps_optional(unit, key, word, source)
-            ):
-                continue
-            mounts[target] = f"{source}:{target}" + (":ro" if "ReadOnly" in key else "")
-            if is_bind:
+    for key in ("BindPaths", "BindReadOnlyPaths"):
+        for word, source, target in _read_paths(unit, key):
+            is_covered = daemon.get("protect_home") == "true" and _find_parent(target, _HOMES)
+            if not is_covered and _is_mounted(unit, key, word, source):
+                mounts[target] = f"{source}:{target}" + ":ro" * ("ReadOnly" in key)
                 binds[target] = source
                 _create_mount_point(unit, source, root + target)
+    for key in ("ReadWritePaths", "ReadOnlyPaths"):
+        for word, _, path in _read_paths(unit, key):
+            target = path if "+" in word[:2] else path.removeprefix(root) or "/"
+            parent = _find_parent(target, binds)
+            if not parent and _is_settled(daemon, key, word, target, writable):
+                continue
+            source = binds[parent] + target.removeprefix(parent) if parent else root + target
+            if not mounts.get(target, "").endswith(":ro") and _is_mounted(unit, key, word, source):
+                mounts[target] = f"{source}:{target}" + ":ro" * ("ReadOnly" in key)
     for target in sorted(mounts, key=canonical_path):  # parents first
         daemon.set("mounts", mounts[target])
+
+
+def _read_paths(unit: Unit, key: str) -> Iterator[tuple[str, str, str]]:
+    """Yield each entry of a key with its source and target."""
+    for word in unit.words(key):
+        source, *rest = word.lstrip("-+").split(":")
+        if ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
+            unit.daemon.comment_on(key, word, "unsupported path or option; add it to mounts")
+        else:
+            yield word, source, os.path.normpath(rest[0] if rest else source)
 
 
 def is_hidden(daemon: DaemonSection, path: str) -> bool:
@@ -78,7 +78,7 @@ def _list_unprotected_homes(unit: Unit) -> list[str]:
     """Return what ProtectSystem leaves to ProtectHome, but not /run/user, which can vanish."""
     if unit.daemon.get("protect_system") != "strict" or unit.daemon.get("protect_home"):
         return []
-    if any(each.key in _UNENFORCED for each in unit.settings):  # these may hide a home directory
+    if unit.raw("RootDirectory") or any(each.key in _UNENFORCED for each in unit.settings):
         return []
     return [each for each in _list_homes()[:2] if os.path.isdir(each)]
 
@@ -98,8 +98,6 @@ def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable:
     if is_hidden(daemon, path):
         if key == "ReadOnlyPaths" and _find_parent(real_path, _TEMPORARY):
             daemon.comment_on(key, word, "the private directory stays writable")
-        else:
-            daemon.note(f"{key} = {word}: does not expose the host's files, as in systemd")
         return True
     if key == "ReadOnlyPaths":
         if path == "/":
@@ -107,14 +105,14 @@ def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable:
             daemon.comment_on(key, word, "/dev, /proc and /sys stay writable")
         return path == "/"
     homes = _list_homes() if daemon.get("protect_home") else []
-    if real_path in (*_READ_ONLY.get(daemon.get("protect_system"), ()), *homes):
-        daemon.note(f"{key} = {word}: the protection of this path takes precedence, as in systemd")
+    # As in systemd, the protection of the same path takes precedence.
+    return real_path in (*_READ_ONLY.get(daemon.get("protect_system"), ()), *homes, *writable)
+
+
+def _is_mounted(unit: Unit, key: str, word: str, source: str) -> bool:
+    """Return whether a path is mounted, and report what that changes if it is optional."""
+    if not word.startswith("-"):
         return True
-    return real_path in writable
-
-
-def _keeps_optional(unit: Unit, key: str, word: str, source: str) -> bool:
-    """Return whether a path with the `-` prefix is mounted, and report what that changes."""
     if not os.path.exists(source):
         reason = "skipped because the path does not exist at conversion time"
         unit.daemon.comment_on(key, word, reason)

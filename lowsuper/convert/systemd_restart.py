@@ -74,8 +74,6 @@ def _convert_activation(unit: Unit, policy: str) -> None:
         _set_restart(unit, "on-failure")  # an on-demand daemon also starts again after a success
     else:
         # Without a start limit, which systemd would not reach while there are no clients.
-        unit.daemon.note("Restarted after any exit, because its socket would start it again.")
-        unit.daemon.set("restart", "always")
         unit.daemon.set("backoff", _read_delay(unit, "1s"))
         _read_start_limit(unit)
 
@@ -86,13 +84,9 @@ def _convert_policy(unit: Unit, policy: str, *, ignores_failure: bool) -> None:
         unit.report("Restart", f"using {restart}, the closest equivalent")
     elif policy == "always" and unit.daemon.is_scheduled:
         unit.report("Restart", "a scheduled job is not restarted after a successful run")
-    elif policy == "on-abnormal" and unit.raw("ExecStartPre"):
-        unit.report("Restart", "the daemon is also restarted if ExecStartPre fails")
-    if ignores_failure and restart == "on-failure":
-        if unit.daemon.get("pre_start"):  # whose failure must still cause a restart
-            unit.report("Restart", "the daemon is also restarted if a signal kills its command")
-        else:
-            restart = "never"
+    # A failure of `pre_start` must still cause a restart.
+    if ignores_failure and restart == "on-failure" and not unit.daemon.get("pre_start"):
+        restart = "never"
     _set_restart(unit, restart)
     final = read_statuses(unit, "RestartPreventExitStatus")
     if policy in ("on-abnormal", "on-abort", "on-watchdog"):
@@ -109,8 +103,6 @@ def _set_restart(unit: Unit, restart: str) -> None:
     unit.daemon.set("backoff", delay)
     if limit:
         unit.daemon.set("max_restarts", limit)
-        if unit.raw("StartLimitBurst") == "1":
-            unit.report("StartLimitBurst", "the first start is not counted toward the limit")
 
 
 def _read_delay(unit: Unit, default: str) -> str:

@@ -22,7 +22,6 @@ _REASONS = {
     "ListenDatagram": "only stream sockets are supported",
     "ListenSequentialPacket": "only stream sockets are supported",
     "ListenFIFO": "only stream sockets are supported",
-    "Backlog": "the backlog is always the system maximum",
 }
 
 
@@ -33,23 +32,15 @@ def apply(units: Sequence[Unit]) -> None:
         if any(map(os.path.isabs, _convert_addresses(unit))):
             modes.append(_convert_mode(unit))
             if len({*modes}) > 1:
-                reason = (
-                    "all sockets share one mode; using the permissions that they have in common"
-                )
-                unit.report("SocketMode", reason)
+                unit.report("SocketMode", "all sockets get only their common permissions")
         if unit.flag("Accept"):
-            _disable(unit, "Accept: the daemon must accept connections itself")
+            unit.daemon.disable("Accept", "the daemon must accept connections itself")
         for key in ("BindToDevice", "IPAddressDeny"):
             if unit.raw(key):
-                _disable(unit, f"{key}: not supported; restrict the listen address instead")
+                unit.daemon.disable(key, "not supported; restrict the listen address instead")
         unit.report_unread(_REASONS)
     if modes:
         units[0].daemon.config.set("chmod-socket", f"{reduce(and_, modes):03o}")
-
-
-def _disable(unit: Unit, reason: str) -> None:
-    unit.daemon.location = unit.daemon.config.location
-    unit.daemon.disabled_reason = reason
 
 
 def _convert_addresses(unit: Unit) -> list[str]:
@@ -65,7 +56,7 @@ def _convert_addresses(unit: Unit) -> list[str]:
                 addresses.remove(f"0.0.0.0:{port}")
                 unit.report("BindIPv6Only", "one socket accepts both IPv4 and IPv6 connections")
             else:
-                _disable(unit, "BindIPv6Only: not supported; listen on a specific IPv6 address")
+                daemon.disable("BindIPv6Only", "not supported; listen on a specific IPv6 address")
     directory_mode = unit.raw("DirectoryMode") or "0755"
     unit.assignments("ListenStream")
     for address in addresses:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from lowsuper.convert.model import ConvertError, Setting, setting_comment
+from lowsuper.convert.model import ConvertError
 from lowsuper.convert.systemd_syntax import convert_time
 
 TYPE_CHECKING = False
@@ -35,12 +35,7 @@ _RANGES = {"minute": (0, 59), "hour": (0, 23), "day": (1, 31), "month": (1, 12)}
 _STARTUP_KEYS = ("OnBootSec", "OnStartupSec", "OnActiveSec")
 _INTERVAL_KEYS = ("OnUnitActiveSec", "OnUnitInactiveSec")
 _SCHEDULE_KEYS = ("OnCalendar", *_STARTUP_KEYS, *_INTERVAL_KEYS)
-_REASONS = {
-    "FixedRandomDelay": "not supported; jitter picks a new random delay for each run",
-    "Persistent": "not supported; runs missed while lowsuper is stopped are skipped",
-    "OnClockChange": "not supported; use lowsuper start NAME to trigger a run",
-    "OnTimezoneChange": "not supported; use lowsuper start NAME to trigger a run",
-}
+_REASONS = {"Persistent": "runs that fall due while lowsuper is stopped are skipped"}
 _HAS_SCHEDULE = "ignored because the daemon already has a schedule"
 _LONG_RUNNING_KEYS = ("pidfile", "ready", "watchdog", "health", "notify_access")
 
@@ -48,13 +43,7 @@ _LONG_RUNNING_KEYS = ("pidfile", "ready", "watchdog", "health", "notify_access")
 def apply(unit: Unit) -> None:
     """Add the schedule of a timer unit to its daemon."""
     daemon = unit.daemon
-    assignments = {each for key in _SCHEDULE_KEYS for each in unit.assignments(key)}
-    schedules: list[UnitSetting] = []
-    for each in filter(assignments.__contains__, unit.settings):
-        daemon.config.location = each.location
-        schedules.append(each.replace(value=unit.expand(each.value)))
-        if not each.value:
-            schedules.clear()
+    schedules = _read_schedules(unit)
     jitter = convert_time(unit.raw("RandomizedDelaySec") or "0")
     unit.raw("AccuracySec")  # the exact time satisfies any accuracy
     unit.report_unread(_REASONS)
@@ -69,14 +58,27 @@ def apply(unit: Unit) -> None:
             reason = _HAS_SCHEDULE if has_calendar else "the job first runs when lowsuper starts"
             daemon.comment_on(each.key, each.value, reason)
     if daemon.get("every") and not runs_at_start:
-        reason = "the job also runs when lowsuper starts, whereas this timer waits for a first run"
-        daemon.comment_on(unit.name, None, reason)
+        daemon.comment_on(unit.name, None, "the job also runs when lowsuper starts")
     if has_schedule:
         if jitter not in ("", "0"):
             daemon.set("jitter", jitter)
-        _comment_out(daemon, _LONG_RUNNING_KEYS)
+        for line in daemon.find(*_LONG_RUNNING_KEYS):
+            daemon.lines.remove(line)
+            daemon.comment_on(line.key, line.value, "not applicable to a scheduled job")
     elif not runs_at_start:
         daemon.set("start", "manual")
+
+
+def _read_schedules(unit: Unit) -> list[UnitSetting]:
+    """Return the settings that start the job. An empty one resets them all."""
+    assignments = {each for key in _SCHEDULE_KEYS for each in unit.assignments(key)}
+    schedules: list[UnitSetting] = []
+    for each in filter(assignments.__contains__, unit.settings):
+        unit.daemon.config.location = each.location
+        schedules.append(each.replace(value=unit.expand(each.value)))
+        if not each.value:
+            schedules.clear()
+    return schedules
 
 
 def _set_interval(daemon: DaemonSection, setting: UnitSetting, *, has_schedule: bool) -> bool:
@@ -87,17 +89,7 @@ def _set_interval(daemon: DaemonSection, setting: UnitSetting, *, has_schedule: 
         daemon.comment_on(key, value, _HAS_SCHEDULE if time else "infinite interval ignored")
         return False
     daemon.set("every", time)
-    if key == "OnUnitInactiveSec":
-        daemon.comment_on(key, value, "the interval is measured from one start to the next")
     return True
-
-
-def _comment_out(daemon: DaemonSection, keys: Sequence[str]) -> None:
-    """Comment out the given settings, which apply only to long-running daemons."""
-    for index, line in enumerate(daemon.lines):
-        if isinstance(line, Setting) and line.key in keys:
-            reason = "not applicable to a scheduled job"
-            daemon.lines[index] = setting_comment(line.key, line.value, reason, line.location)
 
 
 def _set_calendar(daemon: DaemonSection, settings: Sequence[UnitSetting]) -> bool:
@@ -112,9 +104,7 @@ def _set_calendar(daemon: DaemonSection, settings: Sequence[UnitSetting]) -> boo
             daemon.comment_on("OnCalendar", text, str(error))
             continue
         if has_schedule and zones != [zone]:
-            daemon.comment_on(
-                "OnCalendar", text, "a different time zone requires a separate daemon"
-            )
+            daemon.comment_on("OnCalendar", text, "another time zone needs another daemon")
             continue
         if warning:
             daemon.comment_on("OnCalendar", text, warning)

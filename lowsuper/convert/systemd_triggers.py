@@ -62,9 +62,9 @@ class Triggers:
 
     def _mention(self, unit: Unit, *, is_known: bool) -> None:
         self._has_unused_timer |= unit.name.endswith(".timer")
-        advice = f"to include it, convert {unit.path}"
+        advice = "to include it, convert that file"
         if is_known:
-            unit.daemon.note(f"{unit.name}: not converted because it is disabled; {advice}")
+            unit.daemon.note(f"not converted because it is disabled; {advice}", unit.name)
         else:
             unit.daemon.config.at(1, unit.path)
             unit.daemon.comment_on(unit.name, None, f"not converted, but may be enabled; {advice}")

@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 
-from lowsuper.convert.model import ConvertError, variable_marker
+from lowsuper.convert.model import UNSUPPORTED, ConvertError, variable_marker
 from lowsuper.convert.systemd_syntax import BOOLEANS, read_lines, split_words, unquote
 from lowsuper.linux.safepath import canonical_path
 
@@ -67,7 +67,10 @@ _HOST_UNIT = re.compile(
     r"|(systemd-[\w-]+|auditd|r?syslog|dbus|networking|NetworkManager)\.(service|socket)"
 )
 """Matches the units that belong to the boot and shutdown of the host; see systemd.special(7)."""
-_COMMENT_KEYS = ("Documentation", "DefaultDependencies", "SyslogIdentifier")
+_IGNORED_KEYS = (
+    *("Description", "Documentation", "DefaultDependencies", "GuessMainPID", "SyslogIdentifier"),
+    "Backlog",
+)
 _OFF_BY_DEFAULT = (
     *("Protect", "Private", "Restrict", "Lock", "MemoryDeny", "RemoveIPC", "Delegate", "TTY"),
     *("SendSIGHUP", "NonBlocking", "Persistent", "WakeSystem", "FixedRandomDelay", "NoDelay"),
@@ -222,7 +225,7 @@ class Unit:
         self._unread = dict.fromkeys(self.settings)
         for each in self.settings:
             if (each.section, each.key) == ("Service", "StartLimitIntervalSec"):
-                daemon.note(f"{each.key}: ignored, as systemd reads it only in [Unit]")
+                daemon.note("ignored, as systemd reads it only in [Unit]", each.key)
                 self._unread.pop(each, None)
             elif each.section == self._section or (
                 each.section == "Unit" and each.key.startswith(_UNIT_KEYS)
@@ -281,10 +284,8 @@ class Unit:
         value = self._specifiers.get(found[1])
         if value is None:
             value = _host_specifier(found[1], self.read)
-            reason = "specifier replaced by its current value"
             if value is None:
-                value, reason = found[0], "cannot resolve this specifier; replace it by hand"
-            self.daemon.comment_on(found[0], None, reason)
+                self.daemon.comment_on(value := found[0], None, "replace this specifier by hand")
             self.daemon.config.count_size(1000)  # bounds the number of reports and file reads
         self.daemon.config.count_size(len(value))
         return value
@@ -315,40 +316,25 @@ class Unit:
         """Report every setting that has an effect and was not read."""
         for each in self._unread:
             self.daemon.config.location = each.location
-            if _has_no_effect(each):
-                continue
-            if each.section == "Install" or each.key in _COMMENT_KEYS:
-                self.daemon.note(f"{each.key} = {each.value}")
-                continue
+            value, reason = each.value, reasons.get(each.key, UNSUPPORTED)
             if each.section == "Unit" and each.key in (*DEPENDENCY_KEYS, *_ORDER_KEYS):
-                self._report_dependencies(each)
-                continue
-            if each.section == self._section:
-                reason = reasons.get(each.key, "no equivalent in lowsuper")
-            elif each.key.startswith(("Condition", "Assert")):
+                names = (x for x in self.expand(value).split() if x not in self.companions)
+                value = " ".join(name for name in names if not _HOST_UNIT.fullmatch(name))
+            if each.key.startswith(("Condition", "Assert")):
                 reason = "not checked; test the condition in a pre_start command"
             elif each.section == "Unit":
                 reason = "set this in the unit that starts lowsuper"
-            else:
+            elif each.section != self._section:
                 reason = f"ignored outside the [{self._section}] section"
-            self.daemon.comment_on(each.key, each.value, reason)
-
-    def _report_dependencies(self, setting: UnitSetting) -> None:
-        """Report dependencies on other services; those on the host's boot become a comment."""
-        names = [name for name in self.expand(setting.value).split() if name not in self.companions]
-        if standard := " ".join(filter(_HOST_UNIT.fullmatch, names)):
-            self.daemon.note(
-                f"{setting.key} = {standard}: belongs in the unit that starts lowsuper"
-            )
-        if others := " ".join(name for name in names if not _HOST_UNIT.fullmatch(name)):
-            reason = "other units are not converted; set this in the unit that starts lowsuper"
-            self.daemon.comment_on(setting.key, others, reason)
+            if value and not _has_no_effect(each):
+                self.daemon.comment_on(each.key, None if reason == UNSUPPORTED else value, reason)
 
 
 def _has_no_effect(setting: UnitSetting) -> bool:
     key, flag = setting.key, BOOLEANS.get(setting.value.lower())
     return (
-        key in ("Description", "GuessMainPID")
+        key in _IGNORED_KEYS
+        or setting.section == "Install"
         or (key, setting.value) == ("OOMPolicy", "continue")
         or key.endswith("Accounting")
         or "X-" in (key[:2], setting.section[:2])

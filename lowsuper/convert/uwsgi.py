@@ -1,7 +1,7 @@
 """Converter for the daemon, hook and jail options of a uWSGI configuration.
 
 lowsuper uses the same ini syntax, so most lines are copied with their placeholders. Each daemon
-gets its own section, and application server options become comments.
+gets its own section, and application server options are removed.
 
 uWSGI keeps running during and after the migration, so the result must not use its files or
 addresses.
@@ -27,9 +27,15 @@ from lowsuper.config.read.ini import (
     find_format,
     is_daemon_or_machine,
 )
-from lowsuper.config.read.keyval import parse_items, unquote
-from lowsuper.convert.model import UNDETERMINED_USER, Comment, ConvertedConfig, ConvertError
-from lowsuper.convert.programs import keep_shell
+from lowsuper.config.read.keyval import format_items, parse_items, unquote
+from lowsuper.convert.model import (
+    RELATIVE_MARK,
+    UNDETERMINED_USER,
+    ConvertedConfig,
+    ConvertError,
+    Setting,
+)
+from lowsuper.convert.quoting import keep_shell
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
@@ -38,21 +44,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.keyval import KeyValueItem
-    from lowsuper.convert.model import Setting
 
-IGNORED_REASONS = {
-    options.IGNORED_APPLICATION: "application server option, ignored by lowsuper",
-    options.IGNORED_LOG: "ignored; output goes to logto or to the daemon's log",
-    options.IGNORED_LOCK: "not needed; lowsuper allows only one master per configuration",
-    options.IGNORED_CRON: "scheduled URL requests are not supported; use cron with curl",
-}
-"""The comment written for each category of ignored uWSGI option."""
-
-_PRE_APP_REASON = (
-    "lowsuper loads no application; use exec-as-user to run a command before the daemons start"
-)
-_PRE_APP = ("hook-pre-app", "exec-pre-app")
-
+_DEFAULTS = ("master", "die-on-term")
+"""Options that are true by default in lowsuper."""
 _SERVER_OPTIONS = frozenset(
     (
         *("pidfile", "pidfile2", "safe-pidfile", "master-fifo", "stats", "setns-socket"),
@@ -61,8 +55,7 @@ _SERVER_OPTIONS = frozenset(
     )
 )
 """Options that create, bind or modify a file or address that the running uWSGI owns."""
-_OWNED = "in use by the running uWSGI; choose another path or address for lowsuper"
-_LEGION_ADDRESS = "remove this legion from uWSGI before starting lowsuper, which binds its address"
+_OWNED = "omitted because uWSGI uses the file or address; choose another one for lowsuper"
 _RUNS_TWICE = "uWSGI and lowsuper would both run this command; keep it in only one of the files"
 _INCLUDED = "not converted; uWSGI and lowsuper would both run the daemons and hooks in this file"
 _DEBIAN_DIRECTORIES = (
@@ -78,6 +71,7 @@ _SECTIONS = ("uwsgi", "lowsuper")
 _UWSGI_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
 """Matches `ini = :uwsgi`, which must be updated because that section is renamed."""
 _OWN_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*)%p:")
+_SECTION_NAME = re.compile(r"^(\[|ini[ \t]*=[ \t]*:)([^]]+)")
 _MAGIC = re.compile("%(.)")
 _REFERENCE = re.compile(r"[%$@]\(([^()]*)\)")
 _CONDITION = re.compile(r"^[ \t]*if[-_](?:not[-_])?opt[ \t]*=[ \t]*([^=\s]+)", re.MULTILINE)
@@ -88,19 +82,17 @@ _DAEMON_NAME = re.compile(
     r"^[ \t]*attach-daemon2[ \t]*=(?:.*,)?[ \t]*name[ \t]*=([^,\n]*)", re.MULTILINE
 )
 _PATH_MAGIC = "dDcCpPeE0123456789"
-_DIFFERENT_EFFECTS = {
+_REASONS = {
     "master-as-root": "the daemons run as uid, whereas uWSGI runs them as root",
-    **dict.fromkeys(
-        ("if-plugin", "if-not-plugin", "ifplugin"), "lowsuper has no plugins; check this block"
-    ),
-    **dict.fromkeys(_PRE_APP, _PRE_APP_REASON),
+    **dict.fromkeys(("if-plugin", "if-not-plugin", "ifplugin"), "lowsuper has no plugins"),
+    **dict.fromkeys(("legion", "legion-mcast"), "binds an address; remove it from uWSGI first"),
+    **dict.fromkeys(("hook-pre-app", "exec-pre-app"), "not run; see exec-as-user"),
 }
-"""Options that are copied, but that lowsuper does not apply as uWSGI does."""
 _KEEP_QUOTES = ("command", "touch", "mounts")
 
 
-def parse(text: str, path: str) -> ConvertedConfig:
-    """Convert a uWSGI configuration. The absolute `path` defines its magic variables.
+def parse(text: str, path: str, section: str = "") -> ConvertedConfig:
+    """Convert a uWSGI file, or one of its sections. The absolute `path` defines magic variables.
 
     Raises:
         ConvertError: The file cannot be expressed as ini.
@@ -108,16 +100,29 @@ def parse(text: str, path: str) -> ConvertedConfig:
     kind = find_format(path)
     if kind == INI and not _HEADER.search(text):
         kind = {"{": JSON, "<": XML}.get(text.lstrip()[:1], YAML)
-    lines = (
-        list(enumerate(re.split(r"\r\n|[\r\n]", text), 1)) if kind == INI else _to_ini(text, kind)
-    )
-    return _UwsgiConverter(lines, path).convert()
+    lines = list(enumerate(re.split(r"\r\n|[\r\n]", text), 1))
+    if kind != INI:
+        lines = _to_ini(text, kind, section)
+    lines = [(number, _OWN_SECTION_INCLUDE.sub(r"\1:", line.strip())) for number, line in lines]
+    return _UwsgiConverter(_select(lines, section) if section else lines, path, section).convert()
 
 
-def _to_ini(text: str, kind: str) -> list[tuple[int, str]]:
+def _select(lines: list[tuple[int, str]], section: str) -> list[tuple[int, str]]:
+    """Rename the sections so that the selected one is the main section."""
+    names = {each: f"{each}-unselected" for each in _SECTIONS}
+    names[section] = section if section in _SECTIONS else "uwsgi"
+    if not any(line.startswith(f"[{section}]") for _, line in lines):
+        raise ConvertError(f"missing section [{section}]")
+    return [
+        (number, _SECTION_NAME.sub(lambda found: found[1] + names.get(found[2], found[2]), line))
+        for number, line in lines
+    ]
+
+
+def _to_ini(text: str, kind: str, selected: str) -> list[tuple[int, str]]:
     """Return a YAML, JSON or XML configuration as numbered ini lines, without expanding it."""
     try:
-        parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind)
+        parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind, selected)
     except formats.FormatError as error:
         raise ConvertError(f"invalid {kind}: {error}") from None
     except LimitError as error:
@@ -168,24 +173,28 @@ def _server_option(line: str) -> str:
 class _UwsgiConverter:
     """Single-use converter for one uWSGI configuration."""
 
-    def __init__(self, lines: list[tuple[int, str]], path: str) -> None:
+    def __init__(self, lines: list[tuple[int, str]], path: str, section: str) -> None:
         self._lines = lines
         self._text = text = "\n".join(line for _, line in lines)
         self._unconditional: set[str] = set()  # options that the main section always sets
         self._base_dir = os.path.dirname(path)
         # The result has another path. Standard input has none, so only its name is replaced.
-        magic = build_magic(os.path.basename(path), path, 0, "")
+        magic = build_magic(os.path.basename(path), path, 0, section)
         self._magic = {
             letter: magic[letter.lower()].replace("%", "%%")
             for letter in "nNsSoO" + (_PATH_MAGIC if os.path.isfile(path) else "")
         }
-        self._config = ConvertedConfig()
+        if "d" in self._magic:
+            self._magic |= dict.fromkeys("dD", f"{self._magic['d'][:-1]}{RELATIVE_MARK}/")
+        self._magic |= dict.fromkeys("xX", section) if section else {}
+        self._config = ConvertedConfig(self._base_dir)
         self._used = _find_used(text)
         self._keeps_all = _has_unseen_options(text)
         self._ignored: set[str] = set()  # server options that remain in the result
-        self._comments: list[Comment | Setting] = []
+        self._comments: list[Setting] = []  # precede the next option, and are removed with it
         self._in_block = False
-        self._directory = ""  # the value of chdir, if it is certain
+        self._opener: object = None  # the first line of the last block
+        self._directory = self._base_dir  # or the value of chdir
 
     def convert(self) -> ConvertedConfig:
         found = re.findall(r"^[ \t]*\[daemon:([^]\n]*)\]", self._text, re.MULTILINE)
@@ -194,146 +203,145 @@ class _UwsgiConverter:
         section = ""
         for number, raw in self._lines:
             self._config.at(number)
-            line = _OWN_SECTION_INCLUDE.sub(r"\1:", raw.strip())
-            line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), line)
-            if line[:1] not in ";#" and {*_MAGIC.findall(line)} & {*_PATH_MAGIC, *"iIjJ"}:
-                reason = "a magic variable now describes the new file; replace it with its value"
-                self._config.comment_on(line.partition("=")[0].strip(), None, reason)
-            line = _IMMEDIATE_ID.sub("", line)
-            self._report_shared_effect(section, line)
+            line = self._rewrite(section, raw)
+            if section not in ("", "lowsuper") and not is_daemon_or_machine(section):
+                self._report(line)
             if line.startswith("["):
                 section = line[1:].partition("]")[0].strip()
                 if section == "uwsgi" and self._keeps_all:
                     self._ignored |= _SERVER_OPTIONS
                 self._config.verbatim_lines += [] if section in _SECTIONS else ["", line]
             elif section not in _SECTIONS:
-                self._report_different_effect(section, line)
                 if not is_daemon_or_machine(section) and (name := _server_option(line)):
                     self._ignored.add(name)
                 self._config.verbatim_lines += (
                     [_UWSGI_SECTION_INCLUDE.sub(r"\1lowsuper", line)] if section and line else []
                 )
             elif line[:1] in (";", "#"):
-                self._comments.append(Comment(line[1:].strip()))
+                self._comments.append(Setting(f"; {line[1:].strip()}".strip(), "", raw=True))
             elif line:
                 self._convert_option(line, is_server=section == "uwsgi")
-        self._config.master += self._comments
         self._add_inherited_settings()
         self._replace_shell()
         if self._ignored:
-            self._config.add_comment(
-                "These options name files or addresses that the running uWSGI uses."
-            )
-            self._config.add_comment(
-                "To enable an option, change its value and remove it from ignore-options."
-            )
+            self._config.note("uWSGI uses these files and addresses; choose others to enable them.")
             self._config.set(options.IGNORE, " ".join(sorted(self._ignored)))
         return self._config
 
-    def _report_shared_effect(self, section: str, line: str) -> None:
-        """Report a copied line that also stays in effect in the running uWSGI."""
-        if section in ("", "lowsuper") or is_daemon_or_machine(section):
-            return
+    def _rewrite(self, section: str, line: str) -> str:
+        """Return a line that means to lowsuper, in the new file, what it means to uWSGI."""
+        line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), line)
+        key, _, value = (part.strip() for part in line.partition("="))
+        if line[:1] not in ";#" and {*_MAGIC.findall(line)} & {*_PATH_MAGIC, *"iIjJ"}:
+            reason = "a magic variable now describes the new file; replace it with its value"
+            self._config.comment_on(key, None, reason)
+        if section != "lowsuper" and (row := options.find_row(key)) and row.field == "items":
+            with suppress(ValueError):  # lowsuper check reports an invalid list
+                items = parse_items(value)
+                kept = [item for item in items if not item.blank]
+                if kept != items and {item.key for item in kept} & {*keys.NAMES["command"].names}:
+                    for item in (each for each in items if each.blank):
+                        reason = "omitted, as uWSGI ignores a key after a space; add it if needed"
+                        self._config.comment_on(item.key, None, reason)
+                    return f"{key} = {format_items(kept)}"
+        return _IMMEDIATE_ID.sub("", line)
+
+    def _report(self, line: str) -> None:
+        """Report a line that also stays in effect in the running uWSGI, or has another effect."""
         key, _, value = (part.strip() for part in line.partition("="))
         row = options.find_row(value.partition("=")[0] if key == "set" else key)
-        if key in ("legion", "legion-mcast"):
-            self._config.comment_on(key, None, _LEGION_ADDRESS)
+        if key in _REASONS:
+            self._config.comment_on(key, None, _REASONS[key])
         elif row is not None and row.target in (options.HOOK, options.CRON):
             if row.names[0] not in ("print", "chdir2", "cron-harakiri"):
                 self._config.comment_on(key, None, _RUNS_TWICE)
         elif options.find_reader_option(key) in FORMATS and not value.startswith(":"):
             self._config.comment_on(key, value, _INCLUDED)
 
-    def _report_different_effect(self, section: str, line: str) -> None:
-        key, _, value = (part.strip() for part in line.partition("="))
-        if section not in ("", "lowsuper") and key in _DIFFERENT_EFFECTS:
-            self._config.comment_on(key, value, _DIFFERENT_EFFECTS[key])
-
     def _replace_shell(self) -> None:
-        """Keep the effects of the shell that uWSGI uses for every daemon."""
+        """Keep the shell that uWSGI uses for every daemon, where the program needs it."""
         for daemon in self._config.daemons:
-            directory = daemon.get("chdir") or self._directory
-            if directory.startswith(("/", "%(", "$(")) and not daemon.find("root", "image"):
-                daemon.set("env_default", f"PWD={directory}", raw=True)
             [line] = daemon.find("command")
             with suppress(ValueError):  # lowsuper check reports an invalid command
-                text = keep_shell(line.value, directory or self._base_dir)
+                text = keep_shell(line.value, daemon.get("chdir") or self._directory)
                 daemon.lines[daemon.lines.index(line)] = line.replace(value=text)
 
     def _add_inherited_settings(self) -> None:
         """Prepend what Debian or an Emperor provides, so that the file can still override it."""
         config = self._config
-        converted, config.master = config.master, []
+        converted, config.lines = config.lines, []
         config.at(1)
         is_vassal = os.path.basename(self._base_dir) == "vassals"
         missing = [key for key in ("uid", "gid") if key not in self._unconditional]
         if is_vassal:
-            config.add_comment("Save this file outside the Emperor's directory.")
+            config.note("Save this file outside the Emperor's directory.")
             if "chdir" not in self._unconditional:
                 config.set("chdir", self._base_dir)
         if self._base_dir.endswith(_DEBIAN_DIRECTORIES):
             for key in missing:
-                config.comment_on(key, "www-data", "added because it is Debian's default for uWSGI")
+                config.note("Debian's default for uWSGI", key)
                 config.set(key, "www-data")
         elif is_vassal and "uid" in missing:
             reason = f"the Emperor selects the user; replace {UNDETERMINED_USER} with its name"
             config.comment_on("uid", None, reason)
             config.set("uid", UNDETERMINED_USER)
-        config.master += converted
+        config.lines += converted
 
     def _convert_option(self, line: str, *, is_server: bool) -> None:
         """Convert one option line and emit the comments that precede it."""
         key, _, value = (part.strip() for part in line.partition("="))
-        reader = options.find_reader_option(key)
-        row = options.find_row(key)
-        is_daemon = row is not None and row.target == options.DAEMON
-        if is_daemon and not self._in_block and row is not None and self._add_daemon(row, value):
+        reader, row, config = options.find_reader_option(key), options.find_row(key), self._config
+        is_daemon = row is not None and row.target == options.DAEMON and not self._in_block
+        if row and is_daemon and self._add_daemon(row, value):
             return
-        self._config.master += self._comments
-        self._comments = []
+        comments, self._comments = self._comments, []
         if reader in blocks.END_MARKERS:
             self._in_block = False
-        elif blocks.is_opener(reader):
-            self._in_block = True
+            if config.lines and config.lines[-1] is self._opener:  # the block has become empty
+                config.lines.pop()
+                return
         elif not self._in_block:
             self._unconditional.add(key)
-        if key == "chdir":
-            self._directory = "" if self._in_block else value
-        is_used = key in self._used or self._keeps_all
-        if is_server and self._replace_server_option(line, is_used=is_used or bool(reader)):
+            self._directory = value if key == "chdir" else self._directory
+        if is_server and self._replace_server_option(line, is_directive=bool(reader)):
             return
-        # A refused option would make the result invalid, so keep it only for a known use.
-        is_placeholder = key in self._used or (is_used and options.explain_unsupported(key) is None)
-        if reader or row is not None or self._in_block or is_placeholder:
-            self._report_different_effect("uwsgi" if is_server else "lowsuper", line)
-            self._config.set(line, "", raw=True)
-        elif (refusal := options.explain_unsupported(key)) is not None:
-            self._config.comment_on(key, value, "; ".join(filter(None, refusal)))
-        elif category := options.ignored_category(key):
-            self._config.comment_on(
-                key, value, _PRE_APP_REASON if key in _PRE_APP else IGNORED_REASONS[category]
-            )
-        else:
-            self._config.set(line, "", raw=True)
+        if reader or row or not self._remove_ignored_option(key, value):
+            config.lines += comments
+            config.set(line, "", raw=True)
+            if blocks.is_opener(reader):
+                self._in_block, self._opener = True, config.lines[-1]
 
-    def _replace_server_option(self, line: str, *, is_used: bool) -> bool:
-        """Disable a line that would harm uWSGI or gain a meaning; return True if replaced."""
+    def _remove_ignored_option(self, key: str, value: str) -> bool:
+        """Return whether an option that lowsuper lacks is removed, and report it if it matters."""
+        refusal, category = options.explain_unsupported(key), options.ignored_category(key)
+        # A refused option would make the result invalid, so keep it only for a known use.
+        if key in self._used or (self._keeps_all and refusal is None):
+            return False
+        if refusal is not None:
+            self._config.comment_on(key, value, "; ".join(filter(None, refusal)))
+        elif category == options.IGNORED_CRON:
+            self._config.comment_on(key, value, "not supported; use cron with curl")
+        return bool(refusal or category)
+
+    def _replace_server_option(self, line: str, *, is_directive: bool) -> bool:
+        """Remove a line that is needless, would harm uWSGI or gain a meaning; return True if so."""
         key, _, value = (part.strip() for part in line.partition("="))
-        if key == "chdir2" and key not in self._used:
+        if key in self._used:
+            if options.find_row(key) is not None and options.is_extension(key):
+                # The lines that use this placeholder may be removed, which makes it an option.
+                self._config.set(f"set-ph = {key}={value}", "", raw=True)
+                return True
+        elif key == "chdir2":
             self._config.comment_on(key, value, "uWSGI applies this only to its workers")
             return True
-        if key in self._used and options.find_row(key) is not None and options.is_extension(key):
-            # The lines that use this placeholder may become comments, which makes it an option.
-            self._config.set(f"set-ph = {key}={value}", "", raw=True)
-            return True
+        is_kept = key in self._used or self._keeps_all or is_directive
         name = _server_option(line)
-        if name and not is_used:
-            self._config.comment_on(key, value, _OWNED)
-            return True
-        if name:
-            self._config.comment_on(key, value, _OWNED)
+        if name and is_kept:
             self._ignored.add(name)
-        return False
+        elif name:
+            self._config.note(_OWNED, key)
+        is_default = key in _DEFAULTS and value.lower() in ("", "1", "true", "yes", "on")
+        return not is_kept and (bool(name) or is_default)
 
     def _add_daemon(self, row: OptionDefinition, value: str) -> bool:
         """Convert a daemon option to a section; return False if it cannot be parsed."""
@@ -347,10 +355,7 @@ class _UwsgiConverter:
             elif row.field in ("pidfile", "daemonize"):
                 lines = _read_smart(value, daemonize=row.field == "daemonize")
             else:
-                lines = {
-                    "command": value,
-                    **({"control": "true"} if row.field == "control" else {}),
-                }
+                lines = {"command": value, "control": str(row.field == "control").lower()}
             name = lines.pop("name", "")
             program = find_program_name(_REFERENCE.sub(r"\1", lines["command"]))
         except (ValueError, KeyError, SmartDaemonSyntaxError):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 
 from lowsuper.config import secrets
-from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.expand import find_references
+from lowsuper.convert.defaults import list_redundant
 from lowsuper.convert.model import (
     LIFECYCLE_KEYS,
     REFERENCE,
+    RELATIVE_MARK,
     UNDETERMINED_USER,
     Comment,
     Setting,
@@ -17,19 +19,17 @@ from lowsuper.convert.model import (
     setting_comment,
 )
 from lowsuper.convert.quoting import escape_placeholders, template
-from lowsuper.convert.severity import rank
 from lowsuper.core.base.errors import escape_unprintable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Mapping
 
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
     from lowsuper.core.spec.values import ConfigProblem
 
 _WHITESPACE = " \t\r"
 _COMMAND_KEYS = ("command", "ready", "health", *LIFECYCLE_KEYS)  # may be run by a shell
-_USER_KEYS = ("uid", "gid")
 
 
 def write(
@@ -37,47 +37,72 @@ def write(
     path: str,
     kind: str,
     find_refusals: Callable[[str], Mapping[int, ConfigProblem]] = lambda _: {},
+    destination: str = "",
 ) -> tuple[str, list[str]]:
     """Return the ini text and the losses of a configuration that was read from `path`.
 
-    `find_refusals` receives the text, and returns its problems by line index.
+    `find_refusals` receives the text, and returns its problems by line index. If the text will be
+    saved in `destination`, and that directory contains `path`, relative paths stay relative.
     """
-    writer = _Writer(path)
-    writer.add(Comment(f"Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."))
-    writer.lines += ["", "[lowsuper]"]
+    writer = _Writer(path, config.directory)
+    writer.add_text("", "[lowsuper]")
     # A variable that the `env` option cannot express is set in each daemon instead.
     defaults: list[Setting | Comment] = []
-    for line in config.master:
-        if isinstance(line, Setting) and _needs_template(line):
+    hooks: set[str] = set()
+    for line in config.lines:
+        if isinstance(line, Setting) and line.key == "hook-as-root":
+            if line.value not in hooks:
+                writer.add(line)
+            hooks.add(line.value)
+        elif isinstance(line, Setting) and _needs_template(line):
             defaults.append(line.replace(key="env_default", value=template(line.value)))
         else:
             writer.add(line)
     for daemon in config.daemons:
         daemon.lines[:0] = defaults
         writer.add_daemon(daemon)
-    writer.lines += config.verbatim_lines
-    lines = writer.annotate(find_refusals("\n".join(writer.lines) + "\n"))
-    return "\n".join(lines) + "\n", sorted(writer.losses, key=writer.losses.__getitem__)
+    writer.add_text(*config.verbatim_lines)
+    lines, losses = writer.finish(find_refusals(writer.format_settings()))
+    header = f"; Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."
+    text, directory = "\n".join(lines) + "\n", escape_value(config.directory)
+    parent = escape_value(destination.rstrip("/")) + "/"
+    if destination and f"{directory}/".startswith(parent) and RELATIVE_MARK in text:
+        header += " Paths with %d are relative to this file."
+        text = _resolve_marks(text, directory, "%d" + f"{directory.rstrip('/')}/"[len(parent) :])
+    return f"{escape_unprintable(header)}\n{_resolve_marks(text, directory)}", losses
+
+
+def _resolve_marks(text: str, directory: str, prefix: str | None = None) -> str:
+    """Replace the directory of marked paths with a prefix, or only remove the marks."""
+    marked = directory.rstrip("/") + RELATIVE_MARK
+    if prefix is not None:
+        text = text.replace(f"{marked}/", prefix)
+        text = re.sub(
+            re.escape(marked) + r"(?![\w.%$-])", lambda _: prefix.rstrip("/") or ".", text
+        )
+    return text.replace(f"{RELATIVE_MARK}/", "/").replace(marked, directory)
 
 
 class _Writer:
-    """Formats lines and collects the losses among them."""
+    """Formats the settings, and merges the comments that have the same text."""
 
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self.lines: list[str] = []
-        self.losses: dict[str, int] = {}  # message -> rank
-        self._locations: dict[int, str] = {}  # line index -> location in the input
-        self._invalid: set[int] = set()  # the lines whose error has been reported
+    def __init__(self, path: str, directory: str) -> None:
+        self._path, self._directory = path, directory
+        self._lines: list[tuple[str, str, str]] = []  # text, location in the input, daemon
+        self._comments: list[tuple[int, Comment, str]] = []  # index of the next line, daemon
+        self._daemon = ""
+
+    def add_text(self, *lines: str, location: str = "") -> None:
+        self._lines += [(line, location, self._daemon) for line in lines]
 
     def add_daemon(self, daemon: DaemonSection) -> None:
-        self.lines.append("")
-        if daemon.disabled_reason:
-            self.add(Comment(daemon.disabled_reason, is_loss=True, location=daemon.location))
-        start = len(self.lines)
-        self._locations[start] = daemon.location
-        self.lines.append(f"[daemon:{daemon.name}]")
-        for line in daemon.lines:
+        self.add_text("")
+        self._daemon, start = daemon.name, len(self._lines)
+        if daemon.disabled_by:
+            self.add(daemon.disabled_by)
+        self.add_text(f"[daemon:{daemon.name}]", location=daemon.location)
+        redundant = list_redundant(daemon)
+        for line in (each for each in daemon.lines if each not in redundant):
             if isinstance(line, Comment) or line.raw:
                 self.add(line)
             elif _needs_template(line):
@@ -85,50 +110,61 @@ class _Writer:
             elif line.key in _COMMAND_KEYS:
                 self.add(line.replace(value=escape_placeholders(line.value)))
             else:
-                # An invalid value stays in place, so that it cannot turn into the default.
-                if reason := _find_error(line):
-                    self.add(setting_comment(line.key, None, reason, line.location))
-                    self._invalid.add(len(self.lines))
                 self.add(line)
-        if daemon.disabled_reason:
-            self.lines[start:] = [f";{line}" for line in self.lines[start:]]
+        if daemon.disabled_by:
+            self._lines[start:] = [(f";{text}", "", "") for text, _, _ in self._lines[start:]]
+        self._daemon = ""
 
     def add(self, line: Setting | Comment) -> None:
-        self._locations[len(self.lines)] = line.location
         if isinstance(line, Comment):
-            self.lines += self._format_comment(line)
-        elif line.raw:
-            self.lines.append(f"{line.key} = {line.value}" if line.value else line.key)
-        elif _is_representable(line):
-            self.lines.append(f"{line.key} = {escape_value(line.value)}".rstrip(" "))
+            self._comments.append((len(self._lines), line, self._daemon))
+        elif line.raw or _is_representable(line):
+            text = f"{line.key} = {line.value if line.raw else escape_value(line.value)}"
+            bare = line.key if line.raw else f"{line.key} ="
+            self.add_text(text if line.value else bare, location=line.location)
         else:
-            reason = (
-                "cannot convert a value with a newline, surrounding spaces or placeholder syntax"
-            )
+            reason = "cannot convert a newline, surrounding spaces or placeholder syntax"
             self.add(setting_comment(line.key, line.value, reason, line.location))
-            if line.key in _USER_KEYS:
-                self.lines.append(f"{line.key} = {UNDETERMINED_USER}")
+            if line.key in ("uid", "gid"):
+                self.add_text(f"{line.key} = {UNDETERMINED_USER}")
 
-    def annotate(self, problems: Mapping[int, ConfigProblem]) -> list[str]:
-        """Return the lines, with a loss before each one that has a problem."""
-        lines: list[str] = []
-        for index, line in enumerate(self.lines):
-            if index in problems and index not in self._invalid:
-                location = self._locations.get(index, "")
-                lines += self._format_comment(_describe_refusal(problems[index], location))
-            lines.append(line)
-        return lines
+    def format_settings(self) -> str:
+        """Return the text without comments, and with absolute paths."""
+        text = "".join(f"{line}\n" for line, _, _ in self._lines)
+        return _resolve_marks(text, escape_value(self._directory))
 
-    def _format_comment(self, comment: Comment) -> Iterator[str]:
-        text = display_text(comment.text)
-        if comment.is_loss:
-            location = comment.location
-            if location[:1] in ("", ":"):
-                location = self._path + location
-            self.losses[escape_unprintable(f"{location}: {text}")] = rank(comment)
-            text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
-        for line in text.split("\n"):
-            yield f"; {escape_unprintable(line)}".rstrip()
+    def finish(self, problems: Mapping[int, ConfigProblem]) -> tuple[list[str], list[str]]:
+        """Return the lines, with each comment where it first applies, and the losses."""
+        for index, problem in problems.items():
+            _, location, daemon = self._lines[index]
+            self._comments.append((index, _describe_refusal(problem, location), daemon))
+        groups: dict[str, list[tuple[int, Comment, str]]] = {}
+        for entry in sorted(self._comments, key=lambda entry: entry[0]):
+            groups.setdefault(entry[1].text, []).append(entry)
+        lines = [[line] for line, _, _ in self._lines] + [[]]
+        losses = []
+        for group in reversed(groups.values()):
+            index, first, _ = group[0]
+            text = _resolve_marks(display_text(_merge(group)), self._directory, "")
+            if first.is_loss:
+                location = self._path * (first.location[:1] in ("", ":")) + first.location
+                losses.append(escape_unprintable(f"{location}: {text}"))
+                text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
+            lines[index].insert(0, f"; {escape_unprintable(text)}")
+        return [line for each in lines for line in each], losses[::-1]
+
+
+def _merge(group: list[tuple[int, Comment, str]]) -> str:
+    """Return the common text of comments, with their settings and daemons."""
+    first = group[0][1]
+    values: dict[str, dict[str, None]] = {}
+    for _, comment, _ in group:
+        key, _, value = comment.subject.partition(" = ")
+        values.setdefault(key, {})[value] = None
+    settings = (f"{key} = {', '.join(filter(None, each))}" for key, each in values.items())
+    subject = ", ".join(each.removesuffix(" = ") for each in settings)
+    daemons = ", ".join(dict.fromkeys(name for _, _, name in group if name))
+    return f"{subject}: {first.text}" + f" [{daemons}]" * bool(daemons) if subject else first.text
 
 
 def _describe_refusal(problem: ConfigProblem, location: str) -> Comment:
@@ -137,19 +173,6 @@ def _describe_refusal(problem: ConfigProblem, location: str) -> Comment:
     reason = secrets.hide_passwords(reason, problem.origin.value)
     key = origin.key or problem.daemon
     return setting_comment(key, origin.value or None, f"refused at startup: {reason}", location)
-
-
-def _find_error(line: Setting) -> str:
-    """Return the reason why lowsuper rejects a daemon setting, or ""."""
-    key = find_key(line.key)
-    if key is None:
-        return "unknown key; remove it"
-    try:
-        if not REFERENCE.search(line.value):
-            key.parse(line.value)
-    except ValueError as error:
-        return f"{error}; edit the value"
-    return ""
 
 
 def _needs_template(line: Setting) -> bool:

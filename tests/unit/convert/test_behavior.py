@@ -10,19 +10,14 @@ from tests.support.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 HELD = "Type=oneshot\nRemainAfterExit=yes\n"
-STDOUT = "\nstdout_logfile=/dev/stdout\nredirect_stderr=true"
 
 
 @pytest.fixture
 def convert(tmp_path):
-    """Return a function that converts a file in which SCRIPT is the path of a shell script.
+    """Return a function that converts a file to its daemons and the key of each loss."""
 
-    The function returns the daemons, and the key of each loss.
-    """
-
-    def run(name, text, script="", *, images=False):
-        (tmp_path / "script").write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / name).write_text(text.replace("SCRIPT", f"{tmp_path}/script"))
+    def run(name, text, *, images=False):
+        (tmp_path / name).write_text(text)
         result, losses = convert_with_losses(str(tmp_path / name), images=images)
         return load_text(result).daemons, [each.split()[1].rstrip(":") for each in losses]
 
@@ -30,54 +25,44 @@ def convert(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("lines", "script", "keys"),
+    ("lines", "keys"),
     [
-        (f"SCRIPT{STDOUT}", "echo a > /dev/stdout", ["command"]),
-        (f"SCRIPT{STDOUT}", "echo a >> /dev/stdout", []),
-        (f"SCRIPT{STDOUT}\nuser=nobody", "echo a > /dev/stdout", []),
-        ("SCRIPT\nredirect_stderr=true", "echo a > /dev/stdout", []),
-        ("SCRIPT\nstdout_logfile=/dev/stdout\nstderr_logfile=/dev/stderr", "echo >/dev/stdout", []),
-        ("a\nstopwaitsecs=3600", "", ["stopwaitsecs"]),
-        ("a\nstopwaitsecs=3600\nautorestart=false\nstartsecs=0", "", []),
-        ("a\nstopwaitsecs=30", "", []),
-        ('sh -c "nohup a &"', "", ["command"]),
-        ('bash -c "service a start"', "", ["command"]),
-        ('sh -c "a && kill -TERM $PPID"', "", ["command"]),
-        ("/usr/sbin/postfix start", "", ["command"]),
-        ("SCRIPT", "supervisorctl start b", ["command"]),
-        ("bash -e SCRIPT", "kill $(cat /run/supervisord.pid)", ["command"]),
-        ("./script\ndirectory=%(here)s", "service a start\nexit 0", ["command"]),
-        ("SCRIPT", "# see supervisorctl\nservice a start\nb &\nexec c", []),
-        ("npm start", "", []),
+        ("a\nstopwaitsecs=3600\nkillasgroup=false\nstartretries=99\nautorestart=false", []),
+        ('sh -c "nohup a &"', ["command"]),
+        ('bash -c "service a start"', ["command"]),
+        ('sh -c "a && kill -TERM $PPID"', ["command"]),
+        ("/usr/sbin/postfix start", ["command"]),
+        ("launch\nstartsecs=0", ["command"]),
+        ("serve\nstartsecs=0\nautorestart=true", []),
+        ("a\nstdout_logfile=/no/log", []),
+        ("a\nstdout_logfile=/no/log\nuser=nobody", ["stdout_logfile"]),
+        ("a\nstderr_syslog=true", ["stderr_logfile"]),
+        ("npm start", []),
     ],
 )
-def test_losses_of_a_supervisord_program(convert, lines, script, keys):
-    assert convert("a.conf", f"[program:a]\ncommand={lines}", script)[1] == keys
+def test_losses_of_a_supervisord_program(convert, lines, keys):
+    assert convert("a.conf", f"[program:a]\ncommand={lines}")[1] == keys
+
+
+def test_launcher_of_celery_workers_is_kept_running(convert):
+    [daemon], _ = convert("a.conf", "[program:a]\ncommand=/v/celery -A a multi start w")
+    assert "sleep infinity" in daemon.command.argv[2]
+    assert daemon.command.argv[4:] == ("/v/celery", "-A", "a", "multi", "start", "w")
 
 
 @pytest.mark.parametrize(
-    ("lines", "script", "keys"),
+    ("lines", "keys"),
     [
-        (f"{HELD}ExecReload=SCRIPT", "server &", ["ExecReload"]),
-        (f"{HELD}ExecReload=/bin/b restart", "", ["ExecReload"]),
-        (f"{HELD}ExecReload=SCRIPT", "nft -f rules", []),
-        ("EnvironmentFile=-/no/file\nExecReload=/bin/b $X", "", ["ExecReload"]),
-        ("EnvironmentFile=-/no/file\nExecStop=/bin/b a${X}", "", ["ExecStop"]),
-        ("EnvironmentFile=-/no/file\nExecReload=/bin/kill $MAINPID", "", []),
-        ("Environment=X=1\nExecReload=/bin/b $X", "", []),
-        ("ExecStartPost=SCRIPT", "", ["ExecStartPost"]),
-        ("ExecStartPost=SCRIPT", "echo $MAINPID", ["ExecStartPost"] * 2),
-        ("ExecStartPost=SCRIPT\nPrivateTmp=yes", "", ["ExecStartPost"] * 2),
-        ("ExecStartPost=SCRIPT\nPrivateNetwork=yes", "", ["ExecStartPost"] * 2),
-        ("Type=forking\nPIDFile=a.pid\nRestart=always", "", ["Restart"]),
-        ("Type=forking\nPIDFile=a.pid\nRestart=on-failure", "", []),
-        ("ExecStart=\nExecStart=!/bin/a\nUser=nobody", "", ["User"]),
-        ("Nice=3\nExecStartPre=+/bin/b", "", ["Nice"]),
-        ("Nice=3\nExecStartPre=/bin/b", "", []),
+        (f"{HELD}ExecReload=/bin/b", ["ExecReload"]),
+        ("ExecReload=/bin/b\nRuntimeDirectory=a\nKillMode=mixed\nRestart=always", []),
+        ("ExecStartPost=/bin/b\nPrivateTmp=yes", ["ExecStartPost"]),
+        ("ExecStart=\nExecStart=!/bin/a\nUser=nobody", ["User"]),
+        ("StandardOutput=journal", ["StandardOutput"]),
+        ("StandardError=syslog+console", ["StandardError"]),
     ],
 )
-def test_losses_of_a_service(convert, lines, script, keys):
-    assert convert("a.service", SERVICE + lines, script)[1] == keys
+def test_losses_of_a_service(convert, lines, keys):
+    assert convert("a.service", SERVICE + lines)[1] == keys
 
 
 @pytest.mark.parametrize(
@@ -98,10 +83,14 @@ def test_each_stop_command_has_the_time_of_the_unit(convert, lines, seconds):
     [
         ("deploy: {mode: replicated}", 0),
         ("deploy: {mode: global}", 1),
-        ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 1m30s}", 1),
-        ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 5s}", 2),
-        ("restart: always, healthcheck: {test: b, timeout: 3s}", 2),
-        ("healthcheck: {test: b, timeout: 10s}", 1),
+        ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 1m30s}", 0),
+        ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 5s}", 1),
+        ("healthcheck: {test: b, timeout: 20s}", 1),
+        ("image: a, container_name: b, networks: [n], expose: [1]", 0),
+        ("ports: ['8000:8000', '0.0.0.0:53:53/udp', 81, {target: 82, published: 82}]", 0),
+        ("ports: ['8080:80', {target: 82, published: 83}]", 1),
+        ("ports: ['127.0.0.1:80:80']", 1),
+        ("ports: ['[::1]:80:80']", 1),
     ],
 )
 def test_compose_setting_that_lowsuper_matches_is_no_loss(convert, keys, count):

@@ -267,7 +267,6 @@ def test_services_of_a_compose_file():
     assert web.chdir == f"{HERE}/src/in"
     assert web.envfile == (f"{HERE}/a.env", f"-{HERE}/b.env")
     assert "cgroup_memory_max = 1g\n" in text
-    assert "; user = ${U:-1000}:100: using the variable's current or default value" in text
     assert [(each.name, each.value) for each in web.env] == [("A", "1"), ("D", "010")]
     assert web.ready.target == "sh -c 'curl localhost:$PORT || exit 1'"
     assert daemons["spare"].start == "manual"
@@ -275,7 +274,6 @@ def test_services_of_a_compose_file():
     kept = daemons["kept"]
     assert kept.health.target == kept.ready.target == "curl 'a b'"
     assert (kept.health_every, kept.health_fails, kept.health_grace) == (30 * 10**9, 5, 60 * 10**9)
-    assert "; healthcheck: timeout = 3s: a health check times out" in text
     assert "; depends_on = db: ignored because the service does not start" in text
 
     values = {each.name: expand(each.value, {"X": "x y"}) for each in web.env_expand if each.value}
@@ -316,7 +314,7 @@ def test_compose_service_inherits_from_extends():
         "work",
         "beat",
     ]
-    assert "; other has no command in this file: the command is in another file" in text
+    assert "\n;[daemon:other]\n" in text
 
 
 def make_bomb():
@@ -382,7 +380,7 @@ def test_service_of_systemd():
     assert "hook-as-root = mkdirs:/run/web 0750 www-data\n" in text
     assert "RuntimeDirectoryMode" not in text
     assert web.protect_system == "full"
-    assert "; After = network.target" in text
+    assert "network.target" not in text
     with pytest.raises(ConvertError, match="only services"):
         systemd.parse("[Timer]\nOnCalendar=daily\n", "a.service")
 
@@ -390,9 +388,8 @@ def test_service_of_systemd():
 @pytest.mark.parametrize(("kind", "pidfile"), [("forking", "/run/a.pid"), ("simple", None)])
 def test_only_a_service_that_forks_has_its_pidfile(kind, pidfile):
     unit = f"[Service]\nType={kind}\nPIDFile=/run/a.pid\nExecStart=/bin/a\n"
-    daemons, text = convert(systemd.parse, unit, "a.service")
+    daemons, _ = convert(systemd.parse, unit, "a.service")
     assert daemons["a"].pidfile == pidfile
-    assert ("; PIDFile = /run/a.pid: not needed" in text) == (pidfile is None)
 
 
 TIMER = """
@@ -421,7 +418,7 @@ def test_timer_unit_schedules_its_service():
         assert (job.name, job.at, job.jitter) == ("a", ("30 4 * * mon-fri",), 7 * 86400 * 10**9)
     assert texts[0] == texts[1]
     comments = [line.partition(":")[0] for line in texts[0].splitlines()[1:] if line[:1] == ";"]
-    assert {"; ready = notify", "; Persistent = yes", "; OnCalendar = Fri *-*-13"} < {*comments}
+    assert {"; ready = notify", "; Persistent = yes", "; OnCalendar = Fri *-*-13"} == {*comments}
     assert [(each.name, each.path) for each in job.credentials] == [("key", "/etc/key")]
     done = subprocess.run(
         ["/bin/sh", "-c", job.command.argv[2].replace("/bin/job", "/usr/bin/env printf '%s $KEY'")],
@@ -520,7 +517,7 @@ def test_uwsgi_file_is_converted_to_equivalent_sections():
 
     assert show(new) == show(old)
     assert "; a cache\ncommand = memcached -p %(port), 50%%\n" in text
-    assert "; processes = 4: application server option" in text
+    assert "processes" not in text
     assert "\nhome = /srv/venv\n" in text, "a placeholder that is used"
 
 
@@ -528,7 +525,7 @@ def test_include_of_the_main_section_is_preserved():
     text = "[uwsgi]\nhook-pre-app = exec:migrate\n[cache]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     _, new = read_back(uwsgi.parse(text, f"{HERE}/a.ini"))
     assert "\n[cache]\nini = :lowsuper\n" in new
-    assert "; hook-pre-app = exec:migrate: lowsuper loads no application; use exec-as-user" in new
+    assert "; hook-pre-app: " in new
 
 
 SERVER_LINES = """\

@@ -29,10 +29,7 @@ def convert(tmp_path):
 @pytest.mark.parametrize(
     ("name", "lines", "expected"),
     [
-        ("a.service", "StandardOutput=journal", "log = journal"),
-        ("a.service", "StandardError=syslog", "log_stderr = syslog"),
         ("a.conf", "stdout_logfile=syslog", "log = syslog"),
-        ("a.conf", "stderr_syslog=true", "log_stderr = syslog"),
         ("a.service", "ExecStartPre=-+/bin/b", "pre_start = +-/bin/b"),
         ("a.service", "PermissionsStartOnly=1\nExecStopPost=/bin/b", "post_stop = +/bin/b"),
         ("a.service", "ExecStop=/bin/b", "stop_command = /bin/b"),
@@ -74,10 +71,9 @@ def test_setting_is_converted_without_a_loss(convert, name, lines, expected):
         ("a.service", "Restart=on-success"),
         ("a.conf", "stdout_capture_maxbytes=1MB"),
         ("a.conf", "stopsignal=NOPE"),
-        ("a.conf", "stdout_logfile=~/a"),
+        ("a.conf", "stdout_logfile=~/a\nuser=b"),
         ("a.conf", "command=service nginx start"),
-        ("a.service", "StandardOutput=append:/no/such/file"),
-        ("a.service", "TasksMax=99%"),
+        ("a.service", "StandardOutput=append:/no/such/file\nUser=b"),
         ("a.service", "SendSIGKILL=no"),
         ("a.conf", "autostart=%(ENV_FLAG)s"),
     ],

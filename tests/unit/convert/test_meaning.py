@@ -64,18 +64,10 @@ def test_access_paths_expose_only_what_systemd_exposes(convert, settings, mounts
     ("files", "key"),
     [
         ({"a.service": SERVICE + "ReadOnlyPaths=/"}, "ReadOnlyPaths"),
-        ({"a.service": SERVICE + "KillMode=mixed\nRestart=always"}, "KillMode"),
-        ({"a.service": SERVICE + "Type=notify\nRestart=on-failure"}, "Type"),
-        ({"a.service": SERVICE + "Type=notify\nExecStop=/bin/b"}, "ExecStop"),
         ({"a.service": SERVICE + "PrivateTmp=yes\nReadOnlyPaths=/tmp"}, "ReadOnlyPaths"),
         ({"a.service": SERVICE + "ReadWritePaths=-/dev/null"}, "ReadWritePaths"),
         ({"a.service": SERVICE + "ProtectHome=yes\nWorkingDirectory=-/root"}, "WorkingDirectory"),
-        ({"a.service": SERVICE + "StandardOutput=syslog\nSyslogIdentifier=b"}, "SyslogIdentifier"),
-        (
-            {"a.service": SERVICE + "ExecStopPost=DIR/s", "s": "#!/bin/sh\n$EXIT_CODE"},
-            "ExecStopPost",
-        ),
-        ({"a.service": "[Service]\nType=oneshot\nExecStart=sh -c 'a &'\nExecStart=b"}, "ExecStart"),
+        ({"a.service": SERVICE + "ExecStopPost=/bin/b $EXIT_CODE"}, "ExecStopPost"),
         ({"a.timer": "[Timer]\nOnUnitActiveSec=1h", "a.service": SERVICE}, "a.timer"),
         ({"a.conf": "[program:a]\ncommand=supervisorctl start b"}, "command"),
         ({"a.conf": "[program:a]\ncommand=a --detach"}, "command"),
@@ -110,8 +102,6 @@ def test_difference_is_reported(convert, files, key):
         ({"a.conf": "[supervisord]\nenvironment=A='%%%%'\n" + PROGRAM}, "env", "A=%%"),
         ({"a.conf": "[supervisord]\nuser=app\nlogfile=/a\n" + PROGRAM}, "logto2", "/a"),
         ({"a.conf": PROGRAM + "stdout_logfile=%(ENV_OUTPUT)s"}, "log", "stdout"),
-        ({"Procfile": "web: a"}, "env_default", "PWD=DIR"),
-        ({"a.ini": UWSGI + "chdir=/srv"}, "env_default", "PWD=/srv"),
         ({"a.ini": UWSGI + "chdir=%d"}, "chdir", "DIR/"),
         ({"a.ini": UWSGI + "ini = %p:b\n[b]"}, "ini", ":b"),
     ],
@@ -192,20 +182,14 @@ def test_anonymous_volumes_get_different_directories(convert):
     assert len({each.split(os.pathsep)[0] for each in values(text, "mounts")}) == 2
 
 
-@pytest.mark.parametrize(
-    ("settings", "keys"),
-    [("volumes: ['.:/d']", ["image"]), ("entrypoint: []", ["image", "entrypoint"])],
-)
-def test_discarded_files_and_command_of_an_image_are_reported(convert, settings, keys):
-    text = f"services: {{a: {{image: a, network_mode: host, {settings}}}}}"
-    assert convert({"compose.yaml": text}, images=True)[1] == keys
+def test_discarded_command_of_an_image_is_reported(convert):
+    assert convert(compose("image: a, entrypoint: []"), images=True)[1] == ["entrypoint"]
 
 
-@pytest.mark.parametrize("setting", ["container_name: $NAME", "networks: {n: {aliases: [a$NAME]}}"])
-def test_host_name_with_a_variable_is_reported(convert, setting):
-    assert "host name" in convert(compose(f"image: a, {setting}"), images=True)[1]
-    constant = setting.replace("$", "")
-    assert "host name" not in convert(compose(f"image: a, {constant}"), images=True)[1]
+@pytest.mark.parametrize("setting", ["container_name: a$N", "networks: {n: {aliases: [a$N]}}"])
+def test_host_name_with_a_variable_is_resolved(convert, setting):
+    text, _ = convert(compose(f"image: a, {setting}") | {".env": "N=pi"}, images=True)
+    assert "api" in values(text, "hosts")[0].split()
 
 
 def test_health_check_defaults(convert):
@@ -213,7 +197,7 @@ def test_health_check_defaults(convert):
     text, losses = convert(compose(f"image: a, restart: always, {check}"), images=True)
     assert (values(text, "health_every"), values(text, "health_fails")) == (["30s"], [])
     assert values(text, "ready") == values(text, "health")
-    assert losses.count("healthcheck") == 2  # the restart, and the shorter timeout
+    assert not losses
 
 
 def test_waiting_for_a_completion_instead_of_a_start_is_reported(convert):
@@ -222,8 +206,8 @@ def test_waiting_for_a_completion_instead_of_a_start_is_reported(convert):
     assert convert({"compose.yaml": text})[1] == ["depends_on"]
 
 
-@pytest.mark.parametrize(("value", "count"), [("dbdata", 2), ("/srv/db", 1)])
+@pytest.mark.parametrize(("value", "count"), [("dbdata", 1), ("/srv/db", 0)])
 def test_variable_that_may_name_a_volume_is_reported(convert, monkeypatch, value, count):
     monkeypatch.setenv("STORAGE", value)
     _, losses = convert(compose("image: a, volumes: ['${STORAGE}:/data']"), images=True)
-    assert losses.count("volumes") == count  # one asks to export the variable
+    assert losses == ["STORAGE", *["volumes"] * count]

@@ -42,7 +42,7 @@ def test_override_extends_and_include_are_merged(convert, tmp_path):
     included, main = spec.daemons
     assert (main.command.argv, main.user, main.hostname) == (("new",), "app", None)
     assert (main.envfile, included.chdir) == ((f"{tmp_path}/base/e",), f"{tmp_path}/more")
-    assert losses == {"base/b.yml:5", "compose.override.yml:1"}
+    assert losses == {"base/b.yml:5"}
 
 
 def test_limits_and_confinement_are_converted_without_loss(convert):
@@ -69,12 +69,24 @@ def test_non_root_service_gains_no_capability(convert):
     assert losses == {"compose.yaml:5"}
 
 
-def test_only_constants_are_copied_from_the_environment(convert):
-    files = service("restart: ${POLICY:-no}", "env_file: ${FILE:-a}", "environment: [A=$FILE]")
-    spec, text, losses = convert(files | {".env": "POLICY=on-failure\nFILE=classified\n"})
-    assert spec.daemons[0].restart == "on-failure"
+def test_dotenv_applies_to_every_key_but_secrets_are_not_copied(convert, tmp_path, monkeypatch):
+    monkeypatch.setenv("OUTER", "classified")
+    keys = ("image: app:${TAG:-latest}", "volumes: ['${DIR}:/a', '$PWD/b:/b']", "restart: $POLICY")
+    files = service(*keys, "env_file: [$OUTER, $TOKEN]", "environment: [A=$PRIVATE]")
+    files[".env"] = "TAG=v2\nDIR=./a\nPOLICY=on-failure\nTOKEN=classified\nPRIVATE=classified\n"
+    spec, text, losses = convert(files, images=True)
+    [daemon] = spec.daemons
+    assert (daemon.image.rpartition("/")[2], daemon.restart) == ("app:v2", "on-failure")
+    assert [each.source for each in daemon.mounts] == [f"{tmp_path}/a", f"{tmp_path}/b"]
     assert "classified" not in text
-    assert losses == {"compose.yaml:4", "compose.yaml:5"}
+    assert losses == {"compose.yaml:7"}
+
+
+def test_missing_socket_does_not_become_a_directory(convert, tmp_path):
+    volumes = "volumes: ['./docker.sock:/run/docker.sock', './data:/a', './data:/b']"
+    spec, _, losses = convert(service("image: a", volumes), images=True)
+    assert [hook.action.path for hook in spec.hooks] == [f"{tmp_path}/data"]
+    assert losses == {"compose.yaml:5"}
 
 
 @pytest.mark.parametrize(
@@ -132,7 +144,7 @@ def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
         (f"{tmp_path}/a;b", "/data/in", True),
         ("/x", "/y", False),
     ]
-    assert losses == {"compose.yaml:4", "compose.yaml:5", "compose.yaml:6"}
+    assert losses == {"compose.yaml:5", "compose.yaml:6"}
 
 
 def test_extra_hosts_take_precedence_over_services(convert):
@@ -201,13 +213,14 @@ def test_services_that_need_the_same_port_are_reported(convert, keys, conflicts)
 
 def test_dotenv_lines_that_honcho_reads_differently_are_reported(convert):
     _, text, losses = convert({"Procfile": "web: a\n", ".env": "A=1\nexport B=2\nC=top secret\n"})
-    assert losses == {".env:2", ".env:3"}
+    assert losses == {".env:2"}
+    assert "line 2, line 3:" in text
     assert "secret" not in text
 
 
 def test_everything_that_uwsgi_would_also_run_is_reported(convert):
     text = "[uwsgi]\nexec-asap = a\ncron = 1 1 1 1 1 b\nini = :more\n[more]\nhook-asap = exec:c\n"
-    assert convert({"a.ini": text})[2] == {"a.ini:2", "a.ini:3", "a.ini:6"}
+    assert "; exec-asap, cron, hook-asap: " in convert({"a.ini": text})[1]
 
 
 @pytest.mark.parametrize(
