@@ -89,7 +89,7 @@ def test_exit_status_of_failures(masters):
         (("web", "--", "sh", "-c", "kill -TERM $$"), 128 + signal.SIGTERM),
         (("web", "--", "no-such-program"), 127),
         (("web", "--", "/etc/passwd"), 126),
-        (("off", "--", "true"), 125),
+        (("off", "--", "false"), 1),
         (("*", "--", "true"), 125),
         (("unknown", "--", "true"), 125),
         (("--timeout", "0.2", "web", "--", "sleep", "1000"), 124),

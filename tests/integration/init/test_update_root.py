@@ -146,10 +146,8 @@ def test_record_is_shared_with_earlier_releases(old_script):
     boot("b", "a b tried")
     run_script(SCRIPT, "confirm", "app")
     assert read_record() == ["b", "confirmed", "a"]
-    assert (
-        run_script(old_script, "status")
-        == run_script(SCRIPT, "status").splitlines(keepends=True)[0]
-    )
+    old, new = (run_script(each, "status").splitlines() for each in (old_script, SCRIPT))
+    assert old in (new[:1], new)  # 0.4.0 added the second line
     run_script(old_script, "confirm", "app")
     assert read_record() == ["b", "confirmed", "a"]
     run_script(old_script, "install", "image")

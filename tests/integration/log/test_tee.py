@@ -238,18 +238,16 @@ def test_silent_daemons_use_few_resources(masters, out):
     assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) <= 8
 
 
-def test_some_daemons_write_directly_to_the_masters_output(masters, out, tmp_path):
+def test_some_daemons_write_directly_to_the_masters_output(masters, tmp_path):
     masters.allow_survivors()
     text = (
         "attach-daemon2 = name=direct,cmd=sleep 1000,log=stderr\n"
         f"attach-daemon2 = name=smart,cmd=sleep 1000,pidfile={tmp_path}/x.pid,daemonize\n"
         "attach-daemon2 = name=reads,cmd=sleep 1000,stdin\n"
     )
-    master = begin(masters, out, text)
-    wait_until(lambda: b"ready: 3" in out.read_bytes(), "it does not start")
+    master = masters.start(text)
     for name in ("direct", "smart", "reads"):
-        pid = pid_in(out, name)
-        assert os.path.samefile(f"/proc/{pid}/fd/2", out)
+        assert os.path.samefile(f"/proc/{master.pid_of(name)}/fd/2", f"/proc/{master.pid}/fd/2")
     assert find_tee(master) == 0
 
 
