@@ -40,8 +40,8 @@ DEFERRED = {
     "lowsuper.control": ("socket",),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
-        *("devices", "disabled", "legion", "overlap", "requests", "rollout", "rollout_plan"),
-        "watched_files",
+        *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
+        *("apply", "plan", "recovery", "rollout"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook", "template"),

@@ -351,7 +351,7 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
 
 def name_stage(stage: str | None) -> str | None:
     """Return the `rollout` field for a stage. A trial that a sibling has ended has failed too."""
-    return "failed" if stage == "unconfirmed" else stage
+    return "failed" if stage in ("unconfirmed", "reverted") else stage
 
 
 def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | None:
@@ -370,6 +370,7 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
         "active": f"the new process is on trial{serves}",
         "failed": f"the new release has failed{serves}{advice}",
         "unconfirmed": f"the new release has failed in another replica{serves}{advice}",
+        "reverted": f"the new release has failed, and the previous settings are back{advice}",
         "skipped": f"still on the previous release after a failed deployment{advice}",
     }
     return None if stage is None else texts[stage]

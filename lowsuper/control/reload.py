@@ -23,6 +23,7 @@ from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
 from lowsuper.core.reload import changes, names, succession
+from lowsuper.core.reload.changes import IN_PLACE, REMOVE
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -85,7 +86,8 @@ class ReloadHandler:
         if not self._supervisor.is_drained:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
-        names = [*differences.added, *differences.removed, *differences.restarted]
+        restarted = (x.name for x in differences.plan if x.method not in (IN_PLACE, REMOVE))
+        names = list(dict.fromkeys((*differences.added, *differences.removed, *restarted)))
         runs = dict.fromkeys(self._find_on_trial(differences), 0) | dict(result.runs)
         earlier, runs = self._unproven.add(runs)
         is_removal = bool({x.name for x in before.daemons}.intersection(differences.removed))
@@ -123,7 +125,7 @@ class ReloadHandler:
             active, started = self._supervisor.spec, self._supervisor.specs
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
-            differences = changes.compare(active, started, new)
+            differences = self._supervisor.add_plan(changes.compare(active, started, new), new)
             envfiles = self._master.runs.find_changed_envfiles()
             return success_response(changes=describe_changes(differences, envfiles))
 
@@ -147,17 +149,15 @@ class ReloadHandler:
             return
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
-        lingering = (*master.deployment.old_instances, *master.deployment.retained)
-        staying = {old for _, old in lingering} & {*differences.returning}
+        started = {each.name for each in differences.plan if each.method != IN_PLACE}
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
-            if each.name in (*differences.added, *differences.restarted)
+            if each.name in started
             and each.name not in master.manually_stopped
             and each.name not in blocked
-            and each.name not in staying
             and each.legion in (None, *lord_of)
             and (starts_with_master(each) or _is_restarted(each, states))
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Down
 from lowsuper.core.master import is_inactive
-from lowsuper.core.spec.model import Generation, differs_only_in_health, generation_of
+from lowsuper.core.spec.model import HEALTH_FIELDS, POLICY_FIELDS, Generation, generation_of
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import Command, EnvChange
 
@@ -114,11 +114,17 @@ class DaemonTable:
         spec, configured = self.specs[name], self.configured.get(name)
         if configured is None or configured is spec:
             return False
-        is_active = not is_inactive(self.states[name])
-        if is_active and not differs_only_in_health(spec, configured):
+        if is_inactive(self.states[name]):
+            self.move(name)
+            return False
+        updated = configured.replace(origin=spec.origin, stem=spec.stem)
+        if (
+            updated == spec
+            or updated.replace(**{x: getattr(spec, x) for x in POLICY_FIELDS}) != spec
+        ):
             return False
         self.move(name)
-        return is_active
+        return any(getattr(spec, each) != getattr(updated, each) for each in HEALTH_FIELDS)
 
     def split(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias`, and mark the daemon as down."""
@@ -138,6 +144,13 @@ class DaemonTable:
         old = self.specs[alias]
         if old.original is not None:
             self._replace_spec(name, old.original.replace(generation=old.generation))
+
+    def revert(self, previous: DaemonSpec) -> None:
+        """Return a daemon to an earlier specification, which has an explicit generation."""
+        is_current = previous.generation == generation_of(self.master_spec)
+        self._replace_spec(
+            previous.name, previous.replace(generation=None) if is_current else previous
+        )
 
     def remove(self, name: str) -> None:
         """Discard a daemon."""

@@ -11,6 +11,7 @@ from lowsuper.core.base.record import Record
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.reload.changes import Change
     from lowsuper.core.reload.succession import Successions
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import Hook
@@ -471,17 +472,11 @@ class ConfigReloaded(Record):
 
 
 class ConfigApplied(Record):
-    """`apply` has activated the new configuration, which affects the listed daemons."""
+    """`apply` has activated the new configuration."""
 
-    added: tuple[str, ...]
-    removed: tuple[str, ...]
-    changed: tuple[str, ...]
+    plan: tuple[Change, ...]  # see `core.master.plan`
     successions: Successions = ()  # see `core.reload.succession`
-    updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
-    new_dependencies: tuple[tuple[str, str], ...] = ()  # (changed daemon, added dependency)
-    dropped_requirements: tuple[tuple[str, str], ...] = ()  # (changed daemon, what it required)
-    replacements: Successions = ()  # see `core.reload.succession.find_replacements`
-    returning: tuple[str, ...] = ()  # added daemons whose process from before is unchanged
+    added: tuple[str, ...] = ()
     former_dependencies: tuple[tuple[str, str], ...] = ()  # see `changes.find_former_dependencies`
 
 

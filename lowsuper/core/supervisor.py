@@ -72,12 +72,12 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.master import legion
+from lowsuper.core.master import legion, plan
 from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
-from lowsuper.core.master.pending import find_owner
-from lowsuper.core.reload import changes, substitutes, succession
+from lowsuper.core.master.pending import find_owner, find_previous
+from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 
@@ -248,6 +248,10 @@ class Supervisor:
             if name in self.table.specs and name not in pinned and self.table.refresh(name):
                 self._followups.append((name, HealthConfigChanged()))
 
+    def _outlasts_reload(self, name: str) -> bool:
+        """Return whether a reload leaves a daemon alone. Others stop with their old settings."""
+        return name in self.master.reload.survivors or master.is_inactive(self.states[name])
+
     def _awaits_lookup(self, name: str) -> bool:
         """Return whether a smart daemon's specification is needed to find and stop its process."""
         order = self.master.order
@@ -398,7 +402,9 @@ class Supervisor:
         now, pinned = self._effects.now(), self.master.deployment.pinned
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
-            self._refresh(n for n in self.table.configured if not self._awaits_lookup(n))
+            is_applied = isinstance(event, ConfigApplied)
+            names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
+            self._refresh(n for n in names if not self._awaits_lookup(n))
         elif pinned is not self.master.deployment.pinned:
             self._refresh(n for n in pinned if not self._awaits_lookup(n))
         for action in actions:
@@ -463,6 +469,8 @@ class Supervisor:
         """Let a daemon's next run use the current configuration, unless it is pinned."""
         if name not in self.master.deployment.pinned:
             self.table.move(name)
+        elif previous := find_previous(self.master, name):
+            self.table.revert(previous)
 
     def _rename_old_instance(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias` and mark the daemon as down."""
@@ -544,15 +552,17 @@ class Supervisor:
             (None, ConfigRejected() if spec is None else PendingConfig(spec, incremental))
         )
 
+    def add_plan(self, diff: changes.ConfigDiff, spec: MasterSpec) -> changes.ConfigDiff:
+        """Complete a comparison with `spec` by what `apply` would do now."""
+        return plan.make_plan(
+            diff, self.spec, self.specs, spec, self.master, self.states, self._effects.resolve_path
+        )
+
     def _activate(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
         """Activate a configuration in short steps. No events are handled in the meantime."""
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
-        successions = succession.find_successions(
-            self.table.specs, spec, self._effects.resolve_path
-        )
-        successions += substitutes.find_substitutes(self.table.specs, spec) if diff.removed else ()
-        replacements = succession.find_replacements(self.table.specs, spec) if diff.removed else ()
+        diff = self.add_plan(diff, spec)
         active = (x for x in self.specs.values() if not master.is_inactive(self.states[x.name]))
         former = changes.find_former_dependencies(active, spec)
         yield
@@ -560,19 +570,9 @@ class Supervisor:
         self._previous = self.spec
         self._install_spec(spec)
         yield
-        loaded = ConfigApplied(
-            diff.added,
-            diff.removed,
-            diff.restarted,
-            successions,
-            diff.updated_in_place,
-            diff.new_dependencies,
-            diff.dropped_requirements,
-            replacements,
-            diff.returning,
-            former,
-        )
-        reloaded = ConfigReloaded(successions, (*diff.added, *diff.restarted), diff.added, former)
+        loaded = ConfigApplied(diff.plan, diff.successions, diff.added, former)
+        changed = (*diff.added, *diff.restarted)
+        reloaded = ConfigReloaded(diff.successions, changed, diff.added, former)
         self._followups.append((None, loaded if incremental else reloaded))
 
     def _restore(self) -> Iterator[None]:

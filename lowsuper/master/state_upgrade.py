@@ -61,7 +61,8 @@ _ALIAS_FIELDS = ("name", "restart", "on_give_up", "health", "groups")  # see `Da
 
 def upgrade(fields: Fields) -> None:
     """Convert a decoded state of any supported version in place."""
-    for version, step in enumerate((_upgrade_to_2, _upgrade_to_3, _upgrade_to_4), 2):
+    steps = _upgrade_to_2, _upgrade_to_3, _upgrade_to_4, _upgrade_to_5
+    for version, step in enumerate(steps, 2):
         if fields["version"] < version:
             step(fields)
 
@@ -154,6 +155,34 @@ def _upgrade_to_4(fields: Fields) -> None:
     }
 
 
+def _upgrade_to_5(fields: Fields) -> None:
+    """Turn the sets of names that described a deployment into outcomes and planned changes."""
+    deployment = fields["master"].get("deployment", {})
+
+    def take(field: str) -> list[Any]:
+        return list(deployment.pop(field, {}).get("items", ()))
+
+    outcomes = {name: x for x in ("skipped", "unconfirmed", "failed") for name in take(x)}
+    configured = {each["name"]: each for each in fields["spec"].get("daemons", ())}
+    pinned, adjusted = deployment.get("pinned", {}).get("items", ()), {*take("adjusted")}
+    owners = (name for name, _ in deployment.get("old_instances", ()))
+    changes: dict[str, Fields] = {
+        name: {
+            "method": "in-place" if name in adjusted else "one-by-one",
+            "has_trial": True,
+            "awaited": configured[name].get("requires", []),
+        }
+        for name in (*pinned, *owners)
+        if name in configured
+    }
+    for name, node in take("new_dependencies"):
+        changes.get(name, {}).setdefault("gained", []).append(node)
+    for name, removed in take("retained"):
+        changes.setdefault(removed, {"method": "remove", "dependents": []})["dependents"] += [name]
+    deployment["outcomes"] = to_plain(frozenset(outcomes.items()))
+    deployment["changes"] = [{CLASS: "Change", "name": n, **each} for n, each in changes.items()]
+
+
 def _rename(old: Fields, names: dict[str, str]) -> Fields:
     return {new: old[name] for name, new in names.items() if name in old}
 
@@ -203,49 +232,60 @@ def _recover_generation(daemon: Fields, fields: Fields) -> None:
         }
 
 
+def _differs(spec: Fields, configured: Fields) -> bool:
+    """Return whether a daemon is configured otherwise than `spec`."""
+    name, ignored = spec["name"], {"origin": None}
+    return name in configured and configured[name] | ignored != spec | ignored
+
+
 def _convert_deployment(
     old: Fields, configured: Fields, started: Fields, retrying: set[str]
 ) -> Fields:
-    """Convert rollouts, each a queue whose first daemon is on trial if its restart has begun."""
-
-    def set_of(name: str) -> str:
-        return name.rpartition("-")[0] if configured.get(name, {}).get("replica") else name
-
-    def differs(name: str, spec: Fields | None = None) -> bool:
-        ignored = {"origin": None}
-        return (
-            name in configured and configured[name] | ignored != (spec or started[name]) | ignored
-        )
-
-    failed = {name for name, _ in old.get("failed_rollouts", ()) if name in configured}
+    """Convert the rollouts and overlapping restarts of version 3."""
+    failed = {name for name, _ in old.get("failed_rollouts", ())} & configured.keys()
     skipped = {name for _, names in old.get("failed_rollouts", ()) for name in names}
-    on_trial = {name for name, _ in old.get("aside", ()) if name in configured}
-    on_trial -= {n for n in on_trial if configured[n].keys() & {"at", "every"}}
-    retried = on_trial & retrying
-    outdated = set[str]()
-    for name, alias in old.get("aside", ()):
-        if name in on_trial:  # restore what an old instance lacks from the configuration
-            kept = {key: configured[name][key] for key in configured[name].keys() & _ALIAS_FIELDS}
-            original = {k: v for k, v in started[alias].items() if k not in _ALIAS_FIELDS} | kept
-            started[alias]["original"] = original
-            outdated.update([alias] if differs(name, original) else ())
-    rollouts, queued = [], set[str]()
+    outdated = {name for name, spec in started.items() if _differs(spec, configured)}
+    on_trial, pinned = _convert_old_instances(old.get("aside", ()), configured, started)
+    failed |= on_trial & retrying
+    rollouts = []
     for names, previous_run, _ in old.get("rollouts", ()):
-        queue = [name for name in names[previous_run >= 0 :] if name in configured]
+        # The first daemon is on trial if its restart has begun.
         current = [name for name in names[: previous_run >= 0] if name in configured]
-        sets = {set_of(name) for name in names}
-        done = [name for name in configured if set_of(name) in sets and name not in names]
-        done = [name for name in done if not differs(name)]
+        queue = [name for name in names[previous_run >= 0 :] if name in configured]
+        done = _list_siblings(names, configured, {*names, *outdated})
         if queue or current:
             rollouts.append({CLASS: "RolloutQueue", "queue": queue, "updated": done + current})
         on_trial.update(current)
-        queued.update(queue)
+        pinned |= outdated.intersection(queue)
     return {
         CLASS: "Deployment",
         "rollouts": rollouts,
         "trials": [{CLASS: "Trial", "name": name} for name in sorted(on_trial)],
         "old_instances": old.get("aside", []),
-        "pinned": _as_set(outdated.union(filter(differs, queued | skipped))),
-        "failed": _as_set(failed | retried),
+        "pinned": _as_set(pinned | (outdated & skipped)),
+        "failed": _as_set(failed),
         "skipped": _as_set(skipped & configured.keys()),
     }
+
+
+def _list_siblings(names: list[str], configured: Fields, excluded: set[str]) -> list[str]:
+    def set_of(name: str) -> str:
+        return name.rpartition("-")[0] if configured.get(name, {}).get("replica") else name
+
+    sets = {*map(set_of, names)}
+    return [name for name in configured if set_of(name) in sets and name not in excluded]
+
+
+def _convert_old_instances(
+    pairs: list[list[str]], configured: Fields, started: Fields
+) -> tuple[set[str], set[str]]:
+    """Restore what old instances lack; return their daemons, and the aliases that are outdated."""
+    owners, outdated = set[str](), set[str]()
+    for name, alias in pairs:
+        if name in configured and not configured[name].keys() & {"at", "every"}:
+            kept = {key: configured[name][key] for key in configured[name].keys() & _ALIAS_FIELDS}
+            original = {k: v for k, v in started[alias].items() if k not in _ALIAS_FIELDS} | kept
+            started[alias]["original"] = original
+            owners.add(name)
+            outdated.update([alias] if _differs(original, configured) else ())
+    return owners, outdated

@@ -59,9 +59,10 @@ from lowsuper.core.master import (
     dependencies,
     step,
 )
+from lowsuper.core.master.plan import make_plan
 from lowsuper.core.master.states import Ordering, Reloading
 from lowsuper.core.reload.changes import compare
-from lowsuper.core.reload.succession import exclusive_resources, find_successions
+from lowsuper.core.reload.succession import resources_of
 from lowsuper.core.report.log_events import ShutdownStarted
 from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -312,13 +313,13 @@ class MasterMachine(RuleBasedStateMachine):
 
     def take_place(self, name):
         """Start a daemon; any predecessor in the same place must have exited."""
-        had = exclusive_resources(self.runs[name]) if name in self.runs else set()
+        had = resources_of(self.runs[name], str) if name in self.runs else set()
         self.specs[name] = self.runs[name] = self.wanted[name]
-        new = exclusive_resources(self.wanted[name]) - had
+        new = resources_of(self.wanted[name], str) - had
         for other, state in self.daemons.items():
             if other != name and not isinstance(state, Down | Finished):
-                stays = exclusive_resources(self.wanted[other]) if other in self.wanted else set()
-                left = exclusive_resources(self.runs[other]) - stays
+                stays = resources_of(self.wanted[other], str) if other in self.wanted else set()
+                left = resources_of(self.runs[other], str) - stays
                 assert not left & new, "started beside whom it replaces"
 
     def find_barred(self):
@@ -363,13 +364,13 @@ class MasterMachine(RuleBasedStateMachine):
             return
         self.previous, self.reloaded = self.spec, True
         there = self.install(self.next_spec)
-        heirs = find_successions(there, self.spec, str)
+        differ = compare(self.previous, there, self.spec)
+        differ = make_plan(differ, self.previous, there, self.spec, self.state, self.daemons, str)
         if applies:
-            differ = compare(self.previous, there, self.spec)
             self.unwanted.update(differ.restarted)
-            self.send(ConfigApplied(differ.added, differ.removed, differ.restarted, heirs))
+            self.send(ConfigApplied(differ.plan, differ.successions, differ.added))
         else:
-            self.send(ConfigReloaded(heirs))
+            self.send(ConfigReloaded(differ.successions))
 
     @precondition(lambda self: self.code is None)
     @rule(signal=SIGNALS)

@@ -529,8 +529,9 @@ class SimulatedSmartManager:
             )
         if ends and not daemon_run.asked:
             daemon_run.asked = True
-            steps = 2 if signal == daemon_run.spec.reload_signal else 1  # the stop signal follows
-            self.host.at(steps * daemon_run.spec.stop_timeout + 1, self._check_deadline, daemon_run)
+            spec = self.world.supervisor.specs[daemon_run.name]  # `apply` changes it in place
+            steps = 2 if signal == spec.reload_signal else 1  # the stop signal follows
+            self.host.at(steps * spec.stop_timeout + 1, self._check_deadline, daemon_run)
         process = self._alive(daemon_run.named) or self._alive(daemon_run.launched)
         if daemon_run.named and self._alive(daemon_run.named) is None:
             process = None

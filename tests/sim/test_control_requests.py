@@ -40,6 +40,7 @@ def configurations(draw):
         *(
             daemon(
                 name,
+                nice=draw(st.sampled_from([0, 1])),
                 stop_signal=draw(st.sampled_from([2, 15])),
                 requires=tuple(names[:1]) if index and draw(st.booleans()) else (),
                 after=tuple(names[1:2]) if index > 1 and draw(st.booleans()) else (),
@@ -64,8 +65,7 @@ def test_apply_matches_reload_and_touches_only_changed_daemons(old, new, seed):
     assert list(one.supervisor.states) == list(other.supervisor.states)
     assert one.supervisor.master.active_count == len(new.daemons)
     for each in new.daemons:
-        same = each.name in specs and specs[each.name] == each
-        if same:
+        if each.name in specs and specs[each.name].nice == each.nice:
             assert one.supervisor.states[each.name].run == before[each.name]
         elif each.name in specs:
             assert one.supervisor.states[each.name].run > before[each.name]
@@ -76,8 +76,8 @@ def test_apply_matches_reload_and_touches_only_changed_daemons(old, new, seed):
 
 
 def test_apply_reports_changed_daemons():
-    old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
-    new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
+    old = config(daemon("kept"), daemon("gone"), daemon("changed", nice=2))
+    new = config(daemon("added"), daemon("kept"), daemon("changed", nice=3))
     world = apply(SimulatedMaster(old).boot().run(SECOND), new)
     assert world.logged(ApplyStarted) == [ApplyStarted(("added",), ("gone",), ("changed",))]
     assert {name: len(times) for name, times in world.spawned.items()} == {

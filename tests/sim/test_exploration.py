@@ -25,6 +25,15 @@ BOUNDS = {  # commands, faults, races; about a minute in total
     "shared-probe": [(4, 2, 1)],
     "migration": [(4, 1, 0), (2, 1, 1)],
     "stack": [(2, 1, 0), (1, 2, 1)],
+    "rename": [(2, 1, 0)],
+    "removal": [(2, 1, 0)],
+    "exchange": [(2, 2, 0), (1, 2, 1)],
+    "shared-port": [(2, 1, 0)],
+    "volume": [(2, 1, 0)],
+    "stop-first": [(3, 1, 0)],
+    "revert": [(2, 1, 0)],
+    "revert-replicas": [(2, 1, 0)],
+    "revert-overlap": [(2, 1, 0)],
 }
 
 

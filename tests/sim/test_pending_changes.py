@@ -64,7 +64,7 @@ def test_dependency_waits_for_a_process_that_is_already_stopping(beginning, comm
     [
         (daemon("other"),),
         (DB.replace(env=("A=1",)),),
-        (DB.replace(env=("A=1",)), WORKER.replace(requires=())),
+        (DB.replace(env=("A=1",)), WORKER.replace(requires=(), nice=1)),
     ],
 )
 def test_processes_stop_in_the_order_of_the_configuration_that_started_them(verb, daemons):
@@ -77,7 +77,9 @@ def test_processes_stop_in_the_order_of_the_configuration_that_started_them(verb
 @pytest.mark.parametrize("verb", ["apply", "reload"])
 def test_reversed_dependency_does_not_deadlock(verb):
     world = boot(DB, WORKER, w=[SLOW, Behaviour()])
-    getattr(world, verb)(config(DB.replace(requires=("w",)), WORKER.replace(requires=())))
+    getattr(world, verb)(
+        config(DB.replace(requires=("w",), nice=1), WORKER.replace(requires=(), nice=1))
+    )
     world.run(60 * SECOND)
     assert all(isinstance(x, Up) and x.run > 1 for x in world.supervisor.states.values())
 

@@ -470,11 +470,12 @@ class SimulatedMaster:
         daemon_run = self.live[name]
         self.rule(daemon_run.run == run, f"signal to {name}.{run}, but {daemon_run.run} lives")
         daemon_run.asked += 1
-        limit = 2 if daemon_run.spec.reload_signal is None else 3
+        spec = self.supervisor.specs[name]  # `apply` changes these settings in place
+        limit = 2 if spec.reload_signal is None else 3
         self.rule(daemon_run.asked <= limit, f"{name}.{run}: too many stop signals")
         if daemon_run.asked == 1:
-            steps = 2 if signal == daemon_run.spec.reload_signal else 1  # the stop signal follows
-            self.at(steps * daemon_run.spec.stop_timeout + 1, self._check_deadline, daemon_run)
+            steps = 2 if signal == spec.reload_signal else 1  # the stop signal follows
+            self.at(steps * spec.stop_timeout + 1, self._check_deadline, daemon_run)
         if daemon_run.behaviour.storms:
             daemon_run.children += 1
         if daemon_run.main and daemon_run.ran and daemon_run.behaviour.stops_after is not None:

@@ -2,9 +2,9 @@
 
 `step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
 defined in `phases`. `states` defines the state, and `pending` tells what it holds for one daemon.
-`start_order` and `stop_order` follow the dependencies, `rollout` moves daemons to a new release,
-and `requests` handles commands for individual daemons. `decode`, `hooks` and `throttle` also serve
-the supervisor of a jail.
+`start_order` and `stop_order` follow the dependencies, and `requests` handles commands for
+individual daemons. `plan` decides on a deployment, which `apply`, `rollout` and `recovery` carry
+out. `decode`, `hooks` and `throttle` also serve the supervisor of a jail.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from lowsuper.core.master.conditions import (
     is_start_pending,
 )
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_serving_old_instances
+from lowsuper.core.master.pending import changes_of, find_serving_old_instances
 from lowsuper.core.master.states import RUNNING
 
 TYPE_CHECKING = False
@@ -125,10 +125,10 @@ def applies(index: DaemonIndex, state: MasterState, name: str, node: str) -> boo
 
     A daemon on an earlier configuration needs neither the new dependencies nor the new migrations.
     """
-    deployment = state.deployment
-    return name not in deployment.pinned or not (
-        (name, node) in deployment.new_dependencies or index.members(node) <= index.oneshots
-    )
+    if name not in state.deployment.pinned:
+        return True
+    change = changes_of(state).get(name)
+    return not ((change and node in change.gained) or index.members(node) <= index.oneshots)
 
 
 def select_unhindered(

@@ -19,6 +19,7 @@ from lowsuper.core.master import (
     dependencies,
     legion,
     overlap,
+    recovery,
     rollout,
     start_order,
     stop_order,
@@ -27,6 +28,7 @@ from lowsuper.core.master import (
 from lowsuper.core.master.conditions import has_failed, is_inactive
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
+    changes_of,
     find_owner,
     find_pending,
     find_serving_old_instances,
@@ -75,7 +77,7 @@ def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: 
         case StartOutcome():
             state = _on_start_outcome(state, event)
         case RunFailed():
-            return rollout.on_run_failed(spec, state, event, daemons)
+            return recovery.on_run_failed(spec, state, event, daemons)
         case DaemonDown():
             if event.abandoned:
                 state = state.replace(code=state.code or EXIT_ABANDONED)
@@ -127,7 +129,8 @@ def _find_given_up(
     if daemon is None or not failed or state.phase == STOPPING or name in state.order.restarting:
         return None
     is_covered = name in find_serving_old_instances(state, daemons) or (
-        state.deployment.is_unfinished and rollout.is_covered(spec, state, name, daemons)
+        state.deployment.is_unfinished
+        and (rollout.is_covered(spec, state, name, daemons) or recovery.is_covered(state, name))
     )
     return daemon if is_scheduled(daemon) or not is_covered else None
 
@@ -169,7 +172,9 @@ def _on_down(
         return state, actions
     daemon, this = index_of(spec).by_name.get(name), {name}
     if daemon is None:
-        deployment = state.deployment
+        deployment, change = state.deployment, changes_of(state).get(name)
+        if was_stopped and change and change.substitutes:
+            return state, actions  # it may have to come back; see `recovery`
         others = tuple(pair for pair in deployment.old_instances if pair[1] != name)
         state = state.with_deployment(old_instances=others, pinned=deployment.pinned - this)
         return state, (*actions, RemoveDaemon(name))

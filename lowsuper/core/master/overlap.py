@@ -19,10 +19,11 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,
+    find_previous,
     find_serving_old_instances,
     is_stopped,
 )
-from lowsuper.core.master.states import START, TERMINATE, MasterState
+from lowsuper.core.master.states import FAILED, START, TERMINATE, MasterState
 from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
@@ -160,7 +161,12 @@ def stop_old_instances(
 ) -> Result:
     """Stop the old instances of these daemons; the runs of scheduled daemons continue."""
     owners = {each.name for each in index_of(spec).select(names) if not is_scheduled(each)}
-    aliases = {*find_old_instances(state, owners)} - state.order.stopping
+    aliases = {
+        alias
+        for name, alias in state.deployment.old_instances
+        if name in owners and alias not in state.order.stopping
+        if alias.startswith(f"{name}~") or not find_previous(state, name)  # surplus replicas stay
+    }
     return stop_order.stop(spec, state, aliases, STOP_REASON, daemons)
 
 
@@ -175,7 +181,7 @@ def needs_fallback(spec: MasterSpec, state: MasterState, alias: str, daemons: Da
     is_working = (
         isinstance(current, Up) and current.ready and (is_credible or not current.confirm_at)
     )
-    is_refused = name in state.deployment.failed or _is_blocked_by_change(
+    is_refused = (name, FAILED) in state.deployment.outcomes or _is_blocked_by_change(
         spec, state, name, daemons
     )
     return is_refused and not is_working and name not in state.manually_stopped

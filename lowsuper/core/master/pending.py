@@ -6,20 +6,30 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.daemon import Down
 from lowsuper.core.master.conditions import is_inactive, is_serving
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.states import BOOTING, DROP_PRIVILEGES, RELOADING, START
+from lowsuper.core.master.states import (
+    BOOTING,
+    DROP_PRIVILEGES,
+    FAILED,
+    RELOADING,
+    REVERTED,
+    SKIPPED,
+    START,
+    UNCONFIRMED,
+)
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
     from typing import Literal
 
-    from lowsuper.core.master.states import Daemons, MasterState, Names
+    from lowsuper.core.master.states import Daemons, MasterState, Names, Outcome
+    from lowsuper.core.reload.changes import Change
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     StopStage = Literal["", "queued", "stopping"]
     StartStage = Literal["", "after-stop", "blocked", "waiting", "starting"]
-    RolloutStage = Literal["active", "queued", "failed", "unconfirmed", "skipped"]
+    RolloutStage = Literal["active", "queued"] | Outcome
 
 
 class Pending(Record):
@@ -55,15 +65,38 @@ def find_pending(state: MasterState, name: str) -> Pending:
 
 def _find_rollout_stage(state: MasterState, name: str) -> RolloutStage | None:
     deployment = state.deployment
-    if name in deployment.failed:  # also while an unattended retry is on trial
-        return "failed"
+    for outcome in (FAILED, REVERTED):  # also while a retry or the previous release is on trial
+        if (name, outcome) in deployment.outcomes:
+            return outcome
     if any(each.name == name for each in deployment.trials):
         return "active"
     if any(name in each.queue for each in deployment.rollouts):
         return "queued"
-    if name in deployment.unconfirmed:
-        return "unconfirmed"
-    return "skipped" if name in deployment.skipped or name in deployment.pinned else None
+    if (name, UNCONFIRMED) in deployment.outcomes:
+        return UNCONFIRMED
+    return SKIPPED if (name, SKIPPED) in deployment.outcomes or name in deployment.pinned else None
+
+
+_latest: tuple[tuple[Change, ...], dict[str, Change]] = (), {}
+
+
+def changes_of(state: MasterState) -> Mapping[str, Change]:
+    """Return the unfinished changes by daemon name, reusing the previous result if possible."""
+    global _latest  # noqa: PLW0603
+    if _latest[0] is not (changes := state.deployment.changes):
+        _latest = changes, {each.name: each for each in changes}
+    return _latest[1]
+
+
+def find_previous(state: MasterState, name: str) -> DaemonSpec | None:
+    """Return the specification that a failed deployment has sent a daemon back to, if any."""
+    change = changes_of(state).get(name)
+    return change.previous if change is not None and change.is_undone else None
+
+
+def is_substitute(state: MasterState, name: str) -> bool:
+    """Return whether a removed daemon is ready to take the place of this one again."""
+    return any(name in each.substitutes for each in state.deployment.changes)
 
 
 def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:

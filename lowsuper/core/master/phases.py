@@ -53,12 +53,14 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import (
+    apply,
     devices,
     disabled,
     hooks,
     legion,
     outcomes,
     reconfigure,
+    recovery,
     requests,
     rollout,
     start_order,
@@ -132,6 +134,9 @@ def step(
     if state.deployment.is_active and not has_dispatch(actions) and _may_judge(state, event):
         may_replace = state.phase == BOOTING or _may_start_due(state, daemons)
         state, more = rollout.advance(spec, state, daemons, now, may_replace=may_replace)
+        if not has_dispatch(more):
+            state, rest = recovery.advance(spec, state, daemons)
+            more = (*more, *rest)
         actions = (*actions, *more)
     if spec.exit_when_done and outcomes.is_done(spec, state, daemons):
         state = state.replace(code=outcomes.final_exit_code(spec, daemons))
@@ -186,7 +191,7 @@ def awaits_state_changes(state: MasterState) -> bool:
         or state.due
         or state.deployment.rollouts
         or state.deployment.trials
-        or state.deployment.retained
+        or state.deployment.changes
     )
 
 
@@ -216,7 +221,7 @@ def _handle_event(  # noqa: C901, PLR0912
             return _on_config_loaded(spec, state, event, daemons, now)
         case ConfigRestored():
             state, actions = _advance(spec, state, daemons, now)
-            return state, (*reconfigure.remove_unconfigured(spec, daemons), *actions)
+            return state, (*reconfigure.remove_unconfigured(spec, state, daemons), *actions)
         case ConfigRejected():
             return state.with_reload(
                 loading=False
@@ -235,7 +240,8 @@ def _handle_event(  # noqa: C901, PLR0912
         ):
             return _on_daemon_notification(spec, state, event, daemons, now)
         case ControlDaemonExited():
-            if state.phase in (STOPPING, ENDED):
+            is_recovered = state.deployment.changes and recovery.is_covered(state, event.name)
+            if state.phase in (STOPPING, ENDED) or is_recovered:
                 return state, ()
             # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
             exiting = state.replace(code=exit_code(event.status) or state.code)
@@ -506,7 +512,7 @@ def _on_config_loaded(
     if isinstance(event, ConfigReloaded):
         state, actions = reconfigure.reload_all(spec, state, event, daemons, now)
     else:
-        state, actions = reconfigure.apply(spec, state, event, daemons)
+        state, actions = apply.begin(spec, state, event, daemons)
     state, more = _advance(spec, state, daemons, now)
     return state, (*actions, *more)
 
@@ -598,7 +604,7 @@ def _shut_down(
             waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, successions=()
         ),
         reload=Reloading(),
-        deployment=state.deployment.replace(rollouts=(), trials=(), retained=frozenset()),
+        deployment=state.deployment.replace(changes=(), rollouts=(), trials=()),
         files=FileChanges(),
         stop_requested=requested,
     )

@@ -1,28 +1,27 @@
 """Stopping and starting daemons to match a new configuration.
 
-A reload restarts every plain daemon; an apply affects only the daemons that changed. Steps that
-have to wait are added to the state as tasks, which `phases` performs.
+A reload restarts every plain daemon, unlike `apply`. Steps that have to wait are added to the state
+as tasks, which `phases` performs.
 """
 
 from __future__ import annotations
 
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
-from lowsuper.core.events import Broadcast, Dispatch, Kill, Log, Reload, RemoveDaemon, StopIfRunning
+from lowsuper.core.events import Broadcast, Dispatch, Kill, Reload, RemoveDaemon, StopIfRunning
 from lowsuper.core.master import (
     disabled,
     legion,
     overlap,
     rollout,
-    rollout_plan,
     start_order,
     stop_order,
     survivors,
 )
-from lowsuper.core.master.conditions import has_finished, is_inactive, is_serving, is_start_pending
+from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.master.index import index_of
-from lowsuper.core.master.pending import find_serving_old_instances, is_stopped, select_autostart
+from lowsuper.core.master.pending import is_stopped, select_autostart
 from lowsuper.core.master.states import (
     COMMIT,
     DRAIN,
@@ -31,11 +30,9 @@ from lowsuper.core.master.states import (
     RELOADING,
     START,
     STARTED,
-    STOP,
     MasterState,
     Ordering,
 )
-from lowsuper.core.report.log_events import ApplyStarted
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -44,7 +41,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.events import ConfigApplied, ConfigReloaded
+    from lowsuper.core.events import ConfigReloaded
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.reload.succession import Successions
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -85,53 +82,7 @@ def _is_in_transition(daemon: State) -> bool:
             return False
 
 
-def apply(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
-    """Stop removed daemons, start added daemons and restart changed daemons."""
-    index = index_of(spec)
-    state = forget_removed_stops(spec, state)
-    state = state.with_order(restarting=state.order.restarting.intersection(index.by_name))
-    serving = find_serving_old_instances(state, daemons)
-    kept = {alias for name, alias in serving.items() if name in index.by_name}
-    replaced = {name for names, _ in event.replacements for name in names}
-    kept.update(x for x in overlap.find_old_instances(state, replaced) if is_serving(daemons[x]))
-    state = _add_successions(state, event.successions, daemons, kept)
-    log = Log(ApplyStarted(event.added, event.removed, (*event.changed, *event.updated_in_place)))
-    if state.resigned:
-        affected = (*event.added, *event.removed, *event.changed, *event.updated_in_place)
-        state = legion.forget_reconfigured(spec, state, affected)
-    state, event = rollout_plan.plan(spec, state, event, daemons)
-    state = start_order.replace_unsupervised(spec, state, event.changed, daemons)
-    removed = {*event.removed, *overlap.find_old_instances(state, _find_ownerless(spec, state))}
-    state, stops = stop_order.stop(spec, state, removed, STOP, daemons)
-    state, updates = _update(spec, state, (*event.added, *event.changed), daemons)
-    return state, (log, *remove_unconfigured(spec, daemons), *stops, *updates)
-
-
-def _find_ownerless(spec: MasterSpec, state: MasterState) -> set[str]:
-    """Return the removed daemons that still have old instances."""
-    return {name for name, _ in state.deployment.old_instances} - index_of(spec).by_name.keys()
-
-
-def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
-    """Start or restart these daemons at once, with the current configuration."""
-    # A daemon that was removed and added again may still be stopping.
-    active = tuple(name for name in names if not is_stopped(state, name, daemons))
-    queued = index_of(spec).select(state.order.waiting.intersection(names))
-    barred = [each.name for each in queued if legion.is_disallowed(state, each)]
-    state = start_order.drop_waiting(state, barred)
-    stopped = index_of(spec).select({*names}.difference(active, state.order.waiting))
-    # An old instance inherits the pin, which records that it is on an earlier configuration.
-    state = state.with_deployment(pinned=state.deployment.pinned.union(active))
-    state, actions, daemons = overlap.replace(spec, state, active, daemons)
-    state = state.with_deployment(pinned=state.deployment.pinned.difference(names))
-    state = overlap.begin_trials(spec, state, names)
-    state, disallowed_stops = _stop_disallowed(state, stopped, daemons)
-    state, starts = start_order.start(state, select_autostart(state, stopped))
-    state, more = start_order.start_waiting(spec, state, daemons)
-    return state, (*actions, *disallowed_stops, *starts, *more)
-
-
-def _stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
+def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
     """Stop any running instances of smart daemons that are not allowed on this node."""
     actions: Actions = ()
     for daemon in specs:
@@ -146,13 +97,13 @@ def _stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: D
     return state.replace(active_count=state.active_count + len(actions)), actions
 
 
-def remove_unconfigured(spec: MasterSpec, daemons: Daemons) -> Actions:
-    """Discard the inactive daemons that are no longer configured."""
-    configured = index_of(spec).by_name
+def remove_unconfigured(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Actions:
+    """Discard the inactive daemons that are no longer configured and cannot come back."""
+    kept = {each.name for each in state.deployment.changes if each.substitutes}
     return tuple(
         RemoveDaemon(name)
-        for name, state in daemons.items()
-        if name not in configured and is_inactive(state)
+        for name, current in daemons.items()
+        if name not in index_of(spec).by_name and name not in kept and is_inactive(current)
     )
 
 
@@ -187,7 +138,7 @@ def may_revert(state: MasterState) -> bool:
     return state.phase == RELOADING and has_hooks
 
 
-def _add_successions(
+def add_successions(
     state: MasterState, successions: Successions, daemons: Daemons, kept: Collection[str]
 ) -> MasterState:
     """Make successors wait for their predecessors to exit, except for the `kept` processes."""
@@ -224,7 +175,7 @@ def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     state = state.with_order(restarting=NONE, background=jobs)
     state = survivors.repeat_oneshots(spec, state, daemons)
     state, restarts = survivors.restart_postponed(spec, state, daemons)
-    state, stops = _stop_disallowed(state, spec.daemons, daemons)
+    state, stops = stop_disallowed(state, spec.daemons, daemons)
     state, starts = start_order.start(state, wanted)
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*restarts, *stops, *starts, *more)
@@ -284,7 +235,7 @@ def reload_all(
     hooks = (*state.reload.old_exit_hooks, *find_hooks(spec, *phases))
     state = survivors.choose(spec, state, event.changed, daemons)
     kept = state.reload.survivors
-    state = _add_successions(state, event.successions, daemons, kept)
+    state = add_successions(state, event.successions, daemons, kept)
     overlapping: Names = ()
     if not (hooks or index.has_order or forced):
         overlapping = overlap.find_replaceable(spec, state, index.by_name, daemons)
@@ -315,7 +266,7 @@ def reload_all(
         actions = (Broadcast(Kill()), Broadcast(Reload())) if forced else (Broadcast(Reload()),)
         if overlapping or kept:
             actions = (*renames, *(Dispatch(name, Reload()) for name in reversed(stopped)))
-    actions = (*remove_unconfigured(spec, daemons), *actions)
+    actions = (*remove_unconfigured(spec, state, daemons), *actions)
     if hooks:
         return state.replace(tasks=(DRAIN, *hooks, COMMIT, START)), actions
     state = forget_removed_stops(spec, rollout.release_all(state))
@@ -337,7 +288,7 @@ def _start_independently(
     pending = sum(map(is_start_pending, daemons.values()))
     state = state.replace(pending_starts=pending + len(autostart), tasks=(STARTED,))
     state = survivors.repeat_oneshots(spec, state, daemons)
-    state, stops = _stop_disallowed(state, spec.daemons, daemons)
+    state, stops = stop_disallowed(state, spec.daemons, daemons)
     state, starts = start_order.start(state, inactive, is_counted=True)
     state, more = start_order.start_waiting(spec, state, daemons)  # for a mount or link
     return state, (*stops, *starts, *more)

@@ -29,7 +29,7 @@ from lowsuper.core.master.pending import (
     select_autostart,
     select_enabled,
 )
-from lowsuper.core.master.states import START, TERMINATE, MasterState
+from lowsuper.core.master.states import SKIPPED, START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunBlocked, ScheduledRunSkipped
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 
@@ -69,7 +69,7 @@ def handle_command(
             # Dependents rely on the outcome of a completed oneshot.
             names = tuple(name for name in names if not has_finished(daemons.get(name)))
             # A skipped daemon still runs the old release, and covers for those that have failed.
-            failed = frozenset(names) - state.deployment.skipped
+            failed = frozenset(names) - state.deployment.find(SKIPPED)
             state = rollout.acknowledge(spec, legion.forget_failures(state, names), failed)
             return state, tuple(Dispatch(name, ResetFailures()) for name in names)
         case "rolling-restart":

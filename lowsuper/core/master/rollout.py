@@ -1,9 +1,9 @@
-"""Rollouts, which move daemons to a new release without an outage.
+"""Rollouts, which replace daemons one at a time, for `apply` and `restart --rolling`.
 
-There is one rule: no serving process is stopped while a sibling on the new release is on trial,
-down, unready or unhealthy. It holds for the next daemon of a rolling restart (`_continue`) and for
-the old instance of an overlapping restart (`_conclude_trials`). A failure of such a sibling ends
-the rollout. Daemons that an operator has stopped do not count.
+No serving process is stopped while a sibling on the new release is on trial, down, unready or
+unhealthy. This holds for the next daemon of a rollout (`_continue`) and for the old instance of an
+overlapping restart (`_conclude_trials`). A failure of such a sibling ends the rollout. Daemons that
+an operator has stopped do not count.
 
 A daemon that `apply` has queued is pinned to the configuration that it was started with, until its
 turn comes. The daemons that a failed rollout did not reach therefore stay on the previous release.
@@ -15,15 +15,18 @@ from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.events import Log
 from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
-from lowsuper.core.master.dependencies import Availability, select_first
+from lowsuper.core.master.dependencies import Availability, applies, select_first
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
+    changes_of,
     find_pending,
+    find_previous,
     find_serving_old_instances,
     is_stopped,
     select_enabled,
 )
-from lowsuper.core.master.states import STOP, Deployment, Rollout
+from lowsuper.core.master.states import FAILED, REVERTED, SKIPPED, UNCONFIRMED, Deployment, Rollout
+from lowsuper.core.reload.changes import IN_PLACE, ONE_BY_ONE
 from lowsuper.core.report.log_events import RolloutFinished
 
 TYPE_CHECKING = False
@@ -50,10 +53,10 @@ def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterSta
     names = dict.fromkeys((*queue, *(name for each in merged for name in each.queue)))
     done = dict.fromkeys((*siblings, *(name for each in merged for name in each.updated)))
     # Begin with the unproven daemons, or each further attempt would break one more.
-    unproven = trials.find_names(state) | deployment.unconfirmed
-    ordered = sorted(names, key=lambda n: (n not in deployment.failed, n not in unproven))
+    failed, unproven = deployment.find(FAILED, REVERTED), deployment.unproven
+    ordered = sorted(names, key=lambda n: (n not in failed, n not in unproven))
     rollout = Rollout(tuple(ordered), tuple(name for name in done if name not in names))
-    state = trials.clear_results(trials.end(state, names), names)
+    state = trials.set_outcome(trials.end(state, names), names, None)
     return state.with_deployment(rollouts=(*others, rollout))
 
 
@@ -64,7 +67,14 @@ def request(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     if not enabled:
         return state
     others = frozenset[str]().union(*{index.siblings(name) for name in enabled}) - index.oneshots
-    state = state.with_deployment(adjusted=deployment.adjusted - enabled)
+    # The request demands a new process with the current configuration, whatever was planned.
+    changes = (
+        x.replace(method=ONE_BY_ONE, awaited=(), previous=None, is_undone=False)
+        if x.name in enabled
+        else x
+        for x in deployment.changes
+    )
+    state = state.with_deployment(changes=tuple(changes))
     queue = tuple(name for name in names if name in enabled)
     return enqueue(state, queue, index.in_file_order(others - deployment.pinned))
 
@@ -82,8 +92,10 @@ def dequeue(state: MasterState, names: Collection[str]) -> MasterState:
 
 def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     """Exclude these daemons from every deployment. Their next start uses the current file."""
-    state = trials.clear_results(trials.end(dequeue(state, names), names), names)
-    return state.with_deployment(pinned=state.deployment.pinned.difference(names))
+    names = frozenset(names)
+    state = trials.set_outcome(trials.end(dequeue(state, names), names), names, None)
+    changes = tuple(each for each in state.deployment.changes if each.name not in names)
+    return state.with_deployment(changes=changes, pinned=state.deployment.pinned - names)
 
 
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
@@ -112,29 +124,31 @@ def on_start(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> Mast
 
 
 def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
-    """Clear the results of daemons that an operator starts, restarts or resets.
+    """Clear the outcomes of daemons that an operator starts, restarts or resets.
 
-    A result stays for as long as the deployment has a process or a replica on the old release.
+    An outcome stays for as long as the deployment has a process or a replica on the old release.
     """
     deployment, index = state.deployment, index_of(spec)
-    affected = (deployment.failed | deployment.unconfirmed | deployment.skipped).intersection(names)
+    affected = {name for name, _ in deployment.outcomes}.intersection(names)
     if not affected:
         return state
     owners = {name for name, _ in deployment.old_instances}
     resolved = {n for n in affected - owners if index.siblings(n).isdisjoint(deployment.pinned)}
-    return trials.clear_results(state, resolved)
+    return trials.set_outcome(state, resolved, None)
 
 
 def suspend_all(state: MasterState) -> MasterState:
     """End every rollout and trial for a reload. The pins remain, in case the reload is undone."""
     deployment = state.deployment
-    unproven = (deployment.unconfirmed | trials.find_names(state)) - deployment.failed
-    skipped = deployment.skipped.union(*(each.queue for each in deployment.rollouts))
-    return state.with_deployment(rollouts=(), trials=(), unconfirmed=unproven, skipped=skipped)
+    unproven = trials.find_names(state) - deployment.find(FAILED, REVERTED)
+    state = trials.set_outcome(state, unproven, UNCONFIRMED)
+    state = trials.set_outcome(state, (n for x in deployment.rollouts for n in x.queue), SKIPPED)
+    changes = tuple(each for each in deployment.changes if each.name in deployment.pinned)
+    return state.with_deployment(changes=changes, rollouts=(), trials=())
 
 
 def release_all(state: MasterState) -> MasterState:
-    """Let a reload move every daemon to the new configuration, and forget earlier results."""
+    """Let a reload move every daemon to the new configuration, and forget earlier outcomes."""
     old = state.deployment
     aliases = old.pinned.intersection(alias for _, alias in old.old_instances)
     return state.replace(
@@ -143,7 +157,7 @@ def release_all(state: MasterState) -> MasterState:
 
 
 def cancel_disallowed(spec: MasterSpec, state: MasterState, event: LordChanged) -> Result:
-    """End the rollouts of daemons whose legion this node does not lead, and forget their results.
+    """End the rollouts of daemons whose legion this node does not lead, and forget their outcomes.
 
     All of these daemons stop, and start with the current configuration after the next election.
     """
@@ -179,10 +193,8 @@ def on_run_failed(
     covered = tried.intersection(find_serving_old_instances(state, daemons))
     retried = {each for each in covered if trials.may_pass_unattended(index.by_name[each])}
     state = trials.end(state, tried - retried)
-    state = state.with_deployment(
-        failed=state.deployment.failed | {name},
-        unconfirmed=(state.deployment.unconfirmed | tried) - state.deployment.failed - {name},
-    )
+    state = trials.set_outcome(state, tried - state.deployment.find(FAILED, REVERTED), UNCONFIRMED)
+    state = trials.set_outcome(state, (name,), FAILED)
     if rollout is None:
         return state, ()
     return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
@@ -190,12 +202,9 @@ def on_run_failed(
 
 def _end(state: MasterState, rollout: Rollout, *failed: str) -> MasterState:
     """Remove a rollout, and record the daemons that have failed or were not reached."""
-    deployment = state.deployment
-    return state.with_deployment(
-        rollouts=tuple(each for each in deployment.rollouts if each != rollout),
-        failed=deployment.failed.union(failed),
-        skipped=deployment.skipped.union(rollout.queue),
-    )
+    state = trials.set_outcome(trials.set_outcome(state, rollout.queue, SKIPPED), failed, FAILED)
+    others = tuple(each for each in state.deployment.rollouts if each != rollout)
+    return state.with_deployment(rollouts=others)
 
 
 def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> bool:
@@ -205,7 +214,7 @@ def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons
         return False
     return any(
         is_serving(daemons.get(each))
-        or not (each in deployment.failed or trials.is_at_rest(state, each, daemons))
+        or not ((each, FAILED) in deployment.outcomes or trials.is_at_rest(state, each, daemons))
         for each in siblings - {name}
     )
 
@@ -219,29 +228,15 @@ def advance(
     """Advance every trial and rollout. All events dispatched to daemons must have been handled."""
     state, actions, passed = trials.judge(spec, state, daemons, now)
     state, stops = _conclude_trials(spec, state, passed, daemons)
-    state, releases = _release_retained(spec, state, daemons)
-    actions = (*actions, *stops, *releases)
+    actions = (*actions, *stops)
     while may_replace:
         rollouts = state.deployment.rollouts
         for rollout in rollouts:
             state, more = _continue(spec, state, rollout, daemons)
             actions = (*actions, *more)
-        if len(state.deployment.rollouts) == len(rollouts):
-            break  # otherwise a set may have waited for the one that has ended
+        if state.deployment.rollouts == rollouts:
+            break  # otherwise a set may have waited for one that has ended
     return state, actions
-
-
-def _release_retained(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
-    """Stop the removed dependencies that no process of an earlier configuration needs any more."""
-    deployment = state.deployment
-    if not deployment.retained:
-        return state, ()
-    behind = deployment.pinned.union(name for name, _ in deployment.old_instances)
-    behind |= state.order.stop_queue | state.order.stopping
-    retained = frozenset(pair for pair in deployment.retained if pair[0] in behind)
-    released = {name for _, name in deployment.retained} - {name for _, name in retained}
-    released.difference_update(old for _, old in deployment.old_instances)  # a trial decides
-    return stop_order.stop(spec, state.with_deployment(retained=retained), released, STOP, daemons)
 
 
 def _are_fit(state: MasterState, names: Iterable[str], daemons: Daemons) -> bool:
@@ -267,7 +262,8 @@ def _conclude_trials(
     moot = {n for n in open_trials if n not in covered and trials.is_at_rest(state, n, daemons)}
     if not (confirmed or moot):
         return state, ()
-    state = trials.clear_results(trials.end(state, confirmed | moot), confirmed)
+    state = trials.end(state, confirmed | moot)
+    state = trials.set_outcome(state, confirmed - state.deployment.find(REVERTED), None)
     return overlap.stop_old_instances(spec, state, confirmed, daemons)
 
 
@@ -276,8 +272,7 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
     tried = trials.find_names(state).intersection(rollout.updated)
     nodes, first = Availability(spec, state, daemons), select_first(spec, rollout.queue)
     for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *first[:1]):
-        cohort = index_of(spec).cohort_of.get(name)
-        if node := next(filter(nodes.is_abandoned, cohort.requires if cohort else ()), None):
+        if node := next(filter(nodes.is_abandoned, _list_required(spec, state, name)), None):
             return _cancel(state, rollout, name, f"{node}, which is not ready")
     if tried:
         return state, ()
@@ -287,13 +282,25 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
         return (state, ()) if must_wait else _replace(spec, state, rollout, idle, daemons)
     if not rollout.queue:
         return _end(state, rollout), (Log(RolloutFinished(rollout.updated[-1], True, ())),)
-    for name in rollout.updated:
-        current = daemons.get(name)
-        is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
-        if is_broken(current) and not is_routine and trials.is_settled(state, name):
-            return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
+    if name := next((n for n in rollout.updated if _has_failed(state, n, daemons)), ""):
+        return _end(state, rollout, name), (Log(RolloutFinished(name, False, rollout.queue)),)
     name = min(first, key=lambda each: is_healthy(daemons.get(each)))
     return _replace_serving(spec, state, rollout, name, daemons)
+
+
+def _list_required(spec: MasterSpec, state: MasterState, name: str) -> Names:
+    """Return the nodes that a daemon requires after its turn."""
+    index = index_of(spec)
+    nodes = index.cohort_of[name].requires if name in index.cohort_of else ()
+    if find_previous(state, name):
+        return tuple(node for node in nodes if applies(index, state, name, node))
+    return nodes
+
+
+def _has_failed(state: MasterState, name: str, daemons: Daemons) -> bool:
+    current = daemons.get(name)
+    is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
+    return is_broken(current) and not is_routine and trials.is_settled(state, name)
 
 
 def _replace_serving(
@@ -303,25 +310,23 @@ def _replace_serving(
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
-    index, nodes = index_of(spec), Availability(spec, state, daemons)
-    cohort = index.cohort_of.get(name)
-    for node in () if cohort is None else nodes.find_start_obstacles(cohort):
-        if not nodes.is_abandoned(node):
-            return state, ()  # such as a migration that is still running
-        return _cancel(state, rollout, name, f"{node}, which is not ready")
-    # The daemons of an apply follow their dependencies. A mixed queue could wait in a circle.
-    deployment = state.deployment
-    if cohort and name in deployment.pinned and index.siblings(name).issuperset(rollout.queue):
-        behind = deployment.pinned.union(find_serving_old_instances(state, daemons))
-        for node in cohort.requires:
-            members = index.members(node)
-            others = (x for x in deployment.rollouts if x != rollout)
-            is_moving = any(members & {*x.queue, *x.updated} for x in others)
-            is_behind = not (is_moving or members.isdisjoint(behind))
-            if is_behind and members & (deployment.failed | deployment.skipped):
+    index, change = index_of(spec), changes_of(state).get(name)
+    if name in index.cohort_of and not find_previous(state, name):
+        nodes = Availability(spec, state, daemons)
+        for node in nodes.find_start_obstacles(index.cohort_of[name]):
+            if not nodes.is_abandoned(node):
+                return state, ()  # such as a migration that is still running
+            return _cancel(state, rollout, name, f"{node}, which is not ready")
+    # A queue that a rolling restart has mixed with other daemons could wait in a circle.
+    if change and change.awaited and index.siblings(name).issuperset(rollout.queue):
+        others = (x for x in state.deployment.rollouts if x != rollout)
+        moving = {n for x in others for n in (*x.queue, *x.updated)}
+        refused = state.deployment.find(FAILED, SKIPPED, REVERTED)
+        for node in change.awaited:
+            if not refused.isdisjoint(index.members(node)):
                 return _cancel(state, rollout, name, f"{node}, whose deployment has failed")
-            if is_moving or (is_behind and members & trials.find_names(state)):
-                return state, ()
+        if not moving.union(trials.find_names(state)).isdisjoint(index.expand(change.awaited)):
+            return state, ()
     return _replace(spec, state, rollout, name, daemons)
 
 
@@ -333,21 +338,25 @@ def _cancel(state: MasterState, rollout: Rollout, name: str, obstacle: str) -> R
 def _replace(
     spec: MasterSpec, state: MasterState, rollout: Rollout, name: str, daemons: Daemons
 ) -> Result:
-    """Move one daemon to the current configuration. No other daemon is stopped or started."""
+    """Give one daemon its new settings. No other daemon is stopped or started."""
     queue = tuple(each for each in rollout.queue if each != name)
     advanced = Rollout(queue, (*rollout.updated, name))
     rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
-    state = trials.begin(state.with_deployment(rollouts=rollouts), (name,))
-    state = start_order.replace_unsupervised(
-        spec, state, {name} - state.deployment.adjusted, daemons
-    )
+    state = state.with_deployment(rollouts=rollouts)
+    change, current = changes_of(state).get(name), daemons.get(name)
     actions: Actions = ()
-    if name in state.deployment.adjusted and isinstance(current := daemons.get(name), Up):
-        state, actions = trials.check_in_place(state, name, current)
-    elif not is_stopped(state, name, daemons):
-        state, actions, daemons = overlap.replace(spec, state, (name,), daemons)
-    elif not find_pending(state, name).start:
-        state, actions = start_order.start(state, index_of(spec).select((name,)))
-    state = state.with_deployment(pinned=state.deployment.pinned - {name})
+    if change and change.method == IN_PLACE and isinstance(current, Up):
+        if change.has_trial:
+            state, actions = trials.check_in_place(state, name, current)
+    else:
+        state = start_order.replace_unsupervised(
+            spec, trials.begin(state, (name,)), {name}, daemons
+        )
+        if not is_stopped(state, name, daemons):
+            state, actions, daemons = overlap.replace(spec, state, (name,), daemons)
+        elif not find_pending(state, name).start:
+            state, actions = start_order.start(state, index_of(spec).select((name,)))
+    if not find_previous(state, name):
+        state = state.with_deployment(pinned=state.deployment.pinned - {name})
     state, starts = start_order.start_waiting(spec, state, daemons)
     return state, (*actions, *starts)

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
+    from lowsuper.core.reload.changes import Change
     from lowsuper.core.reload.succession import Successions
     from lowsuper.core.spec.hook import Hook
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     Names = tuple[str, ...]
     NameSet = frozenset[str]  # unordered: sort the names before acting on them
     Phase = Literal["booting", "running", "reloading", "stopping", "ended"]
+    Outcome = Literal["failed", "unconfirmed", "skipped", "reverted"]
     Task = Literal["pidfiles", "drop", "pidfiles2", "start", "drain", "commit", "started", "finish"]
 
 # The values of `MasterState.phase`.
@@ -38,6 +40,12 @@ DRAIN: Final = "drain"  # wait until the daemons have stopped
 COMMIT: Final = "commit"  # the hooks of a reload have succeeded, so it cannot be undone
 STARTED: Final = "started"  # wait until every daemon has had its first start attempt
 FINISH: Final = "finish"  # exit
+
+# What an unsuccessful deployment has done to a daemon; see `Deployment.outcomes`.
+FAILED: Final = "failed"
+UNCONFIRMED: Final = "unconfirmed"  # on trial when a sibling failed
+SKIPPED: Final = "skipped"
+REVERTED: Final = "reverted"  # it has failed, and was sent back to its previous settings
 
 STOP, RELOAD, TERMINATE = "stop", "reload", "halt"
 """Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
@@ -107,33 +115,31 @@ class Deployment(Record):
 
     wire_name = "Deployment"
 
+    changes: tuple[Change, ...] = ()  # the unfinished part of the plan of `apply`
     rollouts: tuple[Rollout, ...] = ()
     trials: tuple[Trial, ...] = ()
     old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
     pinned: NameSet = NONE  # daemons that keep an earlier configuration whenever they start
-    new_dependencies: frozenset[tuple[str, str]] = frozenset()  # unknown to a pinned daemon
-    retained: frozenset[tuple[str, str]] = frozenset()  # (daemon, removed dependency that runs on)
-    adjusted: NameSet = NONE  # replicas whose turn only changes their health check
-    # The results of unsuccessful rollouts and trials.
-    failed: NameSet = NONE
-    unconfirmed: NameSet = NONE  # on trial when a sibling failed
-    skipped: NameSet = NONE
+    outcomes: frozenset[tuple[str, Outcome]] = frozenset()  # at most one for each daemon
+
+    def find(self, *outcomes: Outcome) -> NameSet:
+        """Return the daemons that have one of these outcomes."""
+        return frozenset(name for name, each in self.outcomes if each in outcomes)
 
     @property
     def is_active(self) -> bool:
         """Whether a deployment depends on the changes of daemon states."""
-        return bool(self.rollouts or self.trials or self.retained)
+        return bool(self.rollouts or self.trials or self.changes)
 
     @property
     def unproven(self) -> NameSet:
         """The daemons whose trial is in progress or has ended without success."""
-        return self.failed.union(self.unconfirmed, (each.name for each in self.trials))
+        return self.find(FAILED, UNCONFIRMED).union(each.name for each in self.trials)
 
     @property
     def is_unfinished(self) -> bool:
         """Whether a deployment is active, or has failed and has not been resolved."""
-        results = self.failed or self.unconfirmed or self.skipped
-        return self.is_active or bool(self.pinned or results)
+        return self.is_active or bool(self.pinned or self.outcomes)
 
 
 class FileChanges(Record):

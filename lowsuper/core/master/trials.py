@@ -22,11 +22,11 @@ from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction
-    from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
+    from lowsuper.core.master.states import Actions, Daemons, MasterState, Outcome, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
@@ -39,10 +39,10 @@ def find_names(state: MasterState) -> set[str]:
 
 
 def begin(state: MasterState, names: Collection[str]) -> MasterState:
-    """Put the next run of these daemons on trial, and clear their earlier results."""
+    """Put the next run of these daemons on trial, and clear their earlier outcomes."""
     if not names:
         return state
-    state = clear_results(end(state, names), names)
+    state = set_outcome(end(state, names), names, None)
     return state.with_deployment(trials=(*state.deployment.trials, *map(Trial, sorted(names))))
 
 
@@ -59,14 +59,11 @@ def end(state: MasterState, names: Collection[str]) -> MasterState:
     return state.with_deployment(trials=trials)
 
 
-def clear_results(state: MasterState, names: Collection[str]) -> MasterState:
-    """Forget that an unsuccessful deployment has affected these daemons."""
-    deployment = state.deployment
-    return state.with_deployment(
-        failed=deployment.failed.difference(names),
-        unconfirmed=deployment.unconfirmed.difference(names),
-        skipped=deployment.skipped.difference(names),
-    )
+def set_outcome(state: MasterState, names: Iterable[str], outcome: Outcome | None) -> MasterState:
+    """Record, or forget, how an unsuccessful deployment has affected these daemons."""
+    named = frozenset(names)
+    others = frozenset(each for each in state.deployment.outcomes if each[0] not in named)
+    return state.with_deployment(outcomes=others | {(name, outcome) for name in named if outcome})
 
 
 def may_pass_unattended(daemon: DaemonSpec) -> bool:

@@ -4,14 +4,27 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.model import differs_only_in_health, generation_of, is_alias, is_scheduled
+from lowsuper.core.spec.model import POLICY_FIELDS, generation_of, is_alias, is_scheduled
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
+    from typing import Final, Literal
 
+    from lowsuper.core.reload.succession import Successions
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+    Method = Literal["add", "remove", "in-place", "start", "one-by-one", "beside", "stop-first"]
+
+# The values of `Change.method`.
+ADD: Final = "add"
+REMOVE: Final = "remove"
+IN_PLACE: Final = "in-place"  # the process keeps running
+START: Final = "start"  # there is no process to replace
+ONE_BY_ONE: Final = "one-by-one"
+BESIDE: Final = "beside"
+STOP_FIRST: Final = "stop-first"
 
 _IGNORED_FIELDS = ("name", "files", "empty", "cut_off", "daemons", "notices", "origins")
 
@@ -60,6 +73,24 @@ class FieldChange(Record):
     new: object
 
 
+class Change(Record):
+    """How `apply` treats one daemon; see `core.master.plan`."""
+
+    wire_name = "Change"
+
+    name: str
+    method: Method
+    has_trial: bool = False  # in place, it consists of the health check alone
+    awaited: tuple[str, ...] = ()  # it stays as it is until these dependencies are up to date
+    gained: tuple[str, ...] = ()  # dependencies that do not bind it until then
+    previous: DaemonSpec | None = None  # what it returns to if its trial fails
+    is_undone: bool = False  # it has been sent back to `previous`
+    # A removed daemon keeps serving for the sake of these.
+    successors: tuple[str, ...] = ()  # take over its work
+    dependents: tuple[str, ...] = ()  # required it before the change
+    substitutes: tuple[str, ...] = ()  # required in its place; it makes room for them if they fail
+
+
 class ConfigDiff(Record):
     """The differences between two configurations, by daemon name and field name."""
 
@@ -68,9 +99,11 @@ class ConfigDiff(Record):
     changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # (daemon, its own changed fields)
     master: tuple[str, ...] = ()  # changed fields of the master
     values: tuple[FieldChange, ...] = ()  # one entry per changed field
-    updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
+    updated_in_place: tuple[str, ...] = ()  # need no restart; includes added ones that still run
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
-    returning: tuple[str, ...] = ()  # added daemons that are still running as configured
+    # Filled in by `core.master.plan`.
+    plan: tuple[Change, ...] = ()
+    successions: Successions = ()
 
     def __bool__(self) -> bool:
         """Whether anything differs."""
@@ -82,24 +115,6 @@ class ConfigDiff(Record):
         in_place = frozenset(self.updated_in_place)
         return tuple(name for name, _ in self.changed if name not in in_place)
 
-    @property
-    def new_dependencies(self) -> tuple[tuple[str, str], ...]:
-        """Each changed daemon with each dependency that it has gained."""
-        return self._find_edges(("requires", "wants", "after"), is_new=True)
-
-    @property
-    def dropped_requirements(self) -> tuple[tuple[str, str], ...]:
-        """Each changed daemon with each daemon or replica set that it no longer requires."""
-        return self._find_edges(("requires",), is_new=False)
-
-    def _find_edges(self, fields: tuple[str, ...], *, is_new: bool) -> tuple[tuple[str, str], ...]:
-        return tuple(
-            (each.daemon, name)
-            for each in self.values
-            if each.field in fields and isinstance(each.old, tuple) and isinstance(each.new, tuple)
-            for name in sorted({*each.new} - {*each.old} if is_new else {*each.old} - {*each.new})
-        )
-
 
 def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: MasterSpec) -> ConfigDiff:
     """Compare a new configuration with the one that is running.
@@ -109,70 +124,82 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         started: The specification that each daemon was last started with, by name.
         after: The new configuration, with daemon names assigned by `keep_names`.
     """
-    is_uncached = bool(after.jail and after.jail.image and not after.jail.image_env)
-    if is_uncached:
-        after = after.replace(chdir=after.chdir or before.chdir)
-    master = tuple(
-        field
-        for field in before.__match_args__
-        if field not in _IGNORED_FIELDS
-        and _comparable_value(before, field) != _comparable_value(after, field)
-    )
-    configured = {daemon.name: daemon for daemon in after.daemons}
-    previous = {daemon.name for daemon in before.daemons}
-    changed, updated_in_place = [], []
-    values = [
-        FieldChange("", each, _comparable_value(before, each), _comparable_value(after, each))
-        for each in master
-    ]
-    old_instances = _find_old_instances(started)
-    current, wanted = generation_of(before), generation_of(after)
-    for name, daemon in configured.items():
-        if name not in previous:
-            continue
-        for old in (*old_instances.get(name, ()), started.get(name, daemon)):
-            fields = _changed_fields(old, daemon)
-            if is_uncached:
-                fields = tuple(each for each in fields if each not in _IMAGE_FIELDS)
-            is_outdated = (old.generation or current) != wanted or "jail" in master
-            if fields or is_outdated:
-                break
-        else:
-            continue
-        values += [FieldChange(name, x, getattr(old, x), getattr(daemon, x)) for x in fields]
-        changed.append((name, fields))
-        stays_scheduled = is_scheduled(old) and is_scheduled(daemon)
-        is_adjusted = not is_outdated and name not in old_instances
-        if stays_scheduled or (is_adjusted and differs_only_in_health(old, daemon)):
-            updated_in_place.append(name)
-    images = [each.image for each in after.daemons if not each.image_ids]
-    if after.jail and after.jail.image:
-        images = [after.jail.image] if is_uncached else []
-    added = tuple(name for name in configured if name not in previous)
-    # A daemon that an earlier apply has removed may still be serving; see `find_replacements`.
-    present = (
-        *(x.name for x in before.daemons),
-        *(n for n, x in started.items() if not is_alias(x)),
-    )
+    uncached = _find_uncached(after)
+    unknown = _IMAGE_FIELDS if uncached and after.jail and after.jail.image else ()
+    after = after.replace(chdir=after.chdir or before.chdir) if unknown else after
+    settings = _compare_settings(before, after)
+    master = tuple(each.field for each in settings)
+    configured, previous = ({x.name: x for x in each.daemons} for each in (after, before))
+    # A daemon that an earlier apply has removed may still be serving.
+    present = previous | {name: each for name, each in started.items() if not is_alias(each)}
+    changed, values, in_place = [], [*settings], []
+    for name, old, fields, needs_restart in _compare_daemons(
+        before, started, after, unknown, is_new_jail="jail" in master
+    ):
+        if name in previous and fields is not None:
+            changed.append((name, fields))
+            new = configured[name]
+            values += [FieldChange(name, x, getattr(old, x), getattr(new, x)) for x in fields]
+        if not needs_restart and (fields is not None or name not in previous):
+            in_place.append(name)
     return ConfigDiff(
-        added,
-        tuple(name for name in dict.fromkeys(present) if name not in configured),
+        tuple(name for name in configured if name not in previous),
+        tuple(name for name in present if name not in configured),
         tuple(changed),
         master,
         tuple(values),
-        tuple(updated_in_place),
-        tuple(dict.fromkeys(filter(None, images))),
-        tuple(
-            name
-            for name in added
-            if name in started
-            and not _changed_fields(started[name], configured[name])
-            and (started[name].generation or current) == wanted
-        ),
+        tuple(in_place),
+        uncached,
     )
 
 
-def _find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[DaemonSpec]]:
+def _find_uncached(spec: MasterSpec) -> tuple[str, ...]:
+    if spec.jail and spec.jail.image:
+        return () if spec.jail.image_env else (spec.jail.image,)
+    return tuple(dict.fromkeys(x.image for x in spec.daemons if x.image and not x.image_ids))
+
+
+def _compare_settings(before: MasterSpec, after: MasterSpec) -> list[FieldChange]:
+    """Return the changes to the master's own settings."""
+    pairs = (
+        FieldChange("", field, _comparable_value(before, field), _comparable_value(after, field))
+        for field in before.__match_args__
+        if field not in _IGNORED_FIELDS
+    )
+    return [each for each in pairs if each.old != each.new]
+
+
+def _compare_daemons(
+    before: MasterSpec,
+    started: Mapping[str, DaemonSpec],
+    after: MasterSpec,
+    unknown: tuple[str, ...],
+    *,
+    is_new_jail: bool,
+) -> Iterator[tuple[str, DaemonSpec, tuple[str, ...] | None, bool]]:
+    """Yield (name, old specification, changed fields, needs a restart) for the known daemons.
+
+    The fields are None if nothing differs, and empty if only inherited settings do.
+    """
+    old_instances = find_old_instances(started)
+    current, wanted = generation_of(before), generation_of(after)
+    for new in after.daemons:
+        name = new.name
+        if name not in started:
+            continue
+        for old in (*old_instances.get(name, ()), started[name]):
+            fields = tuple(each for each in _changed_fields(old, new) if each not in unknown)
+            is_outdated = is_new_jail or (old.generation or current) != wanted
+            if fields or is_outdated:
+                is_policy = old.devices == new.devices and {*fields} <= {*POLICY_FIELDS}
+                needs_restart = is_outdated or name in old_instances or not is_policy
+                yield name, old, fields, needs_restart and not all(map(is_scheduled, (old, new)))
+                break
+        else:
+            yield name, new, None, False
+
+
+def find_old_instances(started: Mapping[str, DaemonSpec]) -> dict[str, list[DaemonSpec]]:
     """Return the specifications that the old instances of each daemon were started with."""
     found: dict[str, list[DaemonSpec]] = {}
     for each in started.values():

@@ -478,6 +478,15 @@ class RolloutFinished(Record):
     reason: str = ""  # why it was cancelled, if no daemon has failed
 
 
+class RecoveryStarted(Record):
+    """A daemon has failed its trial in `apply`, and the master takes a step back."""
+
+    wire_name = "RecoveryStarted"
+
+    name: str
+    action: str
+
+
 class ReloadFailed(Record):
     """A change failed after it had stopped daemons. They restart as previously configured."""
 
@@ -600,6 +609,7 @@ MasterLogEvent = (
     | ReloadStarted
     | ApplyStarted
     | RolloutFinished
+    | RecoveryStarted
     | ReloadFailed
     | ReloadCompleted
     | LeadershipLost

@@ -316,6 +316,8 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
             if event.reason:
                 return f"rolling restart cancelled at {last}: {event.reason}"
             return f"rolling restart {outcome} {last}{rest}"
+        case log_events.RecoveryStarted(name=name, action=action):
+            return f"{name}: failed its trial; {action}"
         case log_events.ReloadFailed(reason=why):
             return f"reload failed: {why}; returning to the previous configuration"
         case log_events.ReloadCompleted(elapsed=elapsed):

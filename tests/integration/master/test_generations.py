@@ -423,7 +423,7 @@ def test_old_instance_stops_first_once_a_daemon_no_longer_overlaps(masters):
     text += "ready = fd:4\nmin_uptime = 0.1s\n"
     masters.start(text)
     with connect(masters) as client:
-        apply_badly(client, masters, f"{text}overlap = true\n")
+        apply_badly(client, masters, f"{text}overlap = true\nenv = V=2\n")
         apply(client, masters, text)
         assert list(pids(client)) == ["web"]
 
@@ -569,7 +569,7 @@ def test_renamed_set_outlasts_the_daemon_that_required_it(masters):
     with connect(masters) as client:
         client.wait("user", "ready", timeout=DEADLINE)
         before, pid = pids(client, "web"), pids(client)["user"]
-        apply_badly(client, masters, f"{BROKEN}{keys}{user}".replace(":web", ":app"))
+        apply_badly(client, masters, f"{BROKEN}{keys}{user}env = V=2\n".replace(":web", ":app"))
         wait_until(lambda: pid not in pids(client).values(), "the old process stays")
         assert serving(client).items() >= before.items()
 
@@ -699,26 +699,3 @@ def test_renamed_set_waits_for_the_successor_on_its_socket(masters):
         apply_badly(client, masters, f"{same_command}{BROKEN}{keys}".replace(":web", ":app"))
         wait_until(lambda: client.status()["admin-1"].rollout is None)
         assert serving(client).items() >= before.items()
-
-
-@pytest.mark.parametrize("keys", ["", "replicas = 2", "overlap = true"])
-@pytest.mark.parametrize("evidence", ["probe", "address", "option"])
-def test_dependency_is_replaced_by_another_on_the_same_port(masters, keys, evidence):
-    def text(name):
-        # The lock stands for the port.
-        word = {"probe": "", "address": "127.0.0.1:6379", "option": "--port 6379"}[evidence]
-        return (
-            f"[daemon:{name}]\ncommand = flock -Fn {masters.directory}/lock sh -c "
-            f"'{'' if evidence == 'probe' else 'echo >&4; '}exec sleep 1000' {name} {word}\n"
-            f"ready = {'exec:sleep 0.2' if evidence == 'probe' else 'fd:4'}\n"
-            f"{WEB}{keys}\nrequires = {name}\n"
-        )
-
-    masters.start(text("cache"))
-    with connect(masters) as client:
-        client.wait("web", "ready", timeout=DEADLINE)
-        before = pids(client)
-        apply(client, masters, text("redis"))
-        for pid in before.values():
-            wait_gone(pid)
-        assert client.status("redis")["redis"].run == 1

@@ -118,7 +118,7 @@ class Master:
     next_run = _ignore
 
     def __init__(self, snapshot: Snapshot, effects=None) -> None:
-        effects = effects or SimpleNamespace(load_state_machines=_ignore)  # for queries only
+        effects = effects or SimpleNamespace(load_state_machines=_ignore, resolve_path=str)
         self.supervisor = Supervisor(snapshot.spec.value, effects)
         self.supervisor.resume(snapshot.master, [(a.value, b) for a, b in snapshot.daemons])
         if snapshot.previous is not None:

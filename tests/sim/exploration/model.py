@@ -12,7 +12,7 @@ from functools import cache
 from typing import NamedTuple
 
 from lowsuper.core import events
-from lowsuper.core.report.log_events import ShutdownStarted
+from lowsuper.core.report.log_events import RecoveryStarted, ShutdownStarted
 from lowsuper.core.spec.hook import Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from tests.sim.exploration import adapter, properties
@@ -20,6 +20,7 @@ from tests.sim.exploration.adapter import Wait
 from tests.sim.exploration.canonical import NEVER, NOW, TICK, latest_run, pass_time, renumber_runs
 from tests.sim.exploration.records import (
     ANSWERED_FOR,
+    DOOMED,
     HANGING,
     NAMED,
     PROVEN,
@@ -31,7 +32,16 @@ from tests.sim.exploration.records import (
     Client,
     Process,
 )
-from tests.sim.exploration.systems import GOOD, File, System, load, release_of, service_of
+from tests.sim.exploration.systems import (
+    GOOD,
+    RELIABLE,
+    File,
+    System,
+    load,
+    release_of,
+    section_of,
+    service_of,
+)
 
 FAILURE = 1 << 8
 
@@ -73,7 +83,7 @@ def boot(system: System) -> World:
 
 def find_events(system: System, world: World) -> list[Event]:
     """Return the events that can happen next."""
-    specs = daemons_of(system, world.loaded)
+    specs = {x.daemon: spec_of(system, world.loaded, x) for x in world.processes}
     is_answered = system.has_shared_probe and any(each.is_serving for each in world.processes)
     found = [
         event
@@ -82,7 +92,7 @@ def find_events(system: System, world: World) -> list[Event]:
     ]
     if world.hook:
         found.append(Event("end_hook", "", "the hook succeeds", PROMPT))
-    if world.hook not in ("", GOOD):
+    if world.hook not in ("", *RELIABLE):
         found.append(Event("fail_hook", "", "the hook fails", FAULT))
     for owner, (deadline, _) in world.timers:
         if deadline == NOW:
@@ -95,6 +105,8 @@ def find_events(system: System, world: World) -> list[Event]:
 
 def _is_urgent(process: Process, specs: dict[str, DaemonSpec]) -> bool:
     """Return whether a process has its next event before any more time passes."""
+    if process.phase == DOOMED:
+        return True
     if process.phase == STARTING:
         return specs[process.daemon].start_timeout is not None
     # The manual asks for a `min_uptime` that the first attempt does not outlive.
@@ -106,6 +118,8 @@ def _find_process_events(process: Process, spec: DaemonSpec, is_answered: bool) 
     phase = process.phase
     if phase == STOPPING:
         choices = [("exit", "exits as asked", PROMPT)]
+    elif phase == DOOMED:
+        choices = [("crash", "cannot bind its port", PROMPT)]
     elif phase == ANSWERED_FOR:
         choices = [("crash", "crashes", DELAYED)]
     elif phase in (STARTING, HANGING):
@@ -114,7 +128,7 @@ def _find_process_events(process: Process, spec: DaemonSpec, is_answered: bool) 
         choices = [("pass_check", "passes a health check", DELAYED if phase == SICK else PROMPT)]
     else:
         choices = []
-    if process.release not in ("", GOOD) and phase not in (STOPPING, ANSWERED_FOR):
+    if process.release not in ("", *RELIABLE) and phase not in (STOPPING, ANSWERED_FOR, DOOMED):
         choices += [(*each, FAULT) for each in _find_faults(process, spec, is_answered)]
     return [Event(x, process.name, f"{process} {text}", nature) for x, text, nature in choices]
 
@@ -137,6 +151,12 @@ def _find_faults(
 @cache
 def daemons_of(system: System, file: File) -> dict[str, DaemonSpec]:
     return {each.name: each for each in load(system, file).daemons}
+
+
+def spec_of(system: System, file: File, process: Process) -> DaemonSpec:
+    """Return the section of a process in a file or, if that has none, in its own release."""
+    own = File(process.release or GOOD)
+    return daemons_of(system, file).get(process.daemon) or daemons_of(system, own)[process.daemon]
 
 
 class Step:
@@ -175,6 +195,10 @@ class Step:
     def wanted_release(self, name: str) -> str:
         """Return the release that a daemon runs when it is up to date."""
         return self.file.release if self.system.uses_link else release_of(self.daemons[name])
+
+    def launched(self, process: Process) -> dict[str, DaemonSpec]:
+        """Return the daemons of the file that a process was started from."""
+        return daemons_of(self.system, File(process.release)) if process.release else {}
 
     def status_before(self):
         return adapter.Master(self.before.core).status()
@@ -216,12 +240,13 @@ class Step:
         return process
 
     def succeed(self, name: str) -> None:
-        spec = self.daemons[self.processes[name].daemon]
+        spec = spec_of(self.system, self.loaded, self.processes[name])
         # Keep track of the uptime only where it can matter.
         is_owed = self.client is not None and name in dict(self.client.owed)
         is_timed = (
             spec.overlap
             or spec.min_uptime
+            or (is_owed and spec.auto_revert)
             or (is_owed and spec.replica and self.client.verb in ("roll", "apply"))
         )
         process = self._update(name, phase=READY if is_timed else PROVEN, is_retry=False)
@@ -347,17 +372,27 @@ class Step:
         self.stopped &= self.daemons.keys()
         self.releases = {x: y for x, y in self.releases.items() if x in self.daemons}
         running = {each.daemon for each in self.processes.values()}
-        self._permit_stop(running - self.daemons.keys(), spreads=False)
+        removed = running - self.daemons.keys()
+        if incremental:  # a renamed set has to outlast the trial of its successor
+            kept = {x for x in removed if section_of(x) not in map(section_of, self.daemons)}
+            removed -= {x for x in kept if service_of(x) == "web"}
+        self._permit_stop(removed, spreads=False)
         outdated = {each.daemon for each in self.processes.values() if self.is_outdated(each)}
         if incremental:
             for name in outdated:
-                if not self.daemons[name].replica:  # a replica may be replaced while it is outdated
+                if self.daemons[name].stop_first:
+                    self._permit_stop([name], spreads=False)
+                elif not self.daemons[
+                    name
+                ].replica:  # a replica may be replaced while it is outdated
                     self._permit_restart([name], spreads=False)
             # A new attempt begins with the daemons that have not proved themselves.
             self.replaceable |= {
                 name
                 for name, each in self.master.status().items()
-                if each.rollout in ("failed", "unconfirmed") or not each.ready
+                if each.rollout == "failed"
+                or not each.ready
+                or (each.rollout == "active" and section_of(name) != service_of(name))
             }
         else:
             self._permit_reload(outdated)
@@ -454,6 +489,8 @@ class Step:
             # After a failed rollback, the daemons must still return to the old file.
             is_owed = not result and properties.is_rollback(self, client)
             self.client = Client("rollback") if is_owed else None
+            if not (result or is_owed) and client.verb == "apply" and self.system.survivor:
+                self.client = Client("recovery")
         else:
             self.client = client._replace(wait=result or client.wait)
 
@@ -473,6 +510,10 @@ class Step:
         process = Process(name, run, release, STARTING, is_retry=previous == release)
         self.actions.append(f"starts {process}")
         properties.check_start(self, process, previous)
+        properties.check_writers(self, process)
+        rivals = [x for x in self.processes.values() if x.service == process.service == "db"]
+        if rivals and self.system.has_shared_port:
+            process = process._replace(phase=DOOMED)
         self.processes[name], self.releases[name] = process, release
         # Without a probe, the result of execve is the event that makes a daemon ready.
         if spec.ready is not None or spec.kind == "oneshot":
@@ -525,6 +566,9 @@ class Step:
 
     def log_event(self, event) -> None:
         self.master.on_log_event(event)
+        if type(event) is RecoveryStarted:
+            self.actions.append(f"recovers: {event.action}")
+            self.replaceable.update(self.members(service_of(event.name)))
         if type(event) is ShutdownStarted:
             self.actions.append(f"shuts down: {event.reason}")
             properties.check_shutdown(self)

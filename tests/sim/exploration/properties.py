@@ -8,6 +8,12 @@ convergence
     daemons are still stopped.
 result
     A command succeeds only if its documented result was reached. A rollback does not fail.
+writers
+    Two processes never write to one volume, unless a file lets both do so. A migration does not
+    start beside a process that has `stop_first`.
+recovery
+    A failed `apply` leaves the previous release serving if the daemon has `auto_revert`, was
+    renamed, or is a removed dependency.
 diff
     `diff` is empty exactly when every daemon is on the current file.
 """
@@ -28,12 +34,13 @@ from tests.sim.exploration.records import (
     Client,
     Process,
 )
-from tests.sim.exploration.systems import GOOD, load
+from tests.sim.exploration.systems import GOOD, RELIABLE, load, service_of
 
 if TYPE_CHECKING:
     from tests.sim.exploration.model import Step
 
 AVAILABILITY, CONVERGENCE, RESULT, DIFF = "availability", "convergence", "result", "diff"
+WRITERS, RECOVERY = "writers", "recovery"
 
 
 class Violation(BaseException):
@@ -48,6 +55,16 @@ def check_stop(step: Step, process: Process) -> None:
     """Check that lowsuper may stop a process."""
     if process.may_stop or process.phase == STOPPING:
         return
+    name = process.daemon
+    if name in step.daemons:
+        _check_replacement(step, process)
+    elif process.is_serving and not any(
+        x.is_serving and x.daemon in step.daemons for x in step.processes.values()
+    ):
+        raise Violation(AVAILABILITY, f"{process} is stopped before a successor serves")
+
+
+def _check_replacement(step: Step, process: Process) -> None:
     name = process.daemon
     if step.daemons[name].kind == "oneshot":
         raise Violation(AVAILABILITY, f"{process} is interrupted although it has not changed")
@@ -79,6 +96,9 @@ def check_shutdown(step: Step) -> None:
     failed = {step.releases.get(name) for name, each in status.items() if each.state == "failed"}
     if not failed:
         raise Violation(AVAILABILITY, "the master exits although no daemon has failed")
+    exchanged = [each for name, each in step.status_before().items() if service_of(name) == "db"]
+    if exchanged and not (exchanged[1:] and any(each.rollout for each in exchanged)):
+        return  # the exchange was over
     for each in step.processes.values():
         if each.is_serving and step.is_outdated(each) and each.release not in failed:
             raise Violation(AVAILABILITY, f"the master exits while {each} serves")
@@ -95,8 +115,30 @@ def check_start(step: Step, process: Process, previous: str) -> None:
     if was_moved and not step.has_loaded:
         if step.has_restored:
             raise Violation(AVAILABILITY, f"{name} changes its release in a failed reload")
-        if step.status_before()[name].rollout == "skipped":
+        is_new = process.release == step.wanted_release(name)
+        if is_new and step.status_before()[name].rollout == "skipped":
             raise Violation(AVAILABILITY, f"{name} gets the release that its rollout refused")
+
+
+def check_writers(step: Step, process: Process) -> None:
+    """Check that a new process can run beside the others without harm to their data."""
+
+    def sources(daemons, name: str) -> list[str]:
+        mounts = daemons[name].mounts if name in daemons else ()
+        return [f"{each.source}/" for each in mounts if not each.read_only]
+
+    def share(first: list[str], second: list[str]) -> bool:
+        return any(a.startswith(b) or b.startswith(a) for a in first for b in second)
+
+    file = step.launched(process)
+    for other in step.processes.values():
+        own, files = sources(file, process.daemon), (file, step.launched(other))
+        is_allowed = any(share(sources(x, process.daemon), sources(x, other.daemon)) for x in files)
+        if share(own, sources(files[1], other.daemon)) and not is_allowed:
+            raise Violation(WRITERS, f"{process} starts on the volume of {other}")
+        spec = step.daemons.get(other.daemon)
+        if spec and spec.stop_first and process.daemon in spec.requires:
+            raise Violation(WRITERS, f"{process} starts while {other} holds its lock")
 
 
 def check_hook(step: Step) -> None:
@@ -112,7 +154,12 @@ def fulfils(step: Step, client: Client, process: Process) -> bool:
     if client.verb in ("apply", "roll") and process.release != step.wanted_release(process.name):
         return False
     is_rolled = client.verb == "roll" or (client.verb == "apply" and spec.replica)
-    if is_rolled or spec.overlap or spec.min_uptime:
+    if (
+        is_rolled
+        or (client.verb == "apply" and spec.auto_revert)
+        or spec.overlap
+        or spec.min_uptime
+    ):
         # For a process that already runs, `start` can only rely on its probe.
         return process.phase in (
             (PROVEN, SICK, ANSWERED_FOR) if client.verb == "start" else (PROVEN,)
@@ -138,7 +185,7 @@ def check_result(step: Step, client: Client, *, succeeded: bool) -> None:
 
 
 def is_rollback(step: Step, client: Client) -> bool:
-    return client.verb == "apply" and step.file.release == GOOD and "db" not in step.stopped
+    return client.verb == "apply" and step.file.release in RELIABLE and "db" not in step.stopped
 
 
 def check_diff(step: Step) -> None:
@@ -152,6 +199,12 @@ def check_diff(step: Step) -> None:
     for name in sorted(listed - outdated):
         if step.file != step.before.loaded and not step.system.uses_link:
             break  # the master has not accepted the file
+        if step.system.survivor == "db" and any(x.rollout for x in step.master.status().values()):
+            break  # the dependents change in place, and the removed daemon may come back
+        if name not in step.daemons:
+            if step.master.status()[name].state != "backoff":
+                raise Violation(DIFF, f"diff lists {name}, which is gone")
+            continue
         if step.system.uses_link or step.releases.get(name) == step.wanted_release(name):
             raise Violation(DIFF, f"diff lists {name}, which is on the current file")
 
@@ -161,7 +214,10 @@ def check_settled(step: Step) -> None:
     status, processes = step.master.status(), step.processes.values()
     for each in processes:
         # A surplus replica covers for the others until their deployment has succeeded.
-        is_cover = any(status[name].rollout for name in step.members(each.service))
+        # So does a removed dependency, for those that have required it.
+        is_cover = any(
+            status[name].rollout for name in step.members(each.service) + step.members("web")
+        )
         if each.daemon in step.stopped or not (each.daemon in step.daemons or is_cover):
             raise Violation(CONVERGENCE, f"{each} still runs although it was stopped or removed")
     running = {each.daemon for each in processes}
@@ -174,6 +230,7 @@ def check_settled(step: Step) -> None:
         if status[name].rollout in ("queued", "skipped") and step.releases.get(name) == NAMED:
             continue  # it was down, and a rolling restart that is to start it has not reached it
         has_ended = status[name].state in ("done", "failed")
+        has_ended |= status[name].rollout == "failed" and step.is_available(service_of(name))
         should_run = name not in step.stopped and not has_ended
         if should_run and name not in running and step.requirements(name) <= usable:
             raise Violation(CONVERGENCE, f"{name} does not run: {status[name].words}")
@@ -187,7 +244,24 @@ def _check_waiting(step: Step, client: Client) -> None:
     if client.verb == "rollback":
         if any(map(step.is_outdated, processes)):
             raise Violation(CONVERGENCE, "the rollback is not completed")
+    elif client.verb == "recovery":
+        _check_recovered(step)
     else:
         is_hanging = any(each.phase == HANGING for each in processes)
         if client.verb == "stop" or is_rollback(step, client) or not (is_hanging or step.stopped):
             raise Violation(RESULT, f"{client.verb} never returns")
+
+
+def _check_recovered(step: Step) -> None:
+    service, processes = step.system.survivor, step.processes.values()
+    if step.stopped or any(each.phase == HANGING for each in processes):
+        return
+    is_needed = service == "web" or any(x.release == GOOD for x in processes if x.service == "web")
+    is_serving = any(each.is_serving and each.service == service for each in processes)
+    if (is_needed or step.members("db")) and not is_serving:
+        raise Violation(RECOVERY, f"{service} is down after a failed apply")
+    status = step.master.status()
+    for each in processes if any(status[x].rollout for x in step.members(service)) else ():
+        spec = step.daemons.get(each.daemon)
+        if spec and spec.auto_revert and not step.is_outdated(each):
+            raise Violation(RECOVERY, f"{each} stays on the release that has failed")

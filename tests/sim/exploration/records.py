@@ -14,6 +14,7 @@ READY = "ready"
 PROVEN = "proven"  # ready for at least `min_uptime`
 SICK = "sick"  # its last health check failed
 ANSWERED_FOR = "answered for"  # it does not serve, but its probe reached another process
+DOOMED = "doomed"  # another process has its port
 STOPPING = "stopping"
 
 NAMED, RELOADED = "named", "reloaded"

@@ -9,7 +9,8 @@ from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from tests.support.config_world import load_text
 
 GOOD = "v1"
-"""The release that runs at first. Each process of any other release may fail in any way."""
+RELIABLE = (GOOD, "ok")
+"""The release that runs at first, and another. A process of any other may fail in any way."""
 
 # Every duration that can expire is 5 s, the default `min_uptime` of a deployment.
 COMMON = "backoff = 5s..5s\nstop_timeout = 1h\n"
@@ -20,6 +21,11 @@ REPLICAS = WEB + "replicas = {replicas}\nready = notify\n"
 OVERLAP = WEB + "overlap = true\nlisten = 127.0.0.1:8000\n"
 HEALTH = "health = exec:check\nhealth_fails = 2\nhealth_grace = 5s\n"
 PROXY = "[daemon:proxy]\nrequires = web\n"
+# After the first release, `db` is called `pg` and `web` is called `app` in these sections.
+EXCHANGED = "[daemon:{db}]\ncommand = {db} {release}\nready = notify\n"
+RENAMED = "[daemon:{web}]\ncommand = web {release}\nready = notify\nlisten = 127.0.0.1:8000\n"
+SUCCESSORS = {"db": "pg", "web": "app"}
+VOLUME = "mounts = /srv/data:/data\n"
 
 
 class File(NamedTuple):
@@ -41,6 +47,8 @@ class System(NamedTuple):
     sections: tuple[str, ...]
     commands: tuple[str, ...]
     has_shared_probe: bool = False  # an old process can answer the readiness probe of a new one
+    has_shared_port: bool = False  # `db` and `pg` cannot run together, and the file does not say so
+    survivor: str = ""  # a service that must be serving when a failed `apply` has come to rest
 
     def __hash__(self) -> int:
         return hash(self.name)
@@ -54,7 +62,11 @@ class System(NamedTuple):
 def load(system: System, file: File) -> MasterSpec:
     """Parse a version of a system's configuration."""
     text = "".join(each + COMMON * each.startswith("[daemon:") for each in system.sections)
-    return load_text(text.format(**file._asdict()))
+    is_first = file.release == GOOD
+    names = {old: old if is_first else new for old, new in SUCCESSORS.items()}
+    # `{first}` and `{later}` comment a line out in the other releases.
+    comments = {"first": "" if is_first else "#", "later": "#" if is_first else ""}
+    return load_text(text.format(**file._asdict(), **names, **comments))
 
 
 def release_of(spec: DaemonSpec) -> str:
@@ -62,15 +74,22 @@ def release_of(spec: DaemonSpec) -> str:
     return spec.command.text.partition(" ")[2]
 
 
-def service_of(name: str) -> str:
+def section_of(name: str) -> str:
     """Return the section that a daemon, a replica or an old instance belongs to."""
     return name.partition("~")[0].partition("-")[0]
+
+
+def service_of(name: str) -> str:
+    """Return the name that a daemon's section has in the first release."""
+    section = section_of(name)
+    return next((old for old, new in SUCCESSORS.items() if new == section), section)
 
 
 DEPLOY = ("v2: apply", "v1: apply", "v2: reload", "v1: reload", "reexec")
 CONTROL_WEB = ("restart web", "stop web", "start web")
 CONTROL_REPLICAS = ("restart --rolling web", "stop web-1", "start web-1")
 CONTROL_DATABASE = ("restart db", "stop db", "start db")
+APPLY = ("v2: apply", "ok: apply", "v1: apply", "reexec")
 SCALE = ("2: apply", "3: apply")
 
 SYSTEMS = (
@@ -132,5 +151,67 @@ SYSTEMS = (
             PROXY + "command = proxy\n",
         ),
         (*DEPLOY, *CONTROL_WEB, *CONTROL_REPLICAS, *CONTROL_DATABASE, *SCALE),
+    ),
+    System("rename", (RENAMED + "replicas = 2\n",), (*APPLY, "v2: reload"), survivor="web"),
+    System(
+        "removal",
+        (
+            "{first}[daemon:db]\n{first}command = db\n{first}stop_timeout = 1h\n",
+            WEB + "replicas = 2\nready = notify\n{first}requires = db\n",
+        ),
+        (*APPLY, "v2: reload"),
+        survivor="db",
+    ),
+    System(
+        "exchange",
+        (EXCHANGED, "[daemon:web]\ncommand = web\nrequires = {db}\n"),
+        (*APPLY, "v2: reload"),
+        survivor="db",
+    ),
+    System(
+        "shared-port",
+        (
+            EXCHANGED + "restart = never\non_give_up = exit\n",
+            WEB + "replicas = 2\nready = notify\nrequires = {db}\n",
+        ),
+        APPLY,
+        has_shared_port=True,
+        survivor="db",
+    ),
+    System(
+        "volume",
+        (
+            EXCHANGED + VOLUME,
+            MIGRATION.replace("db", "{db}") + "command = migrate {release}\n"
+            "{later}mounts = /srv/web:/data\n",
+            WEB + "ready = notify\nrequires = migrate\n{first}mounts = /srv/web/files:/data\n",
+        ),
+        (*APPLY, "v2: reload"),
+    ),
+    System(
+        "stop-first",
+        (
+            MIGRATION.replace("requires = db\n", "command = migrate {release}\n"),
+            OVERLAP + "ready = notify\nrequires = migrate\nstop_first = true\n",
+        ),
+        (*APPLY, "restart web"),
+    ),
+    System(
+        "revert",
+        (WEB + "ready = notify\nauto_revert = true\n", PROXY + "command = proxy {release}\n"),
+        (*APPLY, "v2: reload", *CONTROL_WEB),
+        survivor="web",
+    ),
+    System(
+        "revert-replicas",
+        (REPLICAS + "auto_revert = true\nrestart = never\n",),
+        (*APPLY, *CONTROL_REPLICAS),
+        survivor="web",
+    ),
+    System(
+        "revert-overlap",
+        (OVERLAP + "ready = notify\nauto_revert = true\n",),
+        (*APPLY, "v2: reload", *CONTROL_WEB),
+        survivor="web",
     ),
 )

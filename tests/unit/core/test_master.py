@@ -71,6 +71,7 @@ from lowsuper.core.master import (
     MasterState,
     find_waiting,
 )
+from lowsuper.core.reload.changes import Change
 from lowsuper.core.report.log_events import (
     DependencyUnavailable,
     HookFailed,
@@ -105,6 +106,13 @@ def hook(phase, text="true", action=None, **fields):
 
 def config(*daemons, **fields):
     return MasterSpec("m", daemons=daemons, **fields)
+
+
+def applied(added, removed, changed, successions=()):
+    """Return the event for a plan in which no daemon waits for a dependency."""
+    methods = {"add": added, "remove": removed, "stop-first": changed}
+    plan = tuple(Change(name, method) for method, names in methods.items() for name in names)
+    return ConfigApplied(plan, successions, added)
 
 
 class Play:
@@ -196,7 +204,7 @@ def test_apply_that_removes_a_daemon_does_not_await_its_pending_restart():
     play.step(ControlCommand("restart", ("a",), "uid 0"))
     assert set(play.state.order.restarting) == {"a", "b"}
     play.spec = config(daemon("a"))
-    play.step(ConfigApplied((), ("b",), ()))
+    play.step(applied((), ("b",), ()))
     play.down("b", "a")
     play.settle("a")
     assert (play.state.order.restarting, play.state.pending_starts, play.state.active_count) == (
@@ -212,9 +220,7 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     play.spec = config(daemon("new"), daemon("c"), daemon("other"))
     play.daemons = {"new": Down(), "other": Down()} | play.daemons
     heirs = ((("old",), ("new",)),)
-    event = (
-        ConfigApplied(("new", "other"), ("old",), (), heirs) if applies else ConfigReloaded(heirs)
-    )
+    event = applied(("new", "other"), ("old",), (), heirs) if applies else ConfigReloaded(heirs)
     done = play.step(event)
     assert Dispatch("other", Start()) in done
     assert Dispatch("new", Start()) not in done
@@ -228,7 +234,7 @@ def test_successor_starts_after_its_predecessor_exits(applies):
 def test_daemons_that_swap_resources_start_after_both_have_exited():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     heirs = ((("a",), ("b",)), (("b",), ("a",)))
-    assert acts(play.step(ConfigApplied((), (), ("a", "b"), heirs))) == [
+    assert acts(play.step(applied((), (), ("a", "b"), heirs))) == [
         Dispatch("b", Terminate()),
         Dispatch("a", Terminate()),
     ]
@@ -239,10 +245,10 @@ def test_daemons_that_swap_resources_start_after_both_have_exited():
 def test_apply_that_restores_a_stopping_daemon_starts_it_after_its_exit():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.spec = config(daemon("a"))
-    play.step(ConfigApplied((), ("b",), ()))
+    play.step(applied((), ("b",), ()))
     play.daemons["b"] = going()
     play.spec = config(daemon("a"), daemon("b"))
-    assert Dispatch("b", Start()) not in play.step(ConfigApplied(("b",), (), ()))
+    assert Dispatch("b", Start()) not in play.step(applied(("b",), (), ()))
     assert Dispatch("b", Start()) in play.down("b")
     play.settle("b")
     assert (play.state.order.restarting, play.state.pending_starts, play.state.active_count) == (
@@ -257,7 +263,7 @@ def test_apply_starts_a_new_required_daemon_once():
     play.daemons["b"] = Finished(1, "done", 0)
     play.step(DaemonFinished("b", failed=False, status=0))
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
-    done = play.step(ConfigApplied(("a",), (), ("b",)))
+    done = play.step(applied(("a",), (), ("b",)))
     assert acts(done) == [Dispatch("a", Start()), Dispatch("b", ResetFailures())]
     assert (play.state.active_count, play.state.pending_starts, play.state.order.waiting) == (
         1,
@@ -280,7 +286,7 @@ def test_apply_does_not_start_a_manually_stopped_dependency():
     play.daemons["b"] = Finished(1, "done", 0)
     play.step(DaemonFinished("b", failed=False, status=0))
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
-    done = play.step(ConfigApplied((), (), ("b",)))
+    done = play.step(applied((), (), ("b",)))
     assert notes(done)[1:] == [DependencyUnavailable("b", "a", started=False)]
     assert (acts(done), play.state.manually_stopped) == ([Dispatch("b", ResetFailures())], ("a",))
 
@@ -654,9 +660,9 @@ def test_apply_does_not_wait_for_a_daemon_that_is_never_ready(mends):
     assert play.step(DaemonStateChanged()) == [LoadConfig(incremental=True)]
     assert play.step(ControlCommand("apply")) == [], "once is enough"
     if not mends:
-        assert acts(play.step(ConfigApplied((), (), ()))) == [LoadConfig(incremental=True)]
+        assert acts(play.step(applied((), (), ()))) == [LoadConfig(incremental=True)]
         return
-    assert acts(play.step(ConfigApplied((), (), ("b",)))) == [Dispatch("b", Terminate())], (
+    assert acts(play.step(applied((), (), ("b",)))) == [Dispatch("b", Terminate())], (
         "first it is told that"
     )
     assert play.step(DaemonStateChanged()) == [LoadConfig(incremental=True)]
@@ -1452,7 +1458,7 @@ def test_reload_does_not_start_a_scheduled_daemon():
 def test_service_changed_to_scheduled_stops_and_awaits_its_schedule():
     play = Play(config(BACKUP), backup=UP)
     play.state = MasterState(phase=RUNNING, active_count=1)
-    actions = play.step(ConfigApplied((), (), ("backup",)))
+    actions = play.step(applied((), (), ("backup",)))
     assert Dispatch("backup", Terminate()) in actions
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
@@ -1508,9 +1514,9 @@ EVENTS = (
     ControlCommand("kill"),
     ControlCommand("apply"),
     RunFailed("a"),
-    ConfigApplied(("a",), (), ()),
-    ConfigApplied((), ("a", "gone"), ()),
-    ConfigApplied((), (), ("a",)),
+    applied(("a",), (), ()),
+    applied((), ("a", "gone"), ()),
+    applied((), (), ("a",)),
 )
 
 
@@ -1570,7 +1576,7 @@ def test_startup_does_not_wait_for_an_on_demand_daemon():
 def test_active_on_demand_daemon_restarts_after_a_change(called):
     play = Play(config(called), **{called.name: UP})
     play.state = MasterState(phase=RUNNING, active_count=1)
-    assert Dispatch(called.name, Terminate()) in play.step(ConfigApplied((), (), (called.name,)))
+    assert Dispatch(called.name, Terminate()) in play.step(applied((), (), (called.name,)))
     play.daemons[called.name] = Down()
     assert Dispatch(called.name, Start()) in play.step(DaemonDown(called.name))
 
@@ -1617,7 +1623,7 @@ def set_aside(play):
 RESTART = ControlCommand("restart", ("web",))
 
 
-@pytest.mark.parametrize("event", [RESTART, ConfigApplied((), (), ("web",)), ConfigReloaded()])
+@pytest.mark.parametrize("event", [RESTART, applied((), (), ("web",)), ConfigReloaded()])
 def test_old_instance_stops_once_the_new_instance_is_ready(event):
     play = serve()
     actions = play.step(event)
@@ -1669,5 +1675,5 @@ def test_apply_that_removes_a_daemon_also_stops_its_old_instance():
     set_aside(play)
     play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
     play.spec = config()
-    actions = play.step(ConfigApplied((), ("web",), ()))
+    actions = play.step(applied((), ("web", "web~2"), ()))
     assert {each.name for each in actions if isinstance(each, Dispatch)} == {"web", "web~2"}

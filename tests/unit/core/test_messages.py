@@ -414,6 +414,7 @@ LINES = [
         log_events.RolloutFinished("a", False, ("b",)),
         "rolling restart failed at a; not restarted: b",
     ),
+    (log_events.RecoveryStarted("a", "returning to b"), "a: failed its trial; returning to b"),
     (ApplyStarted((), (), ()), "apply: no daemons changed"),
     (ReloadFailed("why"), "reload failed: why; returning to the previous configuration"),
     (ReloadCompleted(3 * SECOND), "reloaded in 3 s"),

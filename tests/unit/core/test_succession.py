@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.reload.succession import find_replacements, find_successions
+from lowsuper.core.daemon import Up
+from lowsuper.core.master import MasterState
+from lowsuper.core.master.plan import make_plan
+from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import (
     BindMount,
@@ -19,6 +22,7 @@ ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
 SAME_PORT = (ListenSocket(Endpoint(" 127.0.0.1:80", "tcp", "127.0.0.1", 80), "web"),)
 READY = ProbeSpec("tcp", "127.0.0.1:80")
+EXEC = ProbeSpec("exec", "ping")
 HTTP = ProbeSpec("http", "//127.0.0.1:80/ready")
 VOLUME = BindMount("/v/db", "/data", is_volume=True)
 
@@ -28,11 +32,20 @@ def daemon(name, command="", **fields):
     return DaemonSpec(name, Command(text, tuple(text.split())), ORIGIN, **fields)
 
 
-def find(before, after):
+def plan(before, after, **options):
+    """Plan the change from one list of daemons, all of them serving, to another."""
+    old, new = (MasterSpec("m", daemons=tuple(each), **options) for each in (before, after))
     started = {each.name: each for each in before}
-    return find_successions(
-        started, MasterSpec("m", daemons=tuple(after)), lambda path: path.replace("/link", "/v")
+    states = dict.fromkeys(started, Up(1, 0, 1, 7))
+    return make_plan(
+        compare(old, started, new),
+        *(old, started, new, MasterState(), states),
+        lambda path: path.replace("/link", "/v"),
     )
+
+
+def find(before, after):
+    return plan(before, after).successions
 
 
 @pytest.mark.parametrize(
@@ -77,7 +90,7 @@ MOVED = container("a", BindMount("/new", "/data"))
 
 
 @pytest.mark.parametrize("source", ["/v/db", "/v//db/", "/link/db", "/v", "/v/db/part"])
-@pytest.mark.parametrize("remains", [[], [MOVED], [MOVED.replace(requires=("m",)), daemon("m")]])
+@pytest.mark.parametrize("remains", [[], [MOVED], [MOVED.replace(requires=("b",))]])
 def test_container_waits_for_the_previous_writer_of_its_mount(source, remains):
     mount = BindMount(source, "/other")
     assert find([container("a")], [*remains, container("b", mount)]) == ((("a",), ("b",)),)
@@ -89,10 +102,6 @@ def test_container_waits_for_the_previous_writer_of_its_mount(source, remains):
         ([container("a")], [container("a", nice=1), container("b")]),
         ([container("a")], [container("b", VOLUME.replace(read_only=True))]),
         ([container("a", overlap=True)], [daemon("a", overlap=True), container("b")]),
-        ([container("a~1")], [container("b")]),
-        ([container("a")], [daemon("a", requires=("b",)), container("b")]),
-        ([container("a")], [daemon("a", wants=("m",)), daemon("m", after=("b",)), container("b")]),
-        ([container("a")], [daemon("a", requires=("b",)), container("b-1", replica=1)]),
         ([container("a")], [container("b", BindMount("/v/db2", "/data"))]),
         ([container("a")], [container("a", BindMount("/v", "/data"))]),
         ([container("a")], [container("a", BindMount("/link/db", "/data")), container("b")]),
@@ -116,10 +125,8 @@ def replicas(name, count, command="serve", source=None, **fields):
 
 def find_kept(before, after):
     """Return the removed daemons that serve until their successors are proven."""
-    started = {each.name: each for each in before}
-    pairs = find_replacements(started, MasterSpec("m", daemons=tuple(after)))
     stopped = {name for names, _ in find(before, after) for name in names}
-    return {name for names, _ in pairs for name in names} - stopped
+    return {each.name for each in plan(before, after).plan if each.successors} - stopped
 
 
 def waits(before, after, old, new):
@@ -188,9 +195,12 @@ def test_daemon_that_can_run_beside_its_successor_is_kept(before, after, kept):
         (container("a"), daemon("b"), True),
         (container("a"), container("b", BindMount("/link", "/data")), True),
         (daemon("a"), container("b", VOLUME.replace(read_only=True)), False),
-        (daemon("a"), daemon("b"), False),
+        (daemon("a", ready=EXEC), daemon("b", ready=EXEC), True),
+        (daemon("a", ready=READY), daemon("b", ready=READY), True),
+        (daemon("a", ready=READY, overlap=True), daemon("b", ready=READY), False),
+        (daemon("a", "a --port 80"), daemon("b", "b --port 80"), False),
     ],
 )
-def test_removed_dependency_exits_before_a_possible_writer_of_its_files(old, new, is_ordered):
+def test_removed_dependency_stops_first_only_on_declared_evidence(old, new, is_ordered):
     before, after = ([x, *replicas("w", 2, requires=(x.name,))] for x in (old, new))
     assert waits(before, after, "a", "b") == is_ordered

@@ -7,8 +7,9 @@ import os
 import pytest
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.core.base.serialize import find_classes, from_plain
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.master.states import Deployment, Rollout, Trial
+from lowsuper.core.reload.changes import Change
 from lowsuper.linux.native import lib
 from lowsuper.master import resume, state_file, state_upgrade
 
@@ -72,15 +73,40 @@ def replicas(*releases):
 def test_rollout_of_version_3_continues_where_it_was():
     saved = {"rollouts": [[["web-2", "web-3"], 1, 0]]}
     state = upgrade(saved, replicas("new", "new", "new"), replicas("new", "new", "old"))
-    assert state.deployment == Deployment(
-        (Rollout(("web-3",), ("web-1", "web-2")),), (Trial("web-2"),), pinned=frozenset({"web-3"})
+    assert state.deployment.replace(changes=()) == Deployment(
+        (),
+        (Rollout(("web-3",), ("web-1", "web-2")),),
+        (Trial("web-2"),),
+        pinned=frozenset({"web-3"}),
     )
 
 
 def test_replicas_that_a_rollout_of_version_3_skipped_stay_on_their_release():
     saved = {"failed_rollouts": [["web-1", ["web-2"]]]}
     deployment = upgrade(saved, replicas("new", "new"), replicas("new", "old")).deployment
-    assert (deployment.failed, deployment.pinned) == ({"web-1"}, {"web-2"})
+    assert (deployment.find("failed"), deployment.pinned) == ({"web-1"}, {"web-2"})
+
+
+def test_sets_of_version_4_become_changes_and_outcomes():
+    sets = {
+        "pinned": ("web-2", "web-3"),
+        "adjusted": ("web-3",),
+        "new_dependencies": (("web-2", "pg"),),
+        "retained": (("web-2", "db"),),
+        "failed": ("web-1",),
+        "skipped": ("web-1", "web-2"),
+    }
+    saved = {name: to_plain(frozenset(items)) for name, items in sets.items()}
+    master = {"class": "MasterState", "deployment": {"class": "Deployment", **saved}}
+    daemons = [each | {"requires": ["pg"]} for each in replicas("new", "new", "new")]
+    state_upgrade.upgrade({"version": 4, "master": master, "spec": {"daemons": daemons}})
+    deployment = from_plain(master, find_classes(resume.MODULES)).deployment
+    assert deployment.outcomes == {("web-1", "failed"), ("web-2", "skipped")}
+    assert deployment.changes == (
+        Change("web-2", "one-by-one", has_trial=True, awaited=("pg",), gained=("pg",)),
+        Change("web-3", "in-place", has_trial=True, awaited=("pg",)),
+        Change("db", "remove", dependents=("web-2",)),
+    )
 
 
 def test_dependencies_of_version_3_on_all_replicas_become_one():

@@ -1,0 +1,216 @@
+"""The beginning of an `apply`: start and stop what the plan allows, and queue the rest."""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import Down
+from lowsuper.core.events import Log
+from lowsuper.core.master import (
+    legion,
+    overlap,
+    reconfigure,
+    recovery,
+    rollout,
+    start_order,
+    stop_order,
+    trials,
+)
+from lowsuper.core.master.conditions import is_broken, is_serving
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import (
+    changes_of,
+    find_pending,
+    find_predecessors,
+    is_stopped,
+    select_autostart,
+    select_enabled,
+)
+from lowsuper.core.master.states import FAILED, STOP, TERMINATE, UNCONFIRMED
+from lowsuper.core.reload.changes import ADD, IN_PLACE, ONE_BY_ONE, REMOVE
+from lowsuper.core.report.log_events import ApplyStarted
+from lowsuper.core.spec.model import starts_with_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from lowsuper.core.events import ConfigApplied
+    from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
+    from lowsuper.core.reload.changes import Change
+    from lowsuper.core.spec.model import MasterSpec
+
+    Plan = Mapping[str, Change]
+
+
+def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
+    """Begin to carry out a plan; see `core.master.plan`."""
+    index, plan = index_of(spec), {each.name: each for each in event.plan}
+    removed = tuple(name for name, each in plan.items() if each.method == REMOVE)
+    changed = tuple(name for name, each in plan.items() if each.method not in (ADD, REMOVE))
+    log = Log(ApplyStarted(event.added, tuple(n for n in removed if "~" not in n), changed))
+    state = reconfigure.forget_removed_stops(spec, state)
+    state = state.with_order(restarting=state.order.restarting.intersection(index.by_name))
+    state = reconfigure.add_successions(state, event.successions, daemons, ())
+    if state.resigned:
+        state = legion.forget_reconfigured(spec, state, tuple(plan))
+    # The other changes take effect as soon as their daemons are not pinned.
+    moving = frozenset(
+        n for n in changed if plan[n].method != IN_PLACE or plan[n].has_trial or plan[n].awaited
+    )
+    state = _store(spec, state, plan, moving, daemons)
+    state, handled = _queue(spec, state, plan, moving, daemons)
+    state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
+    names = tuple(name for name, each in plan.items() if each.method not in (IN_PLACE, REMOVE))
+    state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
+    discarded = reconfigure.remove_unconfigured(spec, state, daemons)
+    return state, (log, *discarded, *stops, *updates)
+
+
+def _store(
+    spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
+) -> MasterState:
+    """Let a plan supersede the earlier one for its daemons, and for those that match the file."""
+    deployment, configured = state.deployment, index_of(spec).by_name
+    pairs = tuple(pair for pair in deployment.old_instances if pair[1] not in configured)
+    aliases = {alias for name, alias in pairs if name in moving}
+
+    def awaits_start(name: str) -> bool:
+        pending = find_pending(state, name)
+        return (
+            pending.rollout == "queued" and not pending.start and is_stopped(state, name, daemons)
+        )
+
+    matching = {n for n in deployment.pinned - moving - aliases if not awaits_start(n)}
+    state = rollout.withdraw(state, matching.union(plan.keys() - configured.keys()))
+    state = state.with_deployment(old_instances=pairs)
+    state = overlap.begin_trials(spec, state, matching)  # an old instance must still be retired
+    # A rolling restart that is already queued must still take place.
+    queued = {name for each in deployment.rollouts for name in each.queue} - deployment.pinned
+    changes = {name: each for name, each in changes_of(state).items() if each.method != REMOVE}
+    for name, change in plan.items():
+        if change.method != IN_PLACE or name in moving:
+            is_queued = name in queued and change.method == IN_PLACE
+            changes[name] = change.replace(method=ONE_BY_ONE) if is_queued else change
+    return state.with_deployment(
+        changes=tuple(changes.values()), pinned=state.deployment.pinned & aliases
+    )
+
+
+def _queue(
+    spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
+) -> tuple[MasterState, set[str]]:
+    """Queue the replicas and the daemons that wait; return them and the old ones that cover."""
+    index, outgoing = index_of(spec), _find_outgoing(spec, state, plan, moving, daemons)
+    groups = {
+        index.siblings(name): None
+        for name in index.in_file_order(moving.union(outgoing) - index.oneshots)
+        if name in index.set_of or name in outgoing or _has_turn(plan[name])
+    }
+    handled = set[str]()
+    for group in groups:
+        names = _select_active(spec, state, group, daemons)
+        queue, fresh = _divide(state, names, plan, moving, daemons)
+        if queue:
+            state = rollout.enqueue(state, queue, names)
+            state = state.with_deployment(pinned=state.deployment.pinned | (moving & {*queue}))
+            state = trials.begin(trials.set_outcome(state, names, None), fresh)
+        handled.update(queue)
+        if old := next((outgoing[name] for name in names if name in outgoing), ()):
+            state = state if queue else trials.begin(state, fresh or names)
+            state = overlap.add_old_instances(state, (*queue, *fresh, *names)[0], old)
+            handled.update(old)
+    return state, handled
+
+
+def _has_turn(change: Change) -> bool:
+    """Return whether a single daemon needs a rollout, in which it waits or is checked."""
+    return bool(change.awaited) or change.method == IN_PLACE
+
+
+def _find_outgoing(
+    spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
+) -> dict[str, Names]:
+    """Map daemons to the removed processes that keep serving until the former pass a trial."""
+    predecessors, serving = find_predecessors(state), dict["Names", list[str]]()
+    for name, change in plan.items():
+        if change.successors and name not in predecessors and _is_serving(state, name, daemons):
+            serving.setdefault(change.successors, []).append(name)
+    unproven = moving.union(state.deployment.unproven, (n for n in plan if plan[n].method == ADD))
+    outgoing: dict[str, Names] = {}
+    for successors, removed in serving.items():
+        names = _select_active(spec, state, successors, daemons)
+        if not any(n not in unproven and trials.is_fit(state, n, daemons) for n in names):
+            outgoing |= dict.fromkeys(names, tuple(removed))
+    return outgoing
+
+
+def _is_serving(state: MasterState, name: str, daemons: Daemons) -> bool:
+    return is_serving(daemons.get(name)) and trials.is_settled(state, name)
+
+
+def _select_active(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> Names:
+    """Return the daemons that should be running and can wait for their turn, in file order."""
+    # A daemon that holds a resource for another must stop now, or the two could deadlock.
+    candidates = index_of(spec).select({*names} - find_predecessors(state))
+    return tuple(
+        each.name
+        for each in select_enabled(state, candidates)
+        if starts_with_master(each) or not is_stopped(state, each.name, daemons)
+    )
+
+
+def _divide(
+    state: MasterState, names: Names, plan: Plan, moving: NameSet, daemons: Daemons
+) -> tuple[Names, Names]:
+    """Return the daemons that need replacing, and those whose next run is a new one anyway."""
+    unproven, on_trial = state.deployment.find(FAILED, UNCONFIRMED), trials.find_names(state)
+    queue, fresh = [], []
+    for name in names:
+        current = daemons.get(name, Down())
+        is_replaced = name in on_trial and find_pending(state, name).start not in ("", "starting")
+        if (name in plan and plan[name].method == ADD) or is_replaced or current == Down():
+            fresh.append(name)
+        elif name in moving or is_broken(current) or name in unproven:
+            queue.append(name)
+    return tuple(queue), tuple(fresh)
+
+
+def _remove(spec: MasterSpec, state: MasterState, names: list[str], daemons: Daemons) -> Result:
+    """Stop the removed daemons, except for those that `recovery` releases later."""
+    changes, predecessors = changes_of(state), find_predecessors(state)
+    behind = recovery.find_behind(state)
+    exchanged = {name for name in names if changes[name].substitutes}
+    needed = {
+        name
+        for name in names
+        if is_serving(daemons.get(name)) and not behind.isdisjoint(changes[name].dependents)
+    }
+    others = {*names} - exchanged - (needed - predecessors)
+    state, actions = stop_order.stop(spec, state, others, STOP, daemons)
+    state, more = stop_order.stop(spec, state, exchanged & predecessors, TERMINATE, daemons)
+    return state, (*actions, *more)
+
+
+def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
+    """Start or restart these daemons at once, with the current configuration."""
+    index, changes = index_of(spec), changes_of(state)
+    replaced = [name for name in names if changes[name].method != ADD]
+    state = rollout.dequeue(trials.set_outcome(state, replaced, None), replaced)
+    state = start_order.replace_unsupervised(spec, state, replaced, daemons)
+    # A daemon that was removed and added again may still be stopping.
+    active = tuple(name for name in names if not is_stopped(state, name, daemons))
+    queued = index.select(state.order.waiting.intersection(names))
+    barred = [each.name for each in queued if legion.is_disallowed(state, each)]
+    state = start_order.drop_waiting(state, barred)
+    stopped = index.select({*names}.difference(active, state.order.waiting))
+    # An old instance inherits the pin, which records that it is on an earlier configuration.
+    state = state.with_deployment(pinned=state.deployment.pinned.union(active))
+    state, actions, daemons = overlap.replace(spec, state, active, daemons)
+    state = state.with_deployment(pinned=state.deployment.pinned.difference(names))
+    tried = select_enabled(state, index.select(n for n in names if changes[n].has_trial))
+    state = overlap.begin_trials(spec, trials.begin(state, [x.name for x in tried]), names)
+    state, disallowed_stops = reconfigure.stop_disallowed(state, stopped, daemons)
+    state, starts = start_order.start(state, select_autostart(state, stopped))
+    state, more = start_order.start_waiting(spec, state, daemons)
+    return state, (*actions, *disallowed_stops, *starts, *more)

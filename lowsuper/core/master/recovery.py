@@ -1,0 +1,193 @@
+"""The way back from a failed `apply`, and the removed daemons that are kept for it.
+
+A daemon whose `Change` has `previous` returns to those settings if its trial fails. A removed
+dependency makes room for a substitute that fails beside it, and comes back if that does not help.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
+from lowsuper.core.master import overlap, reconfigure, rollout, stop_order, trials
+from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.master.index import index_of
+from lowsuper.core.master.pending import (
+    changes_of,
+    find_previous,
+    is_stopped,
+    is_substitute,
+    select_enabled,
+)
+from lowsuper.core.master.states import FAILED, REVERTED, STOP, TERMINATE, UNCONFIRMED
+from lowsuper.core.reload.changes import ONE_BY_ONE, REMOVE
+from lowsuper.core.report.log_events import RecoveryStarted
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.events import MasterAction, RunFailed
+    from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
+    from lowsuper.core.reload.changes import Change
+    from lowsuper.core.spec.model import MasterSpec
+
+
+def on_run_failed(
+    spec: MasterSpec, state: MasterState, event: RunFailed, daemons: Daemons
+) -> Result:
+    """End the deployment of a daemon that has failed, and recover as the plan provides."""
+    name = event.name
+    failed, logs = rollout.on_run_failed(spec, state, event, daemons)
+    if failed is state:
+        return state, ()
+    exchanges = [each for each in state.deployment.changes if name in each.substitutes]
+    if any(not is_stopped(state, each.name, daemons) for each in exchanges):
+        return _make_room(spec, state, name, exchanges, daemons)
+    if exchanges:
+        state, actions = _give_up(spec, failed, name, exchanges, daemons)
+    else:
+        state, actions = _revert(spec, failed, name, daemons)
+    return state, (*logs, *actions)
+
+
+def is_covered(state: MasterState, name: str) -> bool:
+    """Return whether the failure of a daemon is being repaired, and must not end the master."""
+    is_returning = name in state.order.restarting and find_previous(state, name) is not None
+    return is_returning or is_substitute(state, name)
+
+
+def _make_room(
+    spec: MasterSpec, state: MasterState, name: str, exchanges: list[Change], daemons: Daemons
+) -> Result:
+    """Stop removed daemons, but not their dependents, and try their substitutes once more."""
+    old = tuple(each.name for each in exchanges)
+    tried = trials.find_names(state).intersection(n for x in exchanges for n in x.substitutes)
+    # One that has no process yet has lost no attempt.
+    new = index_of(spec).in_file_order(n for n in tried if not is_stopped(state, n, daemons))
+    waiting = tuple(sorted(tried | {name}))
+    state = reconfigure.add_successions(state, ((old, waiting),), daemons, ())
+    state, stops = stop_order.stop(spec, state, {*old} - state.order.stopping, TERMINATE, daemons)
+    state, restarts = stop_order.stop_and_start(spec, state, {name, *new}, TERMINATE, daemons)
+    log = Log(RecoveryStarted(name, f"stopping {', '.join(old)} and trying once more"))
+    return trials.begin(state, (name,)), (log, *stops, *restarts)
+
+
+def _give_up(
+    spec: MasterSpec, state: MasterState, name: str, exchanges: list[Change], daemons: Daemons
+) -> Result:
+    """Stop the substitutes of removed daemons. `advance` then starts those again."""
+    names = index_of(spec).in_file_order(n for each in exchanges for n in each.substitutes)
+    state = rollout.dequeue(trials.end(state, names), names)
+    state = trials.set_outcome(trials.set_outcome(state, names, UNCONFIRMED), (name,), FAILED)
+    state = state.with_order(restarting=state.order.restarting.difference(names))
+    state, stops = stop_order.stop_with_dependents(spec, state, names, TERMINATE, daemons)
+    old = ", ".join(each.name for each in exchanges)
+    return state, (Log(RecoveryStarted(name, f"returning to {old}")), *stops)
+
+
+def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
+    """Send a daemon back to its previous settings, and then the other replicas one at a time."""
+    index, changes, deployment = index_of(spec), changes_of(state), state.deployment
+    group = [each.name for each in select_enabled(state, index.select(index.siblings(name)))]
+    undone = {n for n in group if n in changes and changes[n].previous and not changes[n].is_undone}
+    if not undone or name in deployment.pinned:
+        return state, ()
+    moved = [n for n in group if n not in deployment.pinned and n in changes]
+    # These have no earlier process to return to, or it is still serving.
+    halted = {n for n in moved if n in deployment.unproven and n not in undone}
+    halted.update(n for n in moved if _has_old_process(state, n, daemons))
+    returning = [n for n in moved if n in undone - halted]
+    queue = tuple(n for n in returning if n != name and is_serving(daemons.get(n)))
+    first = tuple(
+        n for n in returning if n not in queue and (n == name or not is_stopped(state, n, daemons))
+    )
+    changes = {
+        n: x.replace(method=ONE_BY_ONE, awaited=(), is_undone=True) if n in undone else x
+        for n, x in changes.items()
+    }
+    state = trials.end(state, group).with_deployment(
+        changes=tuple(changes.values()), pinned=deployment.pinned | undone
+    )
+    if queue:
+        state = trials.begin(rollout.enqueue(state, queue, first), first)
+    state = trials.set_outcome(trials.set_outcome(state, first, None), {name} & {*first}, REVERTED)
+    state = state.with_order(restarting=state.order.restarting - halted)
+    state, stops = stop_order.stop(spec, state, halted, TERMINATE, daemons)
+    state, restarts = stop_order.stop_and_start(spec, state, first, TERMINATE, daemons)
+    log = Log(RecoveryStarted(name, "returning to the previous settings"))
+    return state, (log, *stops, *restarts)
+
+
+def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:
+    return any(
+        alias.startswith(f"{name}~") and is_serving(daemons.get(alias))
+        for alias in overlap.find_old_instances(state, (name,))
+        if alias not in state.order.stopping
+    )
+
+
+def find_behind(state: MasterState) -> NameSet:
+    """Return the daemons that have a process on earlier settings, or may return to those."""
+    deployment, order = state.deployment, state.order
+    return deployment.pinned.union(
+        order.stop_queue | order.stopping,
+        (name for name, _ in deployment.old_instances),
+        (each.name for each in deployment.changes if each.has_trial),
+    )
+
+
+def advance(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
+    """Forget the completed changes, and stop, discard or bring back the removed daemons."""
+    deployment = state.deployment
+    if not deployment.changes:
+        return state, ()
+    in_progress = deployment.pinned.union(
+        trials.find_names(state),
+        (name for name, _ in deployment.old_instances),
+        *((*each.queue, *each.updated) for each in deployment.rollouts),
+    )
+    changes = tuple(
+        each
+        for each in deployment.changes
+        if each.name in (daemons if each.method == REMOVE else in_progress)
+    )
+    if len(changes) < len(deployment.changes):
+        state = state.with_deployment(changes=changes)
+    covering = {alias for _, alias in deployment.old_instances}  # their successor's trial decides
+    removed = [x for x in changes if x.method == REMOVE and x.name not in covering]
+    return _advance_removed(spec, state, removed, daemons) if removed else (state, ())
+
+
+def _advance_removed(
+    spec: MasterSpec, state: MasterState, removed: list[Change], daemons: Daemons
+) -> Result:
+    behind = find_behind(state) | state.deployment.unproven
+    released, actions = list[str](), list["MasterAction"]()
+    for change in removed:
+        name, substitutes = change.name, change.substitutes
+        is_needed = not behind.isdisjoint((*change.dependents, *substitutes))
+        if not trials.is_settled(state, name):
+            continue
+        if not is_stopped(state, name, daemons):
+            released += () if is_needed else (name,)
+        elif not substitutes:
+            continue  # it is being discarded
+        elif blocked := _find_blocked(spec, state, change, daemons):
+            return _give_up(spec, state, blocked, [change], daemons)
+        elif is_needed and all(trials.is_at_rest(state, n, daemons) for n in substitutes):
+            state = state.replace(
+                active_count=state.active_count + 1, pending_starts=state.pending_starts + 1
+            ).with_order(starting=state.order.starting | {name})
+            actions.append(Dispatch(name, Start()))
+        elif state.deployment.unproven.isdisjoint(substitutes):
+            state = rollout.withdraw(state, (name,))
+            actions.append(RemoveDaemon(name))
+    state, stops = stop_order.stop(spec, state, released, STOP, daemons)
+    return state, (*actions, *stops)
+
+
+def _find_blocked(spec: MasterSpec, state: MasterState, change: Change, daemons: Daemons) -> str:
+    """Return a substitute that cannot start because one of its own dependencies has failed."""
+    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    for name in index.in_file_order(state.order.blocked.intersection(change.substitutes)):
+        if name in index.cohort_of and any(map(nodes.is_abandoned, index.cohort_of[name].requires)):
+            return name
+    return ""
