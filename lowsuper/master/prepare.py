@@ -19,6 +19,7 @@ from lowsuper.core.spec.values import EnvChange
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     EXEC,
+    Environment,
     FdSource,
     add_credentials,
     add_sockets,
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.master.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
-    from lowsuper.process.plan import Environment, SpawnLimit, SpawnPlan
+    from lowsuper.process.plan import SpawnLimit, SpawnPlan
     from lowsuper.process.shared_tmp import SharedTmp
 
 
@@ -257,6 +258,9 @@ class StartPreparer:
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
         if spec.image is None and not spec.clean_env:
             environment = self._exec_context.with_pwd(spec, environment)
+        if self._logs.tee is not None and self._logs.tee.withholds_terminal(spec.name):
+            # As on the terminal, print() must take effect immediately.
+            environment = Environment({"PYTHONUNBUFFERED": "1", **environment.variables})
         if spec.legion is None or self._context.legions is None:
             return environment
         return self._context.legions.daemon_environment(spec, environment)

@@ -106,14 +106,14 @@ def test_attach_in_stop_command_does_not_repeat_the_log(masters, keys):
 
 
 def test_daemon_with_piped_input_gets_no_terminal(masters):
-    command = "test -t 1 && echo on-terminal || echo on-pipe; exec sleep 1000"
+    command = "test -t 1 && echo on-terminal || echo on-pipe$PYTHONUNBUFFERED; exec sleep 1000"
     path = masters.write(f"[daemon:app]\ncommand = {command}\n")
     shell = Shell(masters.directory / ".run")
     with shell.terminal(str(path)) as terminal:
         terminal.wait_text("on-terminal")
         masters.write(daemon(command))
         shell.pipe("apply")
-        terminal.wait_text("on-pipe")
+        terminal.wait_text("on-pipe1")
         assert "on-pipe" in shell.pipe("logs", "app").stdout
         shell.pipe("shutdown")
         assert terminal.wait()[0] == 0
