@@ -32,14 +32,15 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: lowsuper doctor [--json] [FILE [--OPTION VALUE]...]
 
-Test the kernel features and privileges that lowsuper uses. For each degraded or missing
-feature, show the consequence and a fix. The tests leave the system unchanged.
+Test the kernel features and privileges that lowsuper uses. For each degraded or
+missing feature, show the consequence and a fix. The tests change nothing.
 
-  FILE    validate FILE like `lowsuper check`, and mark the features it requires with *
+  FILE    validate FILE like `lowsuper check`, and mark the features that it
+          requires with *
   --json  print the result as JSON
 
-Exit status: 0 if all features work, 1 if any is degraded or missing, 78 if FILE is invalid.
-With FILE, only the features that it requires affect the exit status.
+Exit status: 0 if all features work, 1 if any is degraded or missing, 78 if FILE
+is invalid. With FILE, only the features that it requires affect the status.
 """
 
 OK = "ok"

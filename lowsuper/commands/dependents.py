@@ -45,8 +45,11 @@ class Dependents:
 
     def report_stopped(self) -> None:
         """Name the dependents that the request has taken down."""
-        with suppress(ClientError):
-            after = self._master.status() if self._before else {}
+        if not self._before:
+            return
+        # An interrupted request may have left the connection unusable.
+        with suppress(ClientError), self._master.open_another() as master:
+            after = master.status()
             running = {(x.name, x.pid) for x in after.values() if x.state != "stopping"}
             gone = [name for name, old in self._before.items() if (name, old.pid) not in running]
             # With --no-block, a daemon may still be waiting for its own dependents to stop.

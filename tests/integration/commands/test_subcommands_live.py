@@ -162,7 +162,8 @@ def test_progress_lists_pending_daemons(masters, shell, tmp_path):
             file.touch()
             code, text = session.wait()
         # The progress line is erased before the final message is printed.
-        assert (code, text.rpartition("\r\x1b[K")[2].partition(",")[0]) == (0, f"{words[1]}: up")
+        assert code == 0
+        assert re.search(rf"\r\x1b\[K(lowsuper: .*\n)?{words[1]}: up, ", text)
     done = shell.pipe("stop", "db")
     assert done.stdout == "db: down\n"
     # An unchanged message is not repeated. Another one follows if the time after SIGKILL is seen.

@@ -289,7 +289,7 @@ def test_per_daemon_environment(masters):
     assert {key: environ_of(master, "db").get(key) for key in "ABCD"} == {
         "A": "all", "B": None, "C": None, "D": "all",
     }  # fmt: skip
-    assert environ_of(master, "bare").keys() == {"PATH", "X"}
+    assert environ_of(master, "bare").keys() == {"PATH", "PARENT_LOWSUPER", "X"}
 
 
 def test_envfile_is_read_at_each_start_and_never_logged(masters):
