@@ -138,9 +138,9 @@ def test_mounts(text, mounts):
     ("text", "reason"),
     [
         ("", "must not be empty"),
-        ("/a", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("/a", "expected SOURCE:TARGET"),
         ("/a:/b:ro,rw", "expected SOURCE:TARGET"),
-        ("/a:/b:ro:x", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("/a:/b:ro:x", "expected SOURCE:TARGET"),
         ("a:/b", "a is not an absolute path"),
         ("/a:", "/a: is not an absolute path"),
         ("/a:b", "b is not an absolute path"),
