@@ -144,6 +144,12 @@ class Outlook:
         """Like `locate`, for a log or pidfile, in which ".." is resolved differently."""
         return (locate_file if self.files.has_host_root else os.path.normpath)(self.locate(path))
 
+    def find_created(self, files: FileTree, log: str) -> str:
+        """Return the first file that opening a log creates: with `log-mkdir`, maybe a directory."""
+        while self.spec.log_mkdir and files.lacks(parent := os.path.dirname(log)) and parent != log:
+            log = parent
+        return log
+
 
 def find_refusal(
     files: FileTree, configured: ConfiguredPath, uid: int = 0, opener: UserIdentity | None = None

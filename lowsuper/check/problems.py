@@ -156,7 +156,9 @@ def _check_master_files(outlook: Outlook, found: Findings) -> None:
         )
         user = outlook.restricted if field in ("logto2", "pidfile2") else None
         with found.about(origin, "" if is_early else outlook.hook_repair):
-            require_output(outlook.present if is_early else outlook.files, path, user)
+            files = outlook.present if is_early else outlook.files
+            created = path if "pidfile" in field else outlook.find_created(files, path)
+            require_output(files, created, user)
     for path in spec.master_fifo:
         with found.about(find_origin(spec, ("master-fifo",), path), outlook.hook_repair):
             find_directory(outlook.files, os.path.dirname(outlook.locate(path)))

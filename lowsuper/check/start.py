@@ -34,6 +34,7 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import is_below
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
 from lowsuper.process import credentials, envfile, variables
 from lowsuper.process.namespaces import has_own_root
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
     from lowsuper.check.file_tree import File, FileTree
     from lowsuper.check.outlook import Outlook
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
+    from lowsuper.core.spec.values import Command, ConfigProblem
     from lowsuper.process.plan import SpawnMount, SpawnPlan
 
 _CREDENTIALS = "/proc/self/credentials"  # only a placeholder: a credential is never a program
@@ -109,14 +110,13 @@ class _Start:
         self._check_policy()
         self._check_opened_files()
         changes = self._read_environment()
-        plan = build_plan(
-            daemon.name,
-            daemon.command,
-            inherit_environment(daemon, outlook.environment),
-            identity=self._identity,
-            chdir=daemon.chdir,
-            env_overrides=changes or (),
-        )
+        try:
+            plan = self._build_plan(changes or ())
+        except KernelError as error:
+            if daemon.root != IMAGE_ROOT:  # otherwise the image's variables are unknown
+                repair = self._repair if daemon.envfile else ""
+                self._found.fail(self._at("env", f"{error.subject}="), error.advice, "", repair)
+            plan, changes = self._build_plan(()), None
         plan = isolate(plan, daemon)
         files = self._mount(
             add_private_mounts(plan, daemon) if has_private_mounts(daemon) else plan
@@ -130,6 +130,19 @@ class _Start:
             self._check_lifecycle(launcher, plan)
             self._check_probes(launcher)
         return self._found.problems
+
+    def _build_plan(self, changes: tuple[EnvChange, ...]) -> SpawnPlan:
+        daemon = self._daemon
+        if daemon.credentials:
+            changes = (EnvChange("CREDENTIALS_DIRECTORY", _CREDENTIALS), *changes)
+        return build_plan(
+            daemon.name,
+            daemon.command,
+            inherit_environment(daemon, self._outlook.environment),
+            identity=self._identity,
+            chdir=daemon.chdir,
+            env_overrides=changes,
+        )
 
     # What the master opens for the daemon.
 
@@ -156,7 +169,8 @@ class _Start:
         for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if log is not None and log.kind == "file":
                 with about(self._at(key, log.path), self._setup_repair):
-                    require_output(self._files, outlook.locate_output(log.path), outlook.restricted)
+                    path = outlook.find_created(self._files, outlook.locate_output(log.path))
+                    require_output(self._files, path, outlook.restricted)
             elif log is not None and log.path and self._files.lacks(outlook.locate(log.path)):
                 reason = f"socket {log.path} does not exist, so the daemon's output would be lost"
                 advice = "start the service that receives it, or use a log file"
@@ -375,7 +389,7 @@ class _Start:
         is_anchored = daemon.root or daemon.expand_command or not launcher.files.has_host_root
         if "/" in program and not path.startswith("/") and not is_anchored:
             reason = "the path is relative to the directory in which lowsuper is started"
-            advice = "set chdir = %d to use the directory of the configuration file"
+            advice = "add edition = 2 or chdir = %d to use the directory of the configuration file"
             if len(found.problems) == count:
                 found.warn(origin, reason, advice)
             elif not found.problems[-1].advice:

@@ -178,7 +178,10 @@ class ConfigLoader:
 
     def _read(self, *, is_reload: bool, fetch: bool) -> MasterSpec:
         inputs: list[InputFile] = []
-        spec = load_config(self.arguments, self.environ, is_reload=is_reload, inputs=inputs)
+        directory = self.start_directory
+        spec = load_config(
+            self.arguments, self.environ, is_reload=is_reload, inputs=inputs, directory=directory
+        )
         if uses_images(spec):
             from lowsuper.image.resolve import resolve_images
 

@@ -182,7 +182,7 @@ class DaemonBuilder:
             self._error(draft, option.origin, "conflicts with the name in the section header")
         else:
             self._warn_if_lost(draft, key, option)
-            if key.field != "env":  # often numerous, and never the subject of a later error
+            if key.field != "env" or option.base:  # often numerous; only a template can fail later
                 draft.settings.append(option.origin.replace(key=key.names[0]))
             self._set(draft, key, option.value, option.origin)
 
