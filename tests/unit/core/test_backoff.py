@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Backoff, Up, step
 from lowsuper.core.daemon.backoff import (
     DEFAULT_MAX_DELAY,
     QUICK_EXIT,
@@ -12,6 +13,10 @@ from lowsuper.core.daemon.backoff import (
     count_spawns,
     default_restart_delay,
 )
+from lowsuper.core.daemon.spare_policy import supports_spare
+from lowsuper.core.events import ExecOk, Exited, TimerExpired
+from lowsuper.core.spec.model import has_restart_policy
+from tests.support.config_world import load_text
 
 
 @pytest.mark.parametrize(
@@ -56,3 +61,19 @@ def test_stable_run_resets_the_count(age, count):
 
 def test_limits_match_the_manual():
     assert (QUICK_EXIT, STABLE_UPTIME, DEFAULT_MAX_DELAY) == (3 * SECOND, 30 * SECOND, 300 * SECOND)
+
+
+@pytest.mark.parametrize("keys", ["", "max_restarts = 3/1s"])
+def test_exponential_delay_starts_over_after_a_stable_run(keys):
+    (spec,) = load_text(f"[daemon:a]\ncommand = a\nexponential_backoff = true\n{keys}").daemons
+    assert (supports_spare(spec), has_restart_policy(spec)) == (True, bool(keys))
+    state, now, delays = Up(1, 0, 1, 100), 0, []
+    for uptime in (*[5] * 9, 30, 1, 1):
+        now += uptime * SECOND
+        state, _ = step(spec, state, Exited(state.run, 256, False), now)
+        until = state.until if isinstance(state, Backoff) else now
+        delays.append((until - now) / SECOND)
+        if until > now:
+            state, _ = step(spec, state, TimerExpired(state.run), now := until)
+        state, _ = step(spec, state, ExecOk(state.run, 100, 0, 0, "cgroup"), now)
+    assert delays == [0, 0.5, 1, 2, 4, 8, 16, 30, 30, 0, 0.5, 1]

@@ -1,0 +1,130 @@
+"""Files with `edition = 2`, written with the habits of other supervisors, and really run."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import stat
+
+import pytest
+
+from tests.support.image_host import IMAGE, Host, in_both_layouts
+from tests.support.masters import needs_root, wait_file, wait_text
+
+HEAD = "[lowsuper]\nedition = 2\n"
+STAMP = r"(?m)^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z "
+SHOW = '#!/bin/sh\nIFS="|"; echo "${PWD##*/}|$A|$B|$*"; exec sleep 1000\n'
+
+SUPERVISORD = """
+logto = logs/master.log  # like logfile
+
+[daemon:web]
+command = %(here)/app/show
+    --access-logformat '%(h)s %(r)s'
+;   --reload
+    --date=%Y-%m-%d
+chdir = app
+env = A="s3%cr3t #1"
+env = B=redis://cache/0#main
+log = logs/web.log
+log_maxsize = 10M
+"""
+SYSTEMD = """
+[daemon:web]
+command = show \\
+          --port ${PORT} \\
+          50%
+chdir = "app"
+env = "A=two words"
+env = PATH=%(here)/app:$PATH
+env = B='$2b$12$hash'
+envfile = -.env
+pre_start = +true
+log = logs/web.log
+log_stderr = stderr
+"""
+COMPOSE = """
+set-placeholder = user=shop
+env = A=${NO_SUCH_HOST:-localhost}
+
+[daemon:web]
+command = ./show
+chdir = app
+envfile = .env
+env = B=db://%(user):@(password)@$A:$PORT/$REPLICA$$
+replicas = 2
+log = logs/web.log
+"""
+YAML = """
+lowsuper:
+  edition: 2
+  chdir: app
+daemon:web:
+  command: >-
+    ./show 100%
+    '# kept'
+  envfile: .env
+  env: [A=$PORT, 'B="x y"']
+  log: ../logs/web.log
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "line"),
+    [
+        (
+            "supervisord.ini",
+            HEAD + SUPERVISORD,
+            "app|s3%cr3t #1|redis://cache/0#main|--access-logformat|%(h)s %(r)s|--date=%Y-%m-%d",
+        ),
+        ("systemd.ini", HEAD + SYSTEMD, "app|two words|$2b$12$hash|--port|80|50%"),
+        ("compose.ini", HEAD + COMPOSE, "app|localhost|db://shop:p$w@localhost:80/2$|"),
+        ("compose.yaml", YAML, "app|80|x y|100%|# kept"),
+    ],
+    ids=["supervisord", "systemd", "compose", "yaml"],
+)
+def test_file_means_what_it_appears_to_mean(masters, name, text, line):
+    directory = masters.directory
+    (directory / "app").mkdir()
+    (directory / "app/.env").write_text("PORT=80\n")
+    (directory / "app/show").write_text(SHOW)
+    (directory / "app/show").chmod(0o755)
+    (directory / "password").write_text("p$w\n")
+    (directory / name).write_text(text)
+    check = masters.launch("check", str(directory / name), cwd="/")
+    assert (check.wait(), "warning:" in check.text) == (0, False), check.text
+    masters.launch("--umask=077", "--instance=test", str(directory / name), cwd="/")
+    wait_file(directory / "logs")
+    wait_text(directory / "logs/web.log", f"{STAMP}{re.escape(line)}$")
+    assert stat.S_IMODE((directory / "logs").stat().st_mode) == 0o755
+    if "logto" in text:
+        wait_text(directory / "logs/master.log", f"{STAMP}lowsuper: ready")
+
+
+@needs_root
+@in_both_layouts
+def test_variables_come_from_the_image(tmp_path, layout):
+    with Host(tmp_path) as host:
+        host.build(Env=["PATH=/bin:/usr/bin", "FROM=image"])
+        assert IMAGE in layout
+        options = "env = ALL=$FROM\n" if "namespace-image" in layout else ""
+        keys = "env = OWN=${ALL:-$FROM}-${SECRET:-hidden}\ncommand = sh -c 'echo $OWN >/out/result'"
+        host.write(f"edition = 2\n{options}{layout}{keys}\ncontrol = true")
+        host.output(f"(cd /; lowsuper check {tmp_path}/app.ini && lowsuper {tmp_path}/app.ini)")
+        assert host.output("cat /run/out/result").strip() == "image-hidden"
+
+
+def test_variables_expand_at_each_start_and_after_a_reexec(masters):
+    envfile, log = masters.directory / ".env", masters.directory / "web.log"
+    envfile.write_text("A=1\n")
+    master = masters.start(
+        f"{HEAD}[daemon:web]\ncommand = sh -c 'echo $B; exec sleep 1000'\n"
+        "envfile = .env\nenv = B=<$A>\nlog = web.log\n"
+    )
+    wait_text(log, "<1>")
+    envfile.write_text("A=2\n")
+    pid = master.pid_of("web")
+    assert masters.launch("reexec", "-n", "test").wait() == 0
+    os.kill(pid, signal.SIGKILL)
+    wait_text(log, f"{STAMP}<2>")
