@@ -11,6 +11,14 @@ from guest import Guest, Images, MissingError
 from machine import Disk, open_hosts, open_machine
 from once import find_shared
 
+from tests.support.masters import IS_ROOT, need, needs_root
+
+
+def pytest_itemcollected(item):
+    """Anyone can boot a plain guest, but building any other system takes mounts and owners."""
+    if {"boot", "run_guest"}.isdisjoint(item.fixturenames):
+        item.add_marker(needs_root)
+
 
 @pytest.fixture(scope="session")
 def images(tmp_path_factory):
@@ -77,6 +85,7 @@ def make_boot(images, directory):
     guests = []
 
     def boot(script, *arguments, **keywords):
+        need(IS_ROOT or keywords.get("early") is None, "root")  # the plan is made in a chroot
         place = directory / f"guest-{len(guests)}"
         try:
             guests.append(Guest(images, place, script, *arguments, **keywords))

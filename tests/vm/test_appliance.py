@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from machine import on_demand
 from qemu import PROCESSOR, QUICK
 
 from tests.support.masters import wait_file
@@ -82,6 +83,7 @@ ready = tcp:10.5.0.2:80
 """
 
 
+@on_demand
 def test_nested_master_has_the_prerequisites_of_its_jail(appliance, tmp_path):
     (tmp_path / "jail.ini").write_text(JAIL)
     (tmp_path / "machine.ini").write_text(MACHINE)

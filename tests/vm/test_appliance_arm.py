@@ -1,4 +1,4 @@
-"""Build the example appliance for ARM and boot it. The armhf test runs only on demand."""
+"""Build the example appliance for ARM and boot it. The regular suite boots that for amd64."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from appliance import EXAMPLE
 from machine import on_demand
 from qemu import QUICK
 from target import ARCHITECTURES, HERE
+
+pytestmark = on_demand
 
 EXTRA = """
 [daemon:filtered]
@@ -93,7 +95,6 @@ def test_arm64_boots_from_a_root_disk(images, tmp_path):
     assert build_and_run(tmp_path, "arm64", EXTRA, BASIC + EARLY, "--roots") == "aarch64\n"
 
 
-@on_demand
 def test_armhf_supports_large_ids_large_files_and_seccomp(images, tmp_path):
     script = BASIC + EARLY + WORD_SIZE
     output = build_and_run(tmp_path, "armhf", EXTRA + WORD_SIZE_CONFIG, script)

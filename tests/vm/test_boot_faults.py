@@ -61,6 +61,7 @@ def damage_data_disk(directory):
         call("/sbin/debugfs", "-wR", request, directory / "data")
 
 
+@on_demand
 def test_invalid_configuration_and_damaged_disk_without_hardware_randomness(images, tmp_path):
     # The builder rejects an invalid file, so truncate a line during the boot.
     truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/more.ini'\n"

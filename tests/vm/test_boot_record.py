@@ -115,6 +115,7 @@ def test_hanging_trial_is_rolled_back(images, tmp_path):
     assert device.boot("sleep 200") == "a off: a b failed"  # other boots have no deadline
 
 
+@on_demand
 def test_earlier_initramfs_switches_to_the_other_confirmed_root(images, tmp_path, old_programs):
     device = Device(images, tmp_path, old_programs, "a b new")
     assert device.boot(f"extend; sleep 200; up; sleep 200; {CONFIRM}") == "b off: b; confirmed a"
@@ -127,6 +128,7 @@ def test_earlier_initramfs_switches_to_the_other_confirmed_root(images, tmp_path
     assert device.boot(FAIL) == "a reboot: a; b 3"
 
 
+@on_demand
 def test_damaged_lowsuper_init_leads_to_the_other_root(images, tmp_path):
     device = Device(images, tmp_path, PACKAGE, "b\nconfirmed a", failures="b 2")
     device.replace_init("kill -SEGV $$")
@@ -137,6 +139,7 @@ def test_damaged_lowsuper_init_leads_to_the_other_root(images, tmp_path):
     assert device.boot("up") == "b reboot: b; confirmed a; b 3 starting"
 
 
+@on_demand
 def test_boot_that_reaches_the_master_does_not_count(images, tmp_path):
     device = Device(images, tmp_path, PACKAGE, "b\nconfirmed a", failures="b 2")
     assert device.boot("reboot -f") == "b reboot: b; confirmed a; b 2"  # like a power cut

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from appliances import CONFIG, INIT, describe
+from machine import on_demand
 
 FACTS = """#!/usr/bin/python3 -BIS
 import os, pathlib, resource, signal, time
@@ -145,6 +146,7 @@ def test_early_daemon_matches_a_normally_started_daemon(boot):
     guest.wait_off()
 
 
+@on_demand
 def test_early_daemons_are_killed_if_the_master_fails_to_start(boot):
     files = FILES | {"/usr/sbin/lowsuper": FAILS_ONCE, "/count": "2"}
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, files=files)
@@ -153,6 +155,7 @@ def test_early_daemons_are_killed_if_the_master_fails_to_start(boot):
     guest.wait_off()
 
 
+@on_demand
 def test_plan_of_another_configuration_is_left_alone(boot):
     changed = DAEMONS.replace("nice = 3", "nice = 4")
     text = describe(changed)["files"][CONFIG]
@@ -164,6 +167,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
     guest.wait_off()
 
 
+@on_demand
 def test_early_daemon_is_stopped_gracefully_when_boot_is_aborted(boot):
     text = """
 [machine]

@@ -7,6 +7,7 @@ import sys
 from argparse import Namespace
 
 from emulator import START_TIMEOUT_S, Machine, create_data_disk, ssh_command
+from machine import on_demand
 from qemu import PROCESSOR, QUICK
 from target import HERE
 
@@ -47,6 +48,7 @@ def build(directory):
         subprocess.run(("/sbin/debugfs", "-wR", request, directory / "data"), check=True)
 
 
+@on_demand
 def test_late_removed_and_damaged_devices(images, tmp_path):
     build(tmp_path)
     qemu = (

@@ -12,6 +12,7 @@ import pytest
 from appliances import CONFIG, describe
 from guest import CLOCK, SITE
 from image import Archive, find_kernel
+from machine import on_demand
 
 DAEMONS = """
 [daemon:dumb]
@@ -129,6 +130,7 @@ def make_next(directory):
     return {"/next/kernel": find_kernel()[0], "/next/initrd": directory / "next"}
 
 
+@on_demand
 def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     files = {"/srv/good.ini": describe(MENDED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
     text = MENDED.replace("hostname", "hostnme")
@@ -170,6 +172,7 @@ def make_swap(pages=16):
     return head.ljust(4086, b"x") + b"SWAPSPACE2" + b"x" * 4096 * (pages - 1)
 
 
+@on_demand
 def test_machine_boots_after_a_power_cut_and_from_a_read_only_disk(boot, tmp_path):
     machine = "[machine]\nhostname = disk\n"
     given = describe(f"{machine}fstab = true\n" + DAEMONS.replace("/run/", "/var/"))

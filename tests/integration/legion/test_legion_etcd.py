@@ -31,7 +31,7 @@ from tests.support.masters import need
 
 # On an overloaded host, etcd misses the short lease and the lord resigns before the test expects
 # it. Two daemons at once are detected in the teardown of `arena`, which is never retried.
-pytestmark = pytest.mark.timing
+pytestmark = [pytest.mark.timing, pytest.mark.xdist_group("etcd")]  # one worker runs the servers
 
 TTL = 3.0
 SECOND = 1_000_000_000
