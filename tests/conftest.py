@@ -28,41 +28,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
-pytest_plugins = ["skips", "timing_retry", "tests.support.spawn_fixtures"]
+pytest_plugins = ["schedule", "skips", "timing_retry", "tests.support.spawn_fixtures"]
 collect_ignore = ["example"]  # a separate project, run by test_example.py
-
-
-def pytest_configure(config):
-    # Keep the collection order: the largest groups are not the slowest.
-    if hasattr(config.option, "loadscopereorder"):
-        config.option.loadscopereorder = False
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
-    """In a parallel run, spread the VM tests evenly among the integration tests.
-
-    VM tests are CPU-bound, while integration tests mostly wait.
-    """
-    if "PYTEST_XDIST_WORKER" not in os.environ:
-        return
-    machines: dict[str, list[pytest.Item]] = {}
-    others, count = [], 0
-    for item in items:
-        if item.path.parent.name == "vm":
-            group = item.get_closest_marker("xdist_group")
-            machines.setdefault(group.args[0] if group else item.nodeid, []).append(item)
-        else:
-            others.append(item)
-            count += item.nodeid.startswith("tests/integration/")
-    distance = max(1, count // max(1, len(machines)))
-    spread = list(machines.values())
-    items[:] = [
-        item
-        for place, other in enumerate(others)
-        for item in (*(spread.pop(0) if spread and place % distance == 0 else ()), other)
-    ]
-    items += [item for machine in spread for item in machine]
 
 
 @pytest.fixture(autouse=True)

@@ -19,6 +19,9 @@ home=${HOME:-/root}
 pip_files="/etc/pip.conf /etc/xdg/pip/pip.conf $home/.pip/pip.conf $home/.config/pip/pip.conf"
 marker=.lowsuper-fresh-root
 
+# shellcheck disable=SC1091
+. "$here/provision/checkout.sh"
+
 die() {
   printf 'fresh-root: %s\n' "$*" >&2
   exit 1
@@ -40,9 +43,11 @@ bootstrap() {
   echo "fresh-root: bootstrapping Debian $suite in $root" >&2
   mirrors=$(list_mirrors)
   proxies=$(apt-config dump --no-empty Acquire::http Acquire::https Acquire::Retries)
+  # Indexing manual pages and unpacking translations would slow down every installation.
   # The namespace keeps an interrupted mmdebstrap from leaving mounts behind.
   unshare --mount mmdebstrap --quiet --variant=minbase --include=git,python3,ca-certificates \
-    --dpkgopt=force-unsafe-io ${proxies:+"--aptopt=$proxies"} \
+    --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/man/*/*.gz' \
+    --dpkgopt='path-exclude=/usr/share/locale/*/*.mo' ${proxies:+"--aptopt=$proxies"} \
     "$suite" "$root" ${mirrors:+"$mirrors"} </dev/null
   copy_host_configuration
   touch "$root/$marker"
@@ -55,26 +60,6 @@ copy_host_configuration() {
   for path in /etc/ssl/certs /usr/share/ca-certificates /usr/local/share/ca-certificates; do
     [ ! -d "$path" ] || cp --parents --recursive --remove-destination "$path" "$root"
   done
-}
-
-# The checkout may belong to another user, and git accepts safe.directory only from a file.
-run_git() {
-  GIT_CONFIG_GLOBAL=$root/$marker git -C "$root/src" "$@"
-}
-
-# The upgrade tests build earlier releases, so the copy needs the history, if there is any.
-update_clone() {
-  mkdir -p "$root/src"
-  printf '[safe]\ndirectory = *\n' >"$root/$marker"
-  run_git init --quiet
-  if [ -e "$checkout/.git" ]; then
-    run_git fetch --quiet --update-shallow "$checkout" HEAD
-    run_git reset --quiet --hard FETCH_HEAD
-  fi
-  run_git --work-tree="$checkout" add --all
-  run_git checkout-index --all --force
-  run_git clean --quiet --force -d
-  [ -e "$checkout/.git" ] || rm -rf "$root/src/.git"
 }
 
 # Print the local paths in pip's configuration: wheel directories, constraints and certificates.
@@ -125,7 +110,7 @@ mount_file_systems() {
 reset_environment() {
   for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p'); do
     case $name in
-    PIP_* | *_proxy | *_PROXY | LOWSUPER_EFFORT | SEED) ;;
+    PIP_* | *_proxy | *_PROXY | LOWSUPER_EFFORT | LOWSUPER_REQUIRE_ALL | SEED) ;;
     *) unset "$name" ;;
     esac
   done
@@ -187,7 +172,7 @@ if [ -z "$root" ]; then
   root=$temporary/root
 fi
 [ -e "$root/$marker" ] || bootstrap
-update_clone
+copy_checkout "$checkout" "$root/src"
 
 # Run in the background so that the traps can interrupt the wait. That would redirect stdin and
 # ignore SIGINT and SIGQUIT, so restore them.

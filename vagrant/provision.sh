@@ -6,7 +6,8 @@
 #   run [ARGUMENT...]    Run lowsuper in the foreground. Default: lowsuper/examples/quickstart.ini.
 #   test [ARGUMENT...]   Run ruff, mypy and all tests in a temporary Debian root: see fresh-root.sh.
 #                        With arguments, run only pytest. Arguments, PYTHON, LOWSUPER_VENV and
-#                        LOWSUPER_TIER each make the tests run directly on this host.
+#                        LOWSUPER_TIER each make the tests run directly on this host. Without root
+#                        or its privileges, run the tests that are possible, and list the others.
 #   unit [ARGUMENT...]   Run the unit tests, which need few packages.
 #   setup                Install everything that "run" and "test" need, and run nothing.
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
@@ -29,26 +30,32 @@
 #   PYTHON               The interpreter. Default: python3, or Debian's for an ARM appliance.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
-#   LOWSUPER_TIER        "root" fails a test that lacks a prerequisite; "any" skips it. Default: root.
+#   LOWSUPER_REQUIRE_ALL If not empty, "test" fails instead of leaving tests out.
+#   LOWSUPER_TIER        "any" skips a test that lacks a prerequisite, and "root" fails it. "vm" adds
+#                        the on-demand machines. Default: any, or root with LOWSUPER_REQUIRE_ALL.
 
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv=${LOWSUPER_VENV:-$root/.venv}
 host_settings=${PYTHON:-}${LOWSUPER_VENV:-}${LOWSUPER_TIER:-}
-unset LOWSUPER_VENV # lowsuper would read it as the option "venv"
+tier=${LOWSUPER_TIER:-any}
+[ -z "${LOWSUPER_REQUIRE_ALL:-}" ] || [ "$tier" = vm ] || tier=root
+unset LOWSUPER_VENV LOWSUPER_REQUIRE_ALL # lowsuper would read them as options
 python=${PYTHON:-python3}
 wheels=${LOWSUPER_WHEELS:-}
 
-for part in common packages environment install test wheels; do
+for part in common checkout packages environment host install test wheels; do
   # shellcheck disable=SC1090
   . "$root/vagrant/provision/$part.sh"
 done
 
 # Also called explicitly before exec, which runs no traps.
 clean_up() {
+  wait # for a background installation, which must not lose its files or its policy
   remove_log
   remove_install_policy
+  end_restricted_run
 }
 
 command=${1:-}
@@ -67,14 +74,19 @@ wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
   exit 2
   ;;
 esac
-if [ "$(id -u)" -ne 0 ]; then
-  inform "must be run as root: sudo sh $0 $command"
-  [ "$command" != test ] || inform 'to run the tests that do not require root:' \
-    "python3 -m venv .venv && .venv/bin/pip install -e '.[test]' && .venv/bin/pytest tests/unit"
-  exit 1
+if [ "$command" = test ]; then
+  export LOWSUPER_TIER="$tier"
+elif ! is_root; then
+  die "must be run as root: sudo sh $0 $command"
 fi
-if [ "$command" = test ] && [ $# -eq 0 ] && [ -z "$host_settings" ]; then
-  test_in_fresh_root
+if [ "$command" = test ] && [ $# -eq 0 ]; then
+  announce_omissions
+  if [ -n "$(list_missing_privileges)" ]; then
+    # Another user may be unable to run the first interpreter in root's PATH.
+    [ ! -x /usr/bin/python3 ] || ! is_root || python=${PYTHON:-/usr/bin/python3}
+  elif [ -z "$host_settings" ]; then
+    test_in_fresh_root
+  fi
 fi
 
 trap clean_up EXIT
@@ -95,10 +107,9 @@ run)
   exec "$venv/bin/lowsuper" "$@"
   ;;
 test)
-  set_up_tests
-  cd "$root"
-  export LOWSUPER_TIER="${LOWSUPER_TIER:-root}"
   if [ $# -gt 0 ]; then
+    set_up_tests
+    cd "$root"
     clean_up
     exec "$venv/bin/python" -m pytest "$@"
   fi

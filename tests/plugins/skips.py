@@ -1,6 +1,7 @@
-"""With LOWSUPER_TIER=root, turn every skip into a failure unless its reason is listed here.
+"""Account for skipped tests, so that a missing program cannot silently disable them.
 
-`provision.sh test` sets that variable, so a missing program cannot silently disable tests.
+With LOWSUPER_TIER=root, as in .ci/run, every skip is a failure unless its reason is listed here.
+Otherwise `provision.sh test` ends with the reasons, which it takes from --skip-list.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import pytest
 
 GIT = Path(__file__).parents[2] / ".git"
 
+INTENDED = (r"on demand: ", r"not an option of (tini|dumb-init)$")
+"""Tests that another command runs, and parameters that do not apply. No host runs these."""
+
 ALLOWED = [
-    # Tests that another command runs, and parameters that do not apply.
-    r"on demand: ",
-    r"not an option of (tini|dumb-init)$",
+    *INTENDED,
     # Kernel features that supported hosts may lack.
     r"needs: (cgroup v2 and )?Linux \d",
     r"needs: a version 1 hierarchy of memory",
@@ -42,15 +44,39 @@ if not GIT.exists() or (GIT / "shallow").exists():
     ALLOWED.append(r"needs: a clone whose history")  # a source archive or a shallow clone
 
 
+def find_unlisted_reason(report, patterns) -> str | None:
+    """Return why a test was skipped, unless it was not or one of the patterns matches."""
+    if not report.skipped or hasattr(report, "wasxfail"):
+        return None
+    reason = report.longrepr[2].removeprefix("Skipped: ")
+    return None if any(re.match(pattern, reason) for pattern in patterns) else reason
+
+
 def reject_unlisted_skip(report):
     if os.environ.get("LOWSUPER_TIER") != "root":
         return report
-    if report.skipped and not hasattr(report, "wasxfail"):
-        reason = report.longrepr[2].removeprefix("Skipped: ")
-        if not any(re.match(pattern, reason) for pattern in ALLOWED):
-            report.outcome = "failed"
-            report.longrepr = f"{reason} (this skip is not allowed by tests/plugins/skips.py)"
+    if (reason := find_unlisted_reason(report, ALLOWED)) is not None:
+        report.outcome = "failed"
+        report.longrepr = f"{reason} (this skip is not allowed by tests/plugins/skips.py)"
     return report
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--skip-list",
+        type=Path,
+        metavar="FILE",
+        help="append a line to FILE for each test that this host cannot run, with the reason",
+    )
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if (path := config.getoption("skip_list")) is None or hasattr(config, "workerinput"):
+        return
+    reports = terminalreporter.stats.get("skipped", ())
+    reasons = filter(None, (find_unlisted_reason(report, INTENDED) for report in reports))
+    with path.open("a") as file:
+        file.writelines(f"{reason.splitlines()[0]}\n" for reason in reasons)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

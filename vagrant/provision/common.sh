@@ -12,6 +12,10 @@ die() {
   exit 1
 }
 
+is_root() {
+  [ "$(id -u)" -eq 0 ]
+}
+
 create_log() {
   log=$(mktemp "${TMPDIR:-/tmp}/lowsuper-provision.XXXXXX")
 }

@@ -13,14 +13,17 @@ rauc_packages='rauc u-boot-qemu u-boot-tools libubootenv-tool squashfs-tools dbu
 # In order of preference. The kernel is unpacked into the virtual environment, not installed.
 vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
 
-test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh-client iproute2
-  iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross
-  sudo skopeo umoci docker-registry'
+# Installed before the others, since copying the checkout and building lowsuper use them.
+first_test_packages='cmake make git'
+# A test that uses one of these need not check for it.
+basic_test_packages='procps curl iproute2 busybox-static e2fsprogs'
+test_tools='strace valgrind man-db mmdebstrap openssh-client iputils-arping zsh fish python3-pytest
+  qemu-utils qemu-user linux-libc-dev-armhf-cross sudo skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init podman runc'
-test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
-  $arm_packages"
+test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors $cross_packages
+  $vm_packages"
 
 services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d
@@ -83,6 +86,7 @@ run_apt() {
 install_packages() {
   missing=$(list_missing "$@")
   [ -n "$missing" ] || return 0
+  is_root || die "only root can install the missing packages: $missing"
   if [ ! -e "$policy" ]; then
     printf '#!/bin/sh\n# %s: do not start services during installation.\nexit 101\n' \
       "$policy_mark" >"$policy"
@@ -119,6 +123,7 @@ install_packages() {
 
 # Remove the temporary settings that install_packages created.
 remove_install_policy() {
+  is_root || return 0
   if grep -qs "$policy_mark" "$policy"; then rm -f "$policy"; fi
   rm -f "$clusters"
 }

@@ -1,73 +1,105 @@
 # The full test run. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
-# has_capability NUMBER: see capabilities(7).
-has_capability() {
-  [ $((0x$(sed -n 's/^CapEff:[[:space:]]*//p' /proc/self/status) >> $1 & 1)) -eq 1 ]
-}
+omissions='' # what this run leaves out and why, one per line
+scratch=''   # the temporary directory of a restricted run
+tester=''    # the temporary user of a restricted run
+tiers='tests/integration tests/property tests/root tests/sim tests/vm'
 
-has_writable_cgroup() {
-  hierarchy=$(awk '$3 == "cgroup2" {print $2; exit}' /proc/self/mounts)
-  [ -n "$hierarchy" ] && [ -w "$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)" ]
-}
-
-# Print the missing privileges that the tests with real processes take for granted, one per line.
-list_missing_privileges() {
-  unshare --mount --pid --uts --ipc --net --cgroup --fork --mount-proc true 2>/dev/null ||
-    echo 'permission to create namespaces and mounts'
-  unshare --user true 2>/dev/null || echo 'user namespaces'
-  for capability in NET_ADMIN=12 SYS_CHROOT=18 SYS_PTRACE=19 MKNOD=27; do
-    has_capability "${capability#*=}" || echo "CAP_${capability%=*}"
-  done
-}
-
-# Print the missing kernel features that only some tests need, one per line.
-list_missing_features() {
-  has_writable_cgroup || echo 'a writable cgroup v2 hierarchy'
-  for device in /dev/fuse /dev/net/tun; do
-    # A container can have the device file without permission to open it.
-    (: <"$device") 2>/dev/null || echo "$device"
-  done
-}
-
-# Exit if the full suite cannot pass on this host, before anything is installed.
-require_test_host() {
-  command="LOWSUPER_TIER=any sh $0 test"
-  missing=$(list_missing_privileges)
-  [ -z "$missing" ] || command="sh $0 unit tests/property tests/sim"
-  missing=$(printf '%s\n' "$missing" "$(list_missing_features)" | sed '/^$/d; s/^/  - /')
-  [ -z "$missing" ] || die "the full test suite requires what this host lacks:
-$missing
-To run the tests that are possible here: $command"
+# Say what this host rules out, before anything is installed. Exit unless skips are allowed.
+announce_omissions() {
+  omissions=$(list_omissions)
+  report_omissions "$omissions"
+  [ -z "$omissions" ] || [ "$LOWSUPER_TIER" = any ] ||
+    die 'all tests are required; unset LOWSUPER_REQUIRE_ALL and LOWSUPER_TIER to run the others'
 }
 
 # The tests mount over /tmp and /srv, and run Python as other users. In a fresh root, they depend
 # neither on the location of the checkout nor on the software of the host.
 test_in_fresh_root() {
-  require_test_host
-  exec sh "$root/vagrant/fresh-root.sh" env LOWSUPER_TIER=root sh vagrant/provision.sh test
+  exec sh "$root/vagrant/fresh-root.sh" \
+    env LOWSUPER_TIER="$LOWSUPER_TIER" sh vagrant/provision.sh test
 }
 
-# shellcheck disable=SC2086
-set_up_tests() {
-  install_packages $build_packages $example_packages $test_packages
-  if [ "${LOWSUPER_TIER:-}" = vm ]; then
-    # shellcheck disable=SC2046
-    install_packages $(list_arm_packages armhf)
-  fi
-  install_editable test
+# Prepare a run without privileges. It uses a copy, because the checkout and its virtual environment
+# may belong to another user. A root that lacks privileges runs the tests as an ordinary user, so
+# that a test can take user ID 0 to mean all of them.
+prepare_restricted_run() {
+  umask 022
+  scratch=$(mktemp -d "${TMPDIR:-/var/tmp}/lowsuper-test.XXXXXX")
+  chmod 755 "$scratch"
+  copy_checkout "$root" "$scratch/src"
+  root=$scratch/src venv=$scratch/src/.venv
+  export PATH="$PATH:/usr/sbin:/sbin" # for nginx and mke2fs
+  is_root || return 0
+  run_step "creating the temporary user lowsuper-$$" 'run this as an ordinary user' \
+    useradd --system --user-group --home-dir "$scratch" "lowsuper-$$"
+  tester=lowsuper-$$
+}
+
+end_restricted_run() {
+  [ -z "$tester" ] || userdel "$tester" || :
+  [ -z "$scratch" ] || rm -rf --one-file-system "$scratch"
+}
+
+# in_background COMMAND...: the caller waits for $!. The job has its own log for run_step.
+in_background() {
+  (
+    trap remove_log EXIT
+    create_log
+    "$@"
+  ) &
+}
+
+# shellcheck disable=SC2046,SC2086
+install_test_programs() {
+  install_packages $example_packages $test_packages
+  [ "${LOWSUPER_TIER:-}" != vm ] || install_packages $(list_arm_packages armhf)
   unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
   unpack_rsyslog
-  if [ -e "$venv/vm" ] && ! "$venv/bin/python" "$root/vagrant/appliance/target.py" arm64; then
-    inform 'cannot prepare the arm64 packages; ARM appliances are unavailable'
-  fi
+}
+
+install_test_environment() {
+  install_editable test
   # The tests start lowsuper thousands of times, possibly with PYTHONDONTWRITEBYTECODE set.
   "$venv/bin/python" -m compileall -q "$root/lowsuper"
 }
 
+# Download what the appliance builder would otherwise download during a test.
+unpack_appliance_packages() {
+  [ -e "$venv/vm" ] || return 0
+  architecture=amd64
+  [ "${LOWSUPER_TIER:-}" != vm ] || architecture=arm64
+  "$venv/bin/python" "$root/vagrant/appliance/target.py" "$architecture" ||
+    inform "cannot prepare the packages of the $architecture appliance"
+}
+
+# shellcheck disable=SC2086
+set_up_tests() {
+  install_packages $build_packages $first_test_packages
+  install_test_programs
+  install_test_environment
+  unpack_appliance_packages
+}
+
+# A restricted run goes on without the programs that could not be installed. Tests check for most
+# programs that they use, but those with real processes take a few for granted.
+omit_tiers_without_programs() {
+  # shellcheck disable=SC2086
+  missing=$(list_missing $example_packages $basic_test_packages 2>/dev/null) || missing=dpkg
+  [ -n "$missing" ] || return 0
+  tiers='tests/property tests/sim'
+  omission="tests/integration, tests/root and tests/vm; missing packages: $missing"
+  report_omissions "$omission"
+  omissions=$(printf '%s\n' "$omissions" "$omission")
+}
+
 run_pytest() {
-  "$venv/bin/python" -m pytest "$@"
+  set -- "$venv/bin/python" -m pytest "$@"
+  [ -z "${tester:-}" ] || set -- setpriv --reuid="$tester" --regid="$tester" --init-groups \
+    env HOME="$scratch" USER="$tester" LOGNAME="$tester" "$@"
+  "$@"
 }
 
 # Compile the tests once instead of once per worker. The real run reports collection errors.
@@ -81,7 +113,7 @@ compile_tests() {
 run_with_retry() {
   retry_list=$1
   shift
-  : >"$retry_list"
+  rm -f "$retry_list"
   status=0
   # A test that hangs fails with a traceback, instead of stalling the run.
   run_pytest --retry-list="$retry_list" -o faulthandler_timeout=900 \
@@ -93,21 +125,47 @@ run_with_retry() {
   cat "$retry_list" >&2
 }
 
-run_all_tests() {
-  compile_tests tests/integration &
-  compile_tests --ignore tests/integration
-  wait "$!"
-  # Most tests spend their time waiting, so use more workers than CPUs.
-  run_with_retry "$venv/retried-tests" \
-    --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup --durations 20
+# Install the Debian packages on one CPU and the Python packages on another, and run the linters.
+# shellcheck disable=SC2086
+set_up_and_lint() {
+  create_venv "$venv"
+  in_background install_test_programs
+  programs=$!
+  install_test_environment
+  inform 'running ruff and mypy'
+  "$venv/bin/python" -m ruff check . || die 'ruff found problems'
+  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py &
+  mypy=$!
+  if ! wait "$programs"; then
+    [ -n "$scratch" ] || exit 1
+    omit_tiers_without_programs
+  fi
+  unpack_appliance_packages
+  compile_tests tests/unit
+  wait "$mypy" || die 'mypy found type errors'
 }
 
+# The quick checks come first, and a failure among them ends the run.
+# shellcheck disable=SC2086
 run_all_checks() {
-  "$venv/bin/python" -m ruff check . || die 'ruff found problems'
-  # mypy uses a single CPU, so it runs concurrently with the tests.
-  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py &
-  mypy_pid=$! result=0
-  run_all_tests || result=$?
-  wait "$mypy_pid" || die 'mypy found type errors; see the start of the output'
+  if is_root && command -v dpkg-query >/dev/null; then
+    install_packages $build_packages $first_test_packages
+  fi
+  [ -z "$(list_missing_privileges)" ] || prepare_restricted_run
+  cd "$root"
+  set_up_and_lint
+  [ -z "$tester" ] || chown -R "$tester:" "$scratch"
+  skipped=$venv/skipped-tests result=0
+  rm -f "$skipped"
+  inform 'running the unit tests, about a minute; the other tests then estimate their time'
+  compile_tests $tiers &
+  run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" tests/unit || result=$?
+  wait "$!"
+  # Most tests spend their time waiting, so use more workers than CPUs.
+  [ "$result" -ne 0 ] || run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" \
+    --time-left --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup --durations 10 $tiers ||
+    result=$?
+  report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
+    sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"
   return "$result"
 }

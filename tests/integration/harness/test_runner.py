@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from schedule import estimate_costs
 
 from tests.support.masters import ROOT, needs_root
 from tests.support.polling import DEADLINE
@@ -92,27 +93,37 @@ def test_only_listed_skips_are_allowed(run, source, status):
     assert run(source) == status
 
 
+def test_skips_are_listed_unless_they_are_intended(run, tmp_path):
+    source = "@pytest.mark.parametrize('why', ['needs: IPv6', 'on demand: x', 'needs: IPv6'])\n"
+    assert run(source + "def test_a(why): pytest.skip(why)", "-n1", "--skip-list=list") == 0
+    assert (tmp_path / "list").read_text() == "needs: IPv6\n" * 2
+
+
+def test_cases_of_a_function_share_its_estimated_cost():
+    costs = estimate_costs(["tests/a.py::one", "tests/a.py::two[1]", "tests/a.py::two[2]"])
+    assert list(costs.values()) == [1, 0.5, 0.5]
+
+
 @needs_root
 @pytest.mark.parametrize(
-    ("restriction", "missing", "command"),
+    ("restriction", "missing"),
     [
-        ("setpriv --bounding-set=-sys_admin", "namespaces", "provision.sh unit"),
-        ("setpriv --bounding-set=-sys_ptrace", "CAP_SYS_PTRACE", "provision.sh unit"),
-        ("mount -t tmpfs -o ro none /sys/fs/cgroup &&", "cgroup", "LOWSUPER_TIER=any"),
-        ("mount -t tmpfs none /dev && mknod /dev/null c 1 3 &&", "/dev/fuse", "LOWSUPER_TIER=any"),
-        ("setpriv --reuid=65534", "root", "pytest tests/unit"),
+        ("setpriv --bounding-set=-sys_admin", "namespaces"),
+        ("setpriv --bounding-set=-sys_ptrace", "CAP_SYS_PTRACE"),
+        ("mount -t tmpfs -o ro none /sys/fs/cgroup &&", "cgroup v2"),
+        ("mount -t tmpfs none /dev && mknod /dev/null c 1 3 &&", "/dev/fuse"),
+        ("setpriv --reuid=65534", "user 65534"),
     ],
 )
-def test_restricted_host_is_refused_with_another_command(
-    open_directory, restriction, missing, command
-):
+def test_restricted_host_is_refused_if_all_tests_are_required(open_directory, restriction, missing):
     scripts = open_directory / "checkout/vagrant"
     shutil.copytree(ROOT / "vagrant/provision", scripts / "provision", dirs_exist_ok=True)
-    shutil.copy(ROOT / "vagrant/provision.sh", scripts)  # without fresh-root.sh, nothing is set up
+    shutil.copy(ROOT / "vagrant/provision.sh", scripts)
     result = subprocess.run(
         ["unshare", "--mount", "sh", "-c", f"{restriction} sh provision.sh test"],
         cwd=scripts,
-        env={"PATH": os.environ["PATH"]},
+        # With this interpreter, a run that is not refused fails before it installs anything.
+        env={"PATH": os.environ["PATH"], "LOWSUPER_REQUIRE_ALL": "1", "PYTHON": "/absent"},
         capture_output=True,
         text=True,
         timeout=DEADLINE,
@@ -120,4 +131,4 @@ def test_restricted_host_is_refused_with_another_command(
     )
     assert result.returncode == 1
     assert missing in result.stderr
-    assert command in result.stderr
+    assert "LOWSUPER_REQUIRE_ALL" in result.stderr.splitlines()[-1]
