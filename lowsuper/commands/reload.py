@@ -61,9 +61,18 @@ def reload(call: Invocation) -> int:
                 if error.code != "not-possible":  # a jail that is down can still be reloaded
                     raise
         with master.open_another() as outer:  # `status` passes a connection into the jail
-            outer.request("reload", patience=None, wait=not call.has("no-block"))
+            response = outer.request("reload", patience=None, wait=not call.has("no-block"))
+        warnings = _report_warnings(call, response)
         screen.write(restarts)  # only now, because the master can still refuse a valid file
-    return report_success(call, {"changes": changes} if changes else {})
+    return report_success(call, ({"changes": changes} if changes else {}) | warnings)
+
+
+def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, object]:
+    """Print the new warnings about the configuration, even with -q; return their JSON field."""
+    lines = response.get("warnings", [])
+    if lines and not call.has("json"):
+        print_error("\n".join(lines))
+    return {"warnings": lines} if lines else {}
 
 
 def diff(call: Invocation) -> int:
@@ -84,6 +93,7 @@ def apply(call: Invocation) -> int:
         deadline = call.deadline
         with ProgressLine(call) as progress:
             response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
+        _report_warnings(call, response)
         if not call.has("json") and not call.has("quiet"):
             color = screen.wants_color(call.options.get("color", "auto"))
             screen.write(format_changes(response.get("changes", {}), color=color))
