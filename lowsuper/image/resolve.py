@@ -94,6 +94,9 @@ class _Resolver:
 
     def _warn(self, reference: str, reason: str, advice: str, daemon: str = "") -> None:
         origin = self._origin_of(reference)
+        for each in self._spec.daemons:
+            if each.name == daemon and each.image is not None:
+                origin = each.origin.of_key("image", reference)
         self.problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
 
     def _find(self, reference: str) -> tuple[str, ImageSettings] | None:

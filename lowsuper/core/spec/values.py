@@ -19,6 +19,7 @@ class ConfigOrigin(Record):
     def of_key(self, key: str, value: str) -> ConfigOrigin:
         """Return the location of a section's key, or this location if the key has no line."""
         lines = [each for each in self.settings if each.key == key] or [self]
+        lines = [each for each in lines if value in each.value.split(":")] or lines
         line = next((each for each in reversed(lines) if value in each.value), lines[-1])
         return ConfigOrigin(line.file, line.line, key, value)
 
