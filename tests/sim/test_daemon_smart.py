@@ -23,7 +23,7 @@ from tests.support.effort import times
 from tests.support.masters import ROOT
 from tests.support.seeds import IS_REPLAY, SEED
 
-ROUNDS = 100
+ROUNDS = times(100)
 NAMES = "abc"
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
 
@@ -287,7 +287,7 @@ class History:
         return f"seed {self.seed}: {text}\n{lines}\n{states}\n{self.spec.daemons}"
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + times(6)))
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_random_history_keeps_the_invariants(seed):
     for number in range(ROUNDS):
         History(seed * 1000 + number).play()
@@ -427,7 +427,7 @@ class Changes:
         return f"seed {self.seed}: {text}\n{lines}\n{dict(self.world.supervisor.states)}"
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + times(4)))
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_random_configuration_changes_never_duplicate_a_daemon(seed):
     for number in range(ROUNDS):
         Changes(seed * 1000 + number).play()

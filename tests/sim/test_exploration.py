@@ -12,10 +12,11 @@ from lowsuper.core.supervisor import Supervisor
 from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, RESULT
 from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
+from tests.support.effort import sample
 
 BY_NAME = {each.name: each for each in SYSTEMS}
 
-BOUNDS = {  # commands, faults, races; about a minute in total
+BOUNDS = {  # commands, faults, races; the regular suite uses the last bound of a system
     "replicas": [(3, 0, 0), (2, 1, 0), (1, 2, 1)],
     "give-up": [(4, 1, 0), (1, 3, 1)],
     "proxy": [(2, 1, 0), (1, 3, 1)],
@@ -44,11 +45,14 @@ def explore(name: str, bound: tuple[int, int, int], commands=()) -> Counterexamp
     return next(Exploration(system, Bound(*bound)).counterexamples(), None)
 
 
+SEARCHES = [(name, bound) for name in BY_NAME for bound in BOUNDS[name]]
+
+
 @pytest.mark.parametrize(
-    ("name", "bound"), [(name, bound) for name in BY_NAME for bound in BOUNDS[name]], ids=str
+    "search", sample(SEARCHES, *((name, BOUNDS[name][-1]) for name in BY_NAME)), ids=str
 )
-def test_properties_hold(name, bound):
-    counterexample = explore(name, bound)
+def test_properties_hold(search):
+    counterexample = explore(*search)
     assert counterexample is None, str(counterexample)
 
 

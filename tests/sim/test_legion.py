@@ -29,7 +29,7 @@ from tests.sim.legion import (
 from tests.support.effort import times
 from tests.support.seeds import SEED
 
-COUNT = int(os.environ.get("COUNT", "20"))
+COUNT = int(os.environ.get("COUNT", times(20)))
 BATCH = 20
 
 

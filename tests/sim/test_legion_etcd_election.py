@@ -58,12 +58,13 @@ from lowsuper.legion.states import (
     StopDriver,
     TimerExpired,
 )
+from tests.support.effort import times
 from tests.support.seeds import SEED
 
 MS = SECOND // 1000
-COUNT = int(os.environ.get("COUNT", "50"))
+COUNT = int(os.environ.get("COUNT", times(50)))
 BATCH = 25
-KNOWN = 100 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+KNOWN = times(100)
 
 
 class Etcd:

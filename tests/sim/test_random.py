@@ -21,7 +21,7 @@ from tests.sim.world import Behaviour, InvariantError, SimulatedMaster, config, 
 from tests.support.effort import times
 from tests.support.seeds import IS_REPLAY, SEED
 
-ROUNDS = 60
+ROUNDS = times(60)
 NAMES = "abcdef"
 CHECK = ProbeSpec("tcp", "localhost:1")
 LEGIONS = ("one", "two")
@@ -306,7 +306,7 @@ def test_successive_masters_from_the_chosen_seed_keep_the_invariants():
         play_masters(SEED + number)
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + times(6)))
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_random_history_keeps_the_invariants(seed):
     for number in range(ROUNDS):
         play(seed * 1000 + number)

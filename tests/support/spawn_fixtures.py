@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from once import find_shared, make_once
 
+from tests.support.effort import sample
 from tests.support.polling import attempts
 
 HELPERS = {
@@ -26,6 +27,7 @@ HELPERS = {
     "glibc": ("-Os", "-static"),
     "sanitized": ("-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 }
+BUILDS = sample(HELPERS, "installed", "sanitized")  # test_builds.py always tests glibc
 
 
 @pytest.fixture(scope="session")
@@ -78,7 +80,7 @@ def make_program(public_program, request: pytest.FixtureRequest):
     return make
 
 
-@pytest.fixture(params=HELPERS)
+@pytest.fixture(params=BUILDS)
 def helper(request: pytest.FixtureRequest, make_program) -> str:
     """Each build of lowsuper-helper: installed, glibc and sanitized."""
     return make_program(request.param, "lowsuper-helper")
@@ -90,7 +92,7 @@ def make_init_program(make_program):
     return partial(make_program, name="lowsuper-init")
 
 
-@pytest.fixture(params=HELPERS)
+@pytest.fixture(params=BUILDS)
 def init_program(request: pytest.FixtureRequest, make_init_program) -> str:
     """Each build of lowsuper-init: installed, glibc and sanitized."""
     return make_init_program(request.param)

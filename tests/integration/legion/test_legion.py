@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.effort import sample
 from tests.support.events import BECAME_LORD, exited
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
 from tests.support.masters import (
@@ -61,7 +62,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", sample(WAYS, "multicast", "unicast6", "gcm"))
 @pytest.mark.timing
 def test_takeover_is_immediate_when_the_lord_stops(legion, way):
     begin(legion, **WAYS[way])
@@ -123,7 +124,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sample(KINDS, "goes there and stays", "is a child of a shell"))
 def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     """uWSGI signals only a process group, which these daemons do not lead.
 

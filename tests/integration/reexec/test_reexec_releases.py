@@ -9,6 +9,7 @@ import socket
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.effort import sample
 from tests.support.events import REEXECUTED
 from tests.support.images import build_image
 from tests.support.installed import install
@@ -118,7 +119,7 @@ def test_commands_in_a_container_of_an_earlier_release_have_hosts(masters, tmp_p
         assert master.stop() == 0
 
 
-@pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
+@pytest.mark.parametrize("commit", [*sample(SNAPSHOTS), *REEXEC_RELEASES])
 def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, start_earlier, commit):
     masters.allow_survivors()
     (tmp_path / "touched").touch()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.effort import sample
 from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
 from tests.support.releases import (
     RELEASES,
@@ -123,7 +124,7 @@ def use_everything(masters, master: Master) -> None:
     kill_all([int((directory / "db.pid").read_text())])
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", sample(RELEASES, RELEASES[-1]))
 def test_installation_does_not_break_running_masters(
     masters, tmp_path, tmp_path_factory, own_system, commit
 ):
