@@ -103,8 +103,12 @@ class ExecCommand:
     def _change_user(self, plan: SpawnPlan, text: str) -> SpawnPlan:
         """Return the daemon's plan with the identity and the environment of USER[:GROUP]."""
         user, _, group = text.partition(":")
-        spec = _with_user(self._spec, user, group or None)
-        uid, own_uid = self._context.users.uid_of(spec), self._context.users.uid_of(self._spec)
+        own_uid = self._context.users.uid_of(self._spec)
+        try:
+            spec = _with_user(self._spec, user, group or None)
+            uid = self._context.users.uid_of(spec)
+        except KernelError as error:
+            raise RequestError(FAILED, f"cannot run a command as {text}: {error.advice}") from None
         if own_uid not in (0, uid):
             overlays = self._preparer.overlays
             spec = _without_exposed_files(spec, b"" if overlays is None else overlays.untrusted)
