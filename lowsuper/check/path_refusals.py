@@ -50,6 +50,8 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
             if file.fd >= 0 and not stat.S_ISDIR(os.fstat(file.fd).st_mode):
                 file.check_log(uid)
     except pathpolicy.PathRefusedError as error:
+        if configured.origin.key in ("ready", "health") and _may_be_own_socket(configured, uid):
+            return "", False
         return str(error.strerror), not is_resolved
     except OSError:
         pass  # a missing path is reported separately
@@ -57,6 +59,14 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
         if root_fd >= 0:
             os.close(root_fd)
     return "", False
+
+
+def _may_be_own_socket(configured: ConfiguredPath, uid: int) -> bool:
+    """Return whether a probe may follow any link to a path; see `NamespaceView.connect`."""
+    try:
+        return uid != 0 and os.stat(f"{configured.root or ''}{configured.path}").st_uid == uid
+    except OSError:
+        return True  # the daemon has yet to create it
 
 
 def find_exposed_envfiles(

@@ -108,9 +108,9 @@ class UnixProbe:
             if self._path.startswith("@"):
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
             return self._view.connect(sock, self._path, self._uid)
-        except (FileNotFoundError, NotADirectoryError):
-            return MISSING_ERRNOS[0]
-        except pathpolicy.PathRefusedError as error:
+        except OSError as error:
+            if error.errno in MISSING_ERRNOS:
+                return MISSING_ERRNOS[0]
             raise pathpolicy.wrap("connect", self._title, error) from None
         finally:
             discard.close_connection(sock)

@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import socket
+import subprocess
 import time
 from pathlib import Path
 
@@ -106,6 +107,7 @@ def test_unix_socket_of_the_daemons_user_behind_a_link(open_masters, keys, owner
         f"ready = unix:{link}/sock\n{keys}"
     )
     master.wait_output("up$")
+    subprocess.run([*master.program, "check", shared.parent / "test.ini"], check=True)
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(f"{shared}/new")
         server.listen()
