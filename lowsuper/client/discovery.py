@@ -208,18 +208,7 @@ def _choose(
     ] or candidates
     if len(candidates) > 1 and names and "*" not in names:
         candidates = _find_owners(candidates, names, deadline)
-    masters = {each.pid: each for each in candidates}
-    if parent := next((masters[pid] for pid in ancestors if pid in masters), None):
-        return parent
-    if (parent := _find_parent()) is not None:  # a PID namespace hides the ancestors
-        candidates = [each for each in candidates if each.socket == parent.socket] or candidates
-    if len(candidates) > 1:
-        here = os.getcwd(), discovery.find_logical_directory()
-        candidates = [
-            each
-            for each in candidates
-            if os.path.dirname(each.file) in here or os.path.dirname(each.typed) in here
-        ] or candidates
+    candidates = _select_nearest(candidates, ancestors)
     if len(candidates) > 1:
         predicate = f"run {target}" if target else f"have {', '.join(names)}" if names else "run"
         message = (
@@ -228,6 +217,23 @@ def _choose(
         )
         raise NoMasterError("several-masters", message)
     return candidates[0]
+
+
+def _select_nearest(candidates: list[RunningMaster], ancestors: list[int]) -> list[RunningMaster]:
+    """Prefer the master that started this process, and then those in the working directory."""
+    masters = {each.pid: each for each in candidates}
+    if parent := next((masters[pid] for pid in ancestors if pid in masters), None):
+        return [parent]
+    if (parent := _find_parent()) is not None:  # a PID namespace hides the ancestors
+        candidates = [each for each in candidates if each.socket == parent.socket] or candidates
+    if len(candidates) == 1:
+        return candidates
+    here = os.getcwd(), discovery.find_logical_directory()
+    return [
+        each
+        for each in candidates
+        if os.path.dirname(each.file) in here or os.path.dirname(each.typed) in here
+    ] or candidates
 
 
 def _list_ancestors() -> Iterator[int]:
