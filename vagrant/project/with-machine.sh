@@ -131,9 +131,14 @@ list_files() {
   if [ ! -f "$1/$2" ] || grep -qxF "$2" "$work/files"; then return; fi
   printf '%s\n' "$2" >>"$work/files"
   keys='ini|config|include|inherit|ya?ml|json|js|xml|xmlconfig|for-glob|for-readline|if-exists|if-file'
-  sed -nE -e "s/^[[:space:]]*($keys)[[:space:]]*=[[:space:]]*([^:]*[^:[:space:]]).*/\2/p" \
-    -e 's/.*@\(([^):]*)\).*/\1/p' "$1/$2" | while read -r pattern; do
-    case $pattern in %d*) pattern=${2%"${2##*/}"}${pattern#%d} ;; /*) continue ;; esac
+  sed -nE -e '/@\(/!s/[[:space:]]#.*//' \
+    -e "s/^[[:space:]]*($keys)[[:space:]]*=[[:space:]]*([^:]*[^:[:space:]]).*/\2/p" \
+    -e 's/.*@\(((%\(here\))?[^):]*)\).*/\1/p' "$1/$2" | while read -r pattern; do
+    case $pattern in
+    %d*) pattern=${2%"${2##*/}"}${pattern#%d} ;;
+    '%(here)'*) pattern=${2%"${2##*/}"}${pattern#*)} ;;
+    /*) continue ;;
+    esac
     pattern=$(printf %s "/$pattern" | sed -E 's,/(\.?/)+,/,g')
     IFS=''
     for path in "$1"$pattern; do
