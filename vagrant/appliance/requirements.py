@@ -31,6 +31,7 @@ from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError
 from lowsuper.core.spec.command import parse_command, static_argv
 from lowsuper.core.spec.hook import MakeDirectories, MakeDirectory
 from lowsuper.core.spec.model import EARLY
+from lowsuper.core.spec.template import expand
 from lowsuper.core.spec.values import Command, ProbeSpec
 from lowsuper.process.plan import DEFAULT_PATH
 
@@ -60,7 +61,10 @@ def describe_commands(spec: MasterSpec) -> dict[str, object]:
     scopes += [(each, each.chdir or "", each.env) for each in spec.daemons if each.root is None]
     for record, chdir, changes in () if spec.jail and spec.jail.has_separate_root else scopes:
         directory = os.path.join("/", spec.chdir or "", chdir)
-        environ = {change.name: change.value for change in (*spec.env, *changes)}
+        environ = {"PATH": DEFAULT_PATH}
+        for change in (*spec.env, *changes):
+            value = change.value or ""
+            environ[change.name] = expand(value, environ) if change.expands else value
         library_path += filter(None, (environ.get("LD_LIBRARY_PATH") or "").split(":"))
         for command in list_commands(record):
             argv = list(static_argv(command))
