@@ -27,6 +27,7 @@ from lowsuper.core.base.errors import (
     EXIT_NOT_FOUND,
     KernelError,
     LowsuperError,
+    SpawnPlanError,
 )
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
@@ -37,6 +38,7 @@ from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH, Environment
 from lowsuper.process.spawn import wait_readable
 from lowsuper.process.terminal import EXIT_FAILED, monitor_command
+from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -317,7 +319,7 @@ def prepare(
     Args:
         target: The jailed process to join.
         command: Program and arguments; if empty, the user's shell.
-        user: User name or UID; if empty, root, or the target's user if it owns the root directory.
+        user: USER[:GROUP]; if empty, root, or the target's user if it owns the root directory.
         variables: Override the default environment.
 
     Raises:
@@ -326,8 +328,7 @@ def prepare(
     passwd.use_files(passwd.read_files(f"/proc/self/fd/{target.root_fd}"))
     try:
         if user or target.owner is None:
-            account = _find_user(user)
-            groups = tuple(passwd.list_groups_of(account.pw_name, account.pw_gid))
+            account, groups = _find_identity(user)
         else:
             # This user chooses the program and the user database. Even without capabilities, root
             # could create a set-user-ID file.
@@ -352,6 +353,20 @@ def prepare(
         argv = (shell.rpartition("/")[2],)
         programs = tuple(dict.fromkeys((shell, DEFAULT_SHELL)))
     return EnterCommand(argv, programs, environment, account, groups)
+
+
+def _find_identity(text: str) -> tuple[User, tuple[int, ...]]:
+    """Return the account and groups for USER[:GROUP]. With a group, a UID needs no passwd entry."""
+    user, _, group = text.partition(":")
+    if not group:
+        account = _find_user(user)
+        return account, tuple(passwd.list_groups_of(account.pw_name, account.pw_gid))
+    try:
+        uid, gid = resolve_uid(user), resolve_gid(group)
+    except SpawnPlanError as error:
+        raise NoJailError(f"{error.problem.reason} in the jail") from None
+    account = passwd.find_user_by_uid(uid) or passwd.User(user, uid, gid, "/")
+    return account.replace(pw_gid=gid), (gid,)
 
 
 def _find_user(user: str) -> User:

@@ -35,7 +35,7 @@ Run COMMAND, or a shell, with the namespaces, root directory and users of a
 running jail. Select the jail by configuration FILE, by instance NAME, or by
 the PID of its lowsuper process or of any process inside it. Requires root.
 
-  --user NAME  run as this user of the jail (default: root)
+  --user NAME  run as this user of the jail, or as USER:GROUP (default: root)
 
 The exit status is that of COMMAND, or 128 + N if it was killed by signal N.
 It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,

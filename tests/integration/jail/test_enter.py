@@ -106,6 +106,10 @@ def test_user_is_looked_up_in_the_jail(master, user):
     ]
 
 
+def test_user_with_a_group_needs_no_entry(master):
+    assert enter("--user", "1000:logs", master.pid, "id").stdout.startswith("uid=1000 gid=77")
+
+
 def test_host_user_is_unknown_in_the_jail(master):
     result = enter("--user=nobody", master.pid, "true")
     assert result.returncode == 125
