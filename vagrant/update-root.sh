@@ -50,6 +50,12 @@ write_record() {
     die "cannot write the boot record $record"
 }
 
+# write_reason TEXT: say why the update has failed. A record may be too small for that.
+write_reason() {
+  [ -n "$(read_sector 2 | tr -d ' \n')$1" ] || return 0
+  (write_record "$(printf %.500s "$1" | tr '\n' ' ')" 2) 2>/dev/null || :
+}
+
 digest() {
   sha256sum | cut -d ' ' -f 1
 }
@@ -122,6 +128,7 @@ write_root() {
   # Cancel any pending update and clear the mark first, so a partly written root is never booted.
   write_record "$used"
   [ -z "$failures" ] || write_record '' 1
+  write_reason ''
   error=$(dd of="$target" ibs=1M obs=1M conv=fsync 2>&1) || die "cannot write $target: $error"
 }
 
@@ -207,6 +214,7 @@ roll_back() {
   [ -z "$abandoned" ] ||
     die "root $used is unhealthy; not rolling back: root $abandoned repeatedly failed to boot"
   echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
+  write_reason "it was unhealthy: $output"
   run_lowsuper reboot
 }
 

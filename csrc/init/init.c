@@ -69,7 +69,7 @@ struct init {
 	int64_t started_at, start_at;	/* last and next start of the master; 0: none */
 	int64_t delay_ms;
 	int64_t up_by;			/* deadline for the first complete startup; 0: none */
-	int is_failed_boot;		/* the shutdown follows from a failure to start the master */
+	const char *boot_failure;	/* why the master did not start, if that causes the shutdown */
 	struct active_root root;
 
 	int watchdog;			/* watchdog device, or -1 */
@@ -111,7 +111,7 @@ static void shut_down(struct init *init, int kind)
 static void give_up(struct init *init, const char *reason)
 {
 	log_line(init->output, reason, "; rebooting", NULL);
-	init->is_failed_boot = 1;
+	init->boot_failure = reason;
 	shut_down(init, LOWSUPER_INIT_REBOOT);
 }
 
@@ -164,7 +164,9 @@ static void start_unmounting(struct init *init)
 		poll(NULL, 0, 50);
 	if (init->unmounter == 0) {
 		/* All other processes are gone, so no installation can change the record. */
-		if (init->is_failed_boot)
+		if (init->boot_failure && init->root.is_trial)
+			write_reason(init->root.record, init->boot_failure);
+		if (init->boot_failure)
 			count_failed_boot(&init->root, init->output);
 		unmount_all(init->deadline_at);
 		_exit(0);

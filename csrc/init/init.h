@@ -79,6 +79,9 @@ int read_record(int fd, struct record *record);
 /* Set the state of the other root, which loses its mark, and sync. Returns 0, or -1 on failure. */
 int write_record(int fd, int good, const char *update);
 
+/* Record why a trial boot has failed, unless the master has given a more precise reason. */
+void write_reason(int fd, const char *reason);
+
 /* Mark the spare root again if its trial has ended unconfirmed, as after a power cut. */
 void restore_spare(int fd);
 

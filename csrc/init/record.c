@@ -23,6 +23,7 @@
 #define SECTOR_BYTES 512		/* a write of one sector is atomic */
 #define STATE_SECTOR 0
 #define FAILURES_SECTOR 1		/* "b 2": the master of root B failed to start twice */
+#define REASON_SECTOR 2			/* why the last trial boot failed; an installation clears it */
 #define FAILURES_MAX 3
 #define OPTION " --roots="
 #define MARK "confirmed "
@@ -101,6 +102,14 @@ void restore_spare(int fd)
 int write_record(int fd, int good, const char *update)
 {
 	return write_sector(fd, STATE_SECTOR, good ? "b a " : "a b ", update);
+}
+
+void write_reason(int fd, const char *reason)
+{
+	char first;
+
+	if (pread(fd, &first, 1, REASON_SECTOR * SECTOR_BYTES) == 1 && (first == ' ' || !first))
+		write_sector(fd, REASON_SECTOR, reason, "");
 }
 
 /* Open RECORD of the kernel's --roots=RECORD,A,B. The initramfs passes only the selected root. */

@@ -229,14 +229,16 @@ static int select_root(const struct roots *roots, int fd)
 	}
 	if (record.update == UPDATE_NEW) {
 		/* Record the attempt first, or a broken root would be retried on every boot. */
-		if (write_record(fd, good, "tried"))
+		if (write_record(fd, good, "tried")) {
 			log_line(roots->output,
 				 "skipping the new root: cannot write the boot record: ",
 				 strerror(errno), NULL);
-		else if (!mount_root(roots, other, fd))
+		} else if (!mount_root(roots, other, fd)) {
 			return other;
-		else
+		} else {
+			write_reason(fd, "it cannot be mounted or has no working " PROGRAM);
 			record.update = UPDATE_TRIED;
+		}
 	}
 	if (record.update == UPDATE_TRIED) {
 		log_line(roots->output, roots->devices[other], " failed to boot; falling back to ",

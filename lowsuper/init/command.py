@@ -28,7 +28,12 @@ from lowsuper.init.fallback import (
     require_daemons,
     select_config,
 )
-from lowsuper.init.roots import describe_failed_root, is_trial_boot
+from lowsuper.init.roots import (
+    describe_failed_root,
+    describe_rollback,
+    is_trial_boot,
+    record_trial_failure,
+)
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
 from lowsuper.log.master import MasterLog
 from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
@@ -146,6 +151,7 @@ def boot_system(
         channel.has_alternative = has_alternative()
     except RebootRequiredError as error:
         log_line(f"boot: {error}; rebooting")
+        record_trial_failure(str(error))
         stop_early_daemons(channel)  # after DOWN they would have no time to stop
         channel.send(DOWN, REBOOT)
         return 0
@@ -166,7 +172,7 @@ def boot_system(
 
 
 def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
-    """Report a failed root or a crashed master, and find the completed oneshots.
+    """Report a rollback, a failed root or a crashed master, and find the completed oneshots.
 
     Raises:
         RebootRequiredError: The master of an update keeps crashing, so it cannot confirm it.
@@ -178,6 +184,8 @@ def report_recovery(boot: BootRunner, channel: InitChannel) -> None:
         boot.report_failure(f"cannot record the start of the master: {error}")
     if crashes >= MAX_TRIAL_CRASHES and is_trial_boot():
         raise RebootRequiredError("the master of the updated system keeps crashing")
+    if rollback := describe_rollback():
+        boot.report_failure(rollback)
     if notice := describe_failed_root():
         channel.notices.append(notice)
     if crashes:

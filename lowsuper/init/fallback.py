@@ -17,7 +17,7 @@ from lowsuper.init.boot import (
     create_marker,
     retry_failed_steps,
 )
-from lowsuper.init.roots import is_trial_boot
+from lowsuper.init.roots import is_trial_boot, record_trial_failure
 from lowsuper.master.config_loader import ConfigLoader
 
 TYPE_CHECKING = False
@@ -71,8 +71,8 @@ def leave_fallback() -> None:
 
 
 def record_failed_start(arguments: Sequence[str], status: int, channel: InitChannel) -> None:
-    """Select the fallback for the next master, unless the start should be retried."""
-    if not os.path.exists(FALLBACK) or os.path.exists(DEGRADED):
+    """Record why a start has failed, and select the fallback unless it should be retried."""
+    if not has_alternative():
         return
     lines = [f"the master cannot start with {arguments[0]}: exit status {status}"]
     startup = channel.startup
@@ -84,6 +84,9 @@ def record_failed_start(arguments: Sequence[str], status: int, channel: InitChan
             return
         elif startup is not None:
             lines += startup.describe_failure()
+        record_trial_failure("; ".join(each for each in lines if ": warning: " not in each))
+        if not os.path.exists(FALLBACK):
+            return
         retry_failed_steps()  # also allows the steps of the fallback's [machine] section to run
         with open(DEGRADED, "w", encoding="utf-8", errors="backslashreplace") as file:
             os.fchmod(file.fileno(), 0o600)  # the errors quote the configuration

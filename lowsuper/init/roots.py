@@ -1,15 +1,17 @@
-"""Reads the boot record of a system with A/B roots; see UPDATES in lowsuper-init(8)."""
+"""Uses the boot record of a system with A/B roots; see UPDATES in lowsuper-init(8)."""
 
 from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.errors import suppress
 from lowsuper.init.boot import read_file
 from lowsuper.linux.devices import boot_record_path
 
 SECTOR_BYTES = 512
-STATE, FAILURES = 0, 1  # the sectors; see csrc/init/record.c
+STATE, FAILURES, REASON = 0, 1, 2  # the sectors; see csrc/init/record.c
 MAX_FAILURES = "3"
+_NO_REASON = "a reboot, kernel panic, watchdog reset or power failure preceded its confirmation"
 
 
 def is_trial_boot() -> bool:
@@ -27,6 +29,24 @@ def describe_failed_root() -> str:
     if _is_active(other) and words[2:] != ["tried"]:
         return f"root {good} is missing or damaged; running the other root"
     return ""
+
+
+def record_trial_failure(reason: str) -> None:
+    """In a trial boot, leave the first reason for a rollback to the old root, which logs it."""
+    if is_trial_boot() and not _read_words(REASON):
+        data = os.fsencode(" ".join(reason.split()))[: SECTOR_BYTES - 1] + b"\n"
+        with suppress(OSError), open(boot_record_path(), "r+b") as file:
+            os.pwrite(file.fileno(), data.ljust(SECTOR_BYTES), REASON * SECTOR_BYTES)
+            os.fsync(file.fileno())
+
+
+def describe_rollback() -> str:
+    """Return why the last update was rolled back, or "" if it was not."""
+    words = _read_words(STATE)
+    if words[2:] != ["failed"]:
+        return ""
+    reason = "".join(filter(str.isprintable, " ".join(_read_words(REASON))))
+    return f"the update on root {words[1]} was rolled back: {reason or _NO_REASON}"
 
 
 def _find_abandoned_root() -> str:

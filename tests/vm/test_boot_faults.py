@@ -93,7 +93,7 @@ def test_degraded_update_returns_to_the_old_root_which_runs_without_its_log(imag
     lowsuper logs app | grep -q hello
     """
     run(tmp_path, script)
-    assert (tmp_path / "root.record").read_text().split() == ["a", "b", "failed"]
+    assert (tmp_path / "root.record").read_text()[:1024].split() == ["a", "b", "failed"]
 
 
 @on_demand
@@ -131,7 +131,7 @@ def test_update_with_a_blocked_hook_or_without_a_network_is_rolled_back(images, 
         shutil.copyfile(tmp_path / name, tmp_path / "root.b")
         (tmp_path / "root.record").write_text("a b new".ljust(4096))
         run(tmp_path, "test ! -e /run/lowsuper/degraded")
-        assert (tmp_path / "root.record").read_text().split() == ["a", "b", "failed"]
+        assert (tmp_path / "root.record").read_text()[:1024].split() == ["a", "b", "failed"]
 
 
 @on_demand

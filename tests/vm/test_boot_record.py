@@ -78,8 +78,8 @@ class Device:
 
     @property
     def record(self) -> str:
-        """The words of both sectors, with a semicolon between lines."""
-        lines = self._record.read_text().replace("\0", "").split("\n")
+        """The words of the first two sectors, with a semicolon between lines."""
+        lines = self._record.read_text()[:1024].replace("\0", "").split("\n")
         return "; ".join(" ".join(line.split()) for line in lines if line.strip())
 
     def replace_init(self, text: str) -> None:
@@ -113,6 +113,7 @@ def test_hanging_trial_is_rolled_back(images, tmp_path):
     device = Device(images, tmp_path, PACKAGE, "a b new")
     assert device.boot("sleep 200") == "b reboot: a b tried"
     assert device.boot("sleep 200") == "a off: a b failed"  # other boots have no deadline
+    assert "timed out" in (tmp_path / ROOTS[0]).read_text()[1024:]
 
 
 @on_demand

@@ -64,6 +64,9 @@ UPDATES = {
 }
 """Each update's change to the configuration, and the final output of `update-root status`."""
 
+REASONS = {"a daemon fails": "web", "the master fails": "init.ini:1", "no file system": "mounted"}
+"""A part of what the old root logs after each rollback."""
+
 
 def run_command(directory: Path, command: str) -> str:
     """Run a command in the appliance; return its output, or "" if it is unreachable."""
@@ -119,6 +122,8 @@ def test_update_is_tried_once_and_kept_only_if_healthy(built, tmp_path, update):
             while expected not in (output := run_command(directory, "update-root status")):
                 assert time.monotonic() < deadline, output + (tmp_path / "console").read_text()
                 time.sleep(3)  # there is no event to wait for
+            if update in REASONS:
+                assert REASONS[update] in run_command(directory, "grep 'rolled back' /data/log")
             if update == "good":
                 assert run_command(directory, INSTALL).endswith("\npassed\n")
         finally:

@@ -48,7 +48,7 @@ def install(*arguments, stdin=b""):
 
 
 def read_record():
-    return Path("record").read_text().split()
+    return Path("record").read_text()[:1024].replace("\0", "").split()
 
 
 @pytest.mark.parametrize("file", ["image", "-"])
@@ -116,6 +116,7 @@ def test_confirmation_and_rollback_do_not_depend_on_the_log(log, failing):
     with Path(log).open("wb") as output:
         subprocess.run(command, stdout=output, stderr=output, check=True, timeout=120)
     assert read_record() == (["b", "a", "tried"] if failing else ["a", "confirmed", "b"])
+    assert ("unhealthy" in Path("record").read_text()[1024:]) == bool(failing)
     assert ("reboot" in Path("calls").read_text()) == bool(failing)
 
 
