@@ -13,7 +13,8 @@ an entry in one of the section 5 manual pages:
 
 This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
 and exports the entries as plain text for `lowsuper help`. The tests check each example, and each
-default written in bold, against the parser. It also adds new requests to the protocol's schema.
+default written in bold, against the parser. It also adds new requests to the protocol's schema,
+and lists the modules and programs that an appliance needs.
 
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
@@ -30,7 +31,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))
+sys.path[:0] = str(ROOT), str(ROOT / "docs")
+
+import target_needs
 
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import (
@@ -40,11 +43,12 @@ from lowsuper.config.instance import (
 from lowsuper.core.verbs import REQUESTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
 PAGES = sorted(ROOT.glob("docs/*.5.rst"))
 SCHEMA_FILE = ROOT / "lowsuper/schema/control-1.json"
 INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
+APPLIANCE_GUIDE = ROOT / "docs/appliance.rst"
 HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
 INDENT = "    "
@@ -160,14 +164,28 @@ def update_schema() -> str:
     return json.dumps(schema, indent=1) + "\n"
 
 
+def replace_blocks(text: str, blocks: Mapping[str, Iterable[str]]) -> str:
+    """Return a page with new lines in the generated blocks that `blocks` names."""
+    return GENERATED.sub(
+        lambda x: "\n".join((x[1], "", *blocks[x[2]], x[3])) if x[2] in blocks else x[0], text
+    )
+
+
+def update_appliance_guide() -> str:
+    """Return the guide with current lists. Only the Python that it names can list the modules."""
+    items = (f"- {name}: ``{' '.join(x)}``" for name, x in target_needs.list_applets().items())
+    blocks = {"applets": [*(line for x in items for line in wrap(x, SOURCE_WIDTH, "", "  ")), ""]}
+    if sys.version_info[:2] == target_needs.PYTHON:
+        modules = wrap(" ".join(target_needs.list_modules()), SOURCE_WIDTH)
+        blocks["modules"] = ["::", "", *modules, ""]
+    return replace_blocks(APPLIANCE_GUIDE.read_text(encoding="utf-8"), blocks)
+
+
 def generate() -> dict[Path, str]:
     """Return the up-to-date contents of every file that this script maintains."""
     pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
     entries = [entry for path, text in pages.items() for entry in read_entries(path, text)]
     blocks = {"pages": format_page_list(pages), "index": format_index(entries)}
-    index = GENERATED.sub(
-        lambda match: "\n".join((match[1], "", *blocks[match[2]], match[3])), pages[INDEX_PAGE]
-    )
     entries.sort(key=lambda entry: entry.scope)  # `help` prints daemon keys first
     help_data = {
         "comment": "Generated from docs/*.5.rst by docs/generate.py. Do not edit.",
@@ -175,7 +193,8 @@ def generate() -> dict[Path, str]:
     }
     return {
         **pages,
-        INDEX_PAGE: index,
+        INDEX_PAGE: replace_blocks(pages[INDEX_PAGE], blocks),
+        APPLIANCE_GUIDE: update_appliance_guide(),
         HELP_FILE: json.dumps(help_data, indent=1) + "\n",
         SCHEMA_FILE: update_schema(),
     }

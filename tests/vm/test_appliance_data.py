@@ -21,7 +21,7 @@ SERVER = ("user", "id=ntp", "net=10.0.3.0/24")
 """A network whose 10.0.3.2 is the loopback of the namespace that QEMU is in."""
 
 NO_BATTERY = ("-rtc", "base=2000-01-01")
-WAIT = "until grep -q 'clock was stepped' /data/log; do sleep 1; done; date +%s"
+WAIT = "logger hello; until grep -q 'clock was stepped' /data/log; do sleep 1; done; date +%s"
 
 
 def run(directory, network, command, *options):
@@ -62,6 +62,7 @@ def test_time_and_logs_outlast_a_reboot(images, tmp_path):
         now, log = run(tmp_path, network, "date +%s; cat /data/log").split("\n", 1)
         assert int(now) >= told
         assert "clock was stepped" in log
+        assert "root: hello" in log
         assert "shutdown (lowsuper-init: poweroff)" in log
         assert log.count("ssh: started") == 2
     finally:

@@ -32,6 +32,14 @@ def list_needed(*roots: str, without: Iterable[str] = ()) -> dict[str, Path]:
     return {name: path for name, path in finder.found.items() if path is not None}
 
 
+def list_names(*roots: str, without: Iterable[str] = ()) -> list[str]:
+    """Like `list_needed`, but return only names, including those of built-in modules."""
+    finder = _ModuleFinder(without)
+    for root in roots:
+        finder.add(root)
+    return list(finder.found)
+
+
 _OPTIONAL_MODULES = frozenset(("_hashlib", "bz2", "lzma"))
 """Optional parts of the standard library that would add 5 MB of shared libraries."""
 
