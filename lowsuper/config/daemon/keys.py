@@ -496,7 +496,7 @@ KEYS = (
     _cgroup("memory.swap.max", "SIZE|max"),
     _cgroup("memory.oom.group", values.BOOLEAN),
     _cgroup("pids.max", "COUNT|max"),
-    _cgroup("cpu.max", "PERCENT%%|QUOTA PERIOD|max"),
+    _cgroup("cpu.max", "PERCENT%|QUOTA PERIOD|max"),
     _cgroup("cpu.weight", values.INTEGER),
     _cgroup("cpu.idle", values.BOOLEAN),
     _cgroup("io.weight", values.INTEGER),

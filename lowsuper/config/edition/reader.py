@@ -82,10 +82,11 @@ class EditionReader:
         if file.is_first:
             self._directory = here
         self._note_sections(file, parsed)
+        declared = {*declarations}
         lines = [
             settings.prepare(x, file.path, here, self._problems).replace(base=file.base or here)
             for x in secrets.hide_keys(parsed.lines)
-            if x not in declarations
+            if x not in declared
         ]
         return parsed.replace(lines=tuple(lines), issues=(*parsed.issues, *issues))
 
@@ -114,9 +115,11 @@ class EditionReader:
         return bool(self._is_placeholder)
 
     def _note_sections(self, file: ConfigFile, parsed: ParsedFile) -> None:
-        includes = (x.value for x in parsed.lines if _is_include(x))
-        self._selected.update((file.section, *(each.rpartition(":")[2] for each in includes)))
-        has_variants = file.section or "%(_)" in self._selected
+        named = {
+            x.value.rpartition(":")[2] for x in parsed.lines if _is_include(x) and ":" in x.value
+        }
+        self._selected |= {file.section, *named}
+        has_variants = file.section or any("%(_)" in each for each in named)
         with_command = {each.section for each in parsed.lines if each.key in ("command", "cmd")}
         for number, name in parsed.headers:
             is_variant = has_variants and name not in with_command
@@ -169,7 +172,7 @@ class EditionReader:
         if not self._files:
             return config
         advice = {each.origin: each.advice for each in config.problems}
-        unknown = [each for each, name in self._unread.items() if name not in self._selected]
+        unknown = {x: name for x, name in self._unread.items() if name not in self._selected}
         problems = [each for each in config.problems if each.origin not in unknown]
         problems += (
             ConfigProblem(x, "unknown section", advice=advice.get(x, "write [daemon:NAME]"))

@@ -9,6 +9,7 @@ import stat
 
 import pytest
 
+from tests.support.control import Client, socket_of
 from tests.support.image_host import IMAGE, Host, in_both_layouts
 from tests.support.masters import needs_root, wait_file, wait_text
 
@@ -128,3 +129,13 @@ def test_variables_expand_at_each_start_and_after_a_reexec(masters):
     assert masters.launch("reexec", "-n", "test").wait() == 0
     os.kill(pid, signal.SIGKILL)
     wait_text(log, f"{STAMP}<2>")
+
+
+def test_crash_in_the_trial_is_reverted_despite_the_immediate_restart(masters):
+    text = f"{HEAD}[daemon:web]\nmin_uptime = 0.5s\ncommand = "
+    masters.start(f"{text}sleep 1000\n")
+    masters.write(f"{text}sh -c 'sleep 0.1; exit 1'\n")
+    assert masters.launch("apply", "-n", "test").wait() == 1
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        assert client.daemon("web")["command"] == "sleep 1000"

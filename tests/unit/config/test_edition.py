@@ -119,7 +119,7 @@ def test_env_option_and_items():
         ("  no_new_privs", "", 6),
         ("\n  --flag", "", 7),
         ("[deamon:db]\ncommand = db", "", 6),
-        ("[settings]", "", 6),
+        ("[settings]", "for =\ninclude = %(_)\nendfor =", 8),
         ("log = none", "", 6),
         ("log = append:/var/log/web.log", "", 6),
         ("log = ~/web.log", "", 6),
