@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 TIMEOUT = 60.0  # seconds per command
 RETRY_INTERVAL = 0.1
+MAX_RETRY_INTERVAL = 1.0
 
 _BLOCK = re.compile(
     r"^(?:\.\. test: (?P<directive>.*)\n)?\.\. code-block:: (?P<language>\w+)\n\n"
@@ -137,6 +138,7 @@ class Shell:
     def check(self, step: Step, timeout: float = TIMEOUT) -> None:
         """Run a step and assert that it succeeds with the expected output."""
         deadline = time.monotonic() + (timeout if step.retry else 0)
+        interval = RETRY_INTERVAL
         while True:
             status, output = self.run(step.command, timeout)
             if status == 0 and step.matches(output):
@@ -145,7 +147,9 @@ class Shell:
                 f"$ {step.command}\nexit status: {status}\n"
                 f"expected output:\n{step.output}\nactual output:\n{output}"
             )
-            time.sleep(RETRY_INTERVAL)
+            time.sleep(interval)
+            # Most attempts start Python, which delays the awaited result on a busy host.
+            interval = min(interval * 1.5, MAX_RETRY_INTERVAL)
 
     def run_guide(self, name: str, timeout: float = TIMEOUT) -> None:
         """Check every step of the named file in docs/."""
