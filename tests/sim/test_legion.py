@@ -322,7 +322,7 @@ def test_node_that_starts_again_has_one_vote():
     play(3180316951)
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", range(1, 1 + times(5)))
 def test_no_two_daemons_run_while_the_configuration_changes(seed):
     for number in range(BATCH):
         play(seed * 1000 + number, Operator)
@@ -403,7 +403,7 @@ def test_history_is_reproducible(seed):
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("batch", range(3))
 def test_takeover_time_is_within_its_bounds(fault, batch):
-    for seed in range(batch * 15, batch * 15 + 15):
+    for seed in range(batch * times(15), (batch + 1) * times(15)):
         source = random.Random(seed)
         size = source.choice([3, 3, 4, 5])
         plan = replace(
@@ -423,7 +423,7 @@ def test_takeover_time_is_within_its_bounds(fault, batch):
             assert took.began < (plan.tolerance + 1) * SECOND, world.format_trace()
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(times(60)))
 def test_muted_lord_does_not_regain_leadership_from_old_promises(seed):
     world = LegionSimulation(Plan(freq=1, tolerance=5, stubborn=0, ends=MS), seed).start_all()
     assert world.run(20 * SECOND, lambda: world.running), world.format_trace()
@@ -538,7 +538,7 @@ def play_without_quorum(seed, *, parts):
 
 @pytest.mark.parametrize("batch", range(4))
 def test_without_a_quorum_two_daemons_run_only_during_a_partition(batch):
-    for seed in range(batch * 15, batch * 15 + 15):
+    for seed in range(batch * times(15), (batch + 1) * times(15)):
         assert not play_without_quorum(seed, parts=False).overlaps
         world = play_without_quorum(seed, parts=True)
         plan = world.plan
@@ -610,13 +610,13 @@ def check_mixed(world):
 @pytest.mark.parametrize("faults", [("crash",), ("quit",), ("split",), ("crash", "quit", "split")])
 @pytest.mark.parametrize("batch", range(2))
 def test_lowsuper_in_a_mixed_legion_adds_no_second_daemon(faults, batch):
-    for seed in range(batch * 25, batch * 25 + 25):
+    for seed in range(batch * times(25), (batch + 1) * times(25)):
         check_mixed(play_mixed(seed, faults))
 
 
 @pytest.mark.parametrize("batch", range(4))
 def test_mixed_legion_in_which_nothing_fails_has_one_daemon(batch):
-    for seed in range(batch * 25, batch * 25 + 25):
+    for seed in range(batch * times(25), (batch + 1) * times(25)):
         world = play_mixed(seed, ())
         assert not world.overlaps, world.format_trace()
         assert len(world.starts) == 1 or min(world.plan.valors) == 0 or world.running, (
@@ -652,7 +652,7 @@ def test_isolated_lowsuper_lord_stops_before_uwsgi_takes_over(kinds, batch):
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_mixed_legion_recovers_from_random_faults(seed):
     """Check only that no exception is raised and that the state stays bounded."""
-    for number in range(seed * 10, seed * 10 + 10):
+    for number in range(seed * times(10), (seed + 1) * times(10)):
         source = random.Random(number)
         plan = pick_plan(source)
         kinds = "".join(source.choice("lu") for _ in plan.kinds)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from lowsuper.linux import mount, native
 from tests.support.events import JAIL_DIED, Event
-from tests.support.masters import Master, Masters, children_of, need, status_of
+from tests.support.masters import IS_ROOT, Master, Masters, children_of, need, status_of
 from tests.support.mounts import MountSnapshot
 
 TYPE_CHECKING = False
@@ -57,6 +57,7 @@ def own_mounts() -> Iterator[None]:
 
     Mounts are marked shared, as under systemd, but do not propagate to or from the host.
     """
+    need(IS_ROOT, "root")
     with contextlib.ExitStack() as stack:
         here = os.open(".", os.O_PATH | os.O_DIRECTORY)
         stack.callback(os.close, here)

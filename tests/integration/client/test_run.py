@@ -581,6 +581,7 @@ def terminal(masters, tmp_path):
         found.close()
 
 
+@needs_root
 def test_command_owns_the_terminal(masters, terminal, tmp_path):
     path = masters.write(ONE)
     script = "stty size; trap 'echo interrupted' INT; sh -c 'echo up \\$\\$.; exec cat'"

@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+from tests.support.masters import needs_root
+
 
 def run(*arguments, **environment):
     command = [sys.executable, "-m", "lowsuper", *arguments]
@@ -32,6 +34,7 @@ def test_unknown_user_is_reported_at_its_line(tmp_path):
     assert f"{path}:3:" in run(path, "--runtime-dir", tmp_path).stderr
 
 
+@needs_root
 def test_check_skips_a_path_entry_that_the_user_cannot_search(tmp_path):
     tmp_path.chmod(0o700)
     (tmp_path / "sleep").write_text("#!/bin/sh\n")

@@ -19,8 +19,10 @@ from tests.support.masters import (
     IS_ROOT,
     Master,
     children_of,
+    has_cgroups,
     is_alive,
     need,
+    needs_root,
     replace_file,
     send,
     shown,
@@ -58,6 +60,7 @@ def expect_own_session_and_null(masters):
 
 
 def expect_direct_exec(masters):
+    need(has_cgroups(), "cgroup v2")  # or the parent is a shim
     master = masters.start("attach-daemon2 = cmd={D}/show.py {T}/shown,name=one")
     found = shown(masters.directory / "shown")
     assert found["pid"] == master.pid_of("one")
@@ -592,6 +595,7 @@ def test_uwsgi_treats_control_0_as_1(uwsgi):
     assert uwsgi("attach-daemon2 = cmd={D}/exits.sh 7,control=0").wait() == 0
 
 
+@needs_root
 def test_uwsgi_runs_hooks_several_times(uwsgi, masters):
     master = uwsgi("exec-as-root = echo x >> {T}/hooks\nattach-daemon = {D}/show.py {T}/shown")
     shown(masters.directory / "shown")
@@ -600,6 +604,7 @@ def test_uwsgi_runs_hooks_several_times(uwsgi, masters):
     master.wait()
 
 
+@needs_root
 def test_uwsgi_runs_the_forms_of_a_phase_one_after_the_other(uwsgi):
     master = uwsgi(
         "exec-as-root = echo last\nmount-as-root = tmpfs none /no/such\nhook-as-root = print:first"
@@ -610,12 +615,14 @@ def test_uwsgi_runs_the_forms_of_a_phase_one_after_the_other(uwsgi):
 
 
 @pytest.mark.parametrize(("code", "status"), [(42, 42), (5, 0)])
+@needs_root
 def test_uwsgi_does_not_read_a_single_digit_of_exit(uwsgi, masters, code, status):
     master = uwsgi(f"hook-as-root = exit:{code}\nexec-as-user-atexit = touch {{T}}/clean")
     assert master.wait() == status
     assert (masters.directory / "clean").exists()
 
 
+@needs_root
 def test_uwsgi_runs_post_jail_hooks_in_a_jail_only(uwsgi, masters):
     master = uwsgi(
         "exec-in-jail = echo in >> {T}/hooks\nexec-post-jail = echo post >> {T}/hooks\n"
@@ -625,6 +632,7 @@ def test_uwsgi_runs_post_jail_hooks_in_a_jail_only(uwsgi, masters):
     assert (masters.directory / "hooks").read_text() == "in\n"
 
 
+@needs_root
 def test_uwsgi_treats_a_killed_hook_as_successful(uwsgi):
     assert uwsgi("exec-as-root = kill -9 $$\nhook-as-user = exit:11").wait() == 11
 

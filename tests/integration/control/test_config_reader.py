@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import RELOAD_REFUSED
-from tests.support.masters import DEADLINE, wait_gone
+from tests.support.masters import DEADLINE, needs_root, wait_gone
 
 WEB = "attach-daemon2 = name=web,cmd=sleep {}\n"
 
@@ -57,6 +57,7 @@ def find_reader(master, part) -> int:
 
 
 @pytest.mark.parametrize("verb", ["diff", "reload", "apply"])
+@needs_root
 def test_blocked_configuration_read_does_not_block_the_master(masters, part, verb):
     master = masters.start(WEB.format(1000) + "x = @({T}/part)\n")
     pid = master.pid_of("web")
@@ -74,6 +75,7 @@ def test_blocked_configuration_read_does_not_block_the_master(masters, part, ver
         wait_gone(reader)
 
 
+@needs_root
 def test_reload_during_read_sees_corrected_file(masters, part):
     """The first reload has already read some of the files."""
     text = WEB.format("{}") + "x = @({{T}}/part)\n"
@@ -91,6 +93,7 @@ def test_reload_during_read_sees_corrected_file(masters, part):
     master.wait_started("web")
 
 
+@needs_root
 def test_reader_that_is_killed_changes_nothing(masters, part):
     master = masters.start(WEB.format(1000) + "x = @({T}/part)\n")
     part.hang()

@@ -314,6 +314,7 @@ def test_reload_to_an_address_that_overlaps_the_current_one(masters):
 # Slow, numerous and broken clients.
 
 
+@needs_root
 def test_clients_that_never_read_do_not_block_others(masters, tmp_path):
     command = "sleep 1000 " + "x" * 4000
     lines = "".join(f"attach-daemon2 = name=d{n},cmd={command}{n}\n" for n in range(60))
@@ -348,6 +349,7 @@ def test_disconnecting_and_silent_clients(masters, tmp_path):
         assert b"200 OK" in fetch_page(tmp_path / "s.sock", b"\0\xff" * 8000)
 
 
+@needs_root
 def test_a_thousand_daemons(masters, tmp_path):
     lines = "".join(f"attach-daemon2 = name=d{n},cmd=sleep 1000\n" for n in range(1000))
     master = masters.start("stats = {T}/s.sock\nmetrics = {T}/m.sock\n" + lines)

@@ -152,6 +152,7 @@ def test_silent_master_loses_leadership(agents):
 
 
 @pytest.mark.timing
+@needs_root
 def test_agents_of_ipv6_elect(agents):
     _, high = start_unicast(agents, hosts=("::1", "::1"), tolerance=SECOND)
     wait_lord(agents, high)
@@ -300,6 +301,7 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     agents.wait(lambda: agent.last(messages.Lease).until > before and agent.leads)
 
 
+@needs_root
 def test_address_in_use_is_reported_once_and_retried(agents):
     address, other = free_ports(*LOOPBACK[:2])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
@@ -380,6 +382,7 @@ def test_agent_has_no_privileges_and_no_unneeded_resources(agents):
     assert not any("agent sandbox" in text for text in agent.log_lines())
 
 
+@needs_root
 def test_secret_is_not_readable_by_other_users(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
@@ -615,6 +618,7 @@ def test_replayed_packets_do_not_keep_a_departed_uwsgi_node_alive(agents, attack
 
 
 @pytest.mark.parametrize("what", ["another legion", "its own", "no packet at all"])
+@needs_root
 def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
     address, other = free_ports(*LOOPBACK[:2])
     legion = make_legion(address, (other,), cipher="aes-256-cbc")

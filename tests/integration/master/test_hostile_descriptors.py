@@ -17,6 +17,7 @@ from lowsuper.linux.discard import MAX_CHILDREN
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.masters import DEADLINE, children_of, name_of, needs_root, read_environ
+from tests.support.polling import wait_until
 
 CONFIG = """
 stats = {T}/stats
@@ -157,7 +158,7 @@ def test_socket_that_a_reload_closes(masters, master, stack):
     with Client(socket_of(masters)) as client:
         client.done("reload")
         client.done("status")
-    assert not os.path.exists(master.paths["listen"])
+    wait_until(lambda: not os.path.exists(master.paths["listen"]), "the socket is not removed")
 
 
 def test_lingering_sockets_leave_no_process_blocked(master, stack):

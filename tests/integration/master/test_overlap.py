@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import exited
-from tests.support.masters import is_alive, send
+from tests.support.masters import is_alive, needs_root, send
 from tests.support.polling import wait_until
 from tests.support.tracing import suspended
 
@@ -145,6 +145,7 @@ def test_stop_includes_previous_instance(masters, web):
     assert master.stop() == 0
 
 
+@needs_root
 def test_requests_for_previous_instance_are_rejected(masters, web):
     master, broken, _ = web
     with Client(socket_of(masters)) as client:

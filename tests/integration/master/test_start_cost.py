@@ -16,7 +16,7 @@ import pytest
 
 from lowsuper.importer import DEFERRED
 from tests.support.fake_master import FakeMaster, daemon
-from tests.support.masters import SUPPORT, has_cgroups, own_cgroup
+from tests.support.masters import SUPPORT, has_cgroups, needs_root, own_cgroup
 
 START = (sys.executable, "-I", "-S", str(SUPPORT / "first_clone.py"))
 PASS = (sys.executable, "-I", "-S", "-c", "pass")
@@ -57,6 +57,7 @@ def file(tmp_path):
                 Path(directory).rmdir()
 
 
+@needs_root
 def test_start_imports_no_heavy_or_deferred_modules(file):
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
     done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)

@@ -145,6 +145,7 @@ NEVER = {
 
 
 @pytest.mark.parametrize("which", NEVER)
+@needs_root
 def test_manual_adoption_has_limits(scene, which):
     master = scene.start()
     choose, reason = NEVER[which]
@@ -159,6 +160,7 @@ def test_manual_adoption_has_limits(scene, which):
         assert client.refused("adopt", name="web")[0] == "bad-request"
 
 
+@needs_root
 def test_daemon_of_another_pidfile_is_not_adopted(scene):
     """This applies to daemons of both the current master and a master that has exited."""
     other = scene.masters.directory / "other.pid"

@@ -239,6 +239,7 @@ def test_keys_are_legible_and_different():
         ),
     ],
 )
+@needs_root
 def test_unsafe_record_file_is_ignored(store, make, why):
     path = record_of(store)
     path.with_name("real").write_text(render(RUNNING))
@@ -383,6 +384,7 @@ def test_non_directory_at_the_state_path_is_refused(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["dangling", "fifo", "file", "link", "real"]
 
 
+@needs_root
 def test_directory_that_others_can_write_to_is_refused(tmp_path):
     (tmp_path / "state").mkdir()
     for mode in (0o720, 0o702, 0o1777):

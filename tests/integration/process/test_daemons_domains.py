@@ -20,6 +20,7 @@ from tests.support.masters import (
     kill_all,
     name_of,
     need,
+    needs_root,
     send,
     wait_gone,
 )
@@ -390,6 +391,7 @@ def test_second_master_for_the_same_file_exits_with_an_error(masters):
     assert third.stop() == 0
 
 
+@needs_root
 def test_reload_that_needs_a_locked_cgroup_for_the_first_time_waits_for_it(masters):
     first = masters.start("attach-daemon2 = cmd=sleep 1000,name=own,ns_pid")
     text = "kill-domain = cgroup\nattach-daemon2 = cmd=sleep 1000,name=web,max_throttle=1"

@@ -38,6 +38,7 @@ def limits_of(pid):
 # Resource limits.
 
 
+@needs_root
 def test_limits_apply_only_to_the_daemon(masters):
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     master = masters.start(

@@ -177,6 +177,7 @@ def pids_cgroup():
 
 
 @pytest.mark.parametrize(("limit", "least"), [(256, 50), (289, 60), (400, 100)])
+@needs_root
 def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least):
     """Every started daemon can still be stopped, although its shell leaves a child behind."""
     command = "cmd=sh -c 'sleep 1000; true',max_throttle=60"

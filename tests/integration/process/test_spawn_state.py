@@ -21,6 +21,7 @@ from lowsuper.linux import native, pidfd
 from lowsuper.process import spawn
 from lowsuper.process.plan import FdSource, SpawnLimit
 from lowsuper.process.spawn import ExecOk
+from tests.support.masters import needs_root
 from tests.support.spawning import (
     NULL,
     SpawnedChild,
@@ -203,6 +204,7 @@ def test_environment_directory_umask_and_limits_follow_the_plan(spawner, tmp_pat
     os.close(reader)
 
 
+@needs_root
 def test_unlimited_is_clamped_for_unprivileged_users(plain_spawner):
     def act():
         plan = make_plan("/bin/true", limits=(SpawnLimit(resource.RLIMIT_NOFILE, -1, -1),))

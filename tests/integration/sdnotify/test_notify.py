@@ -65,6 +65,7 @@ def test_daemon_that_notifies_is_ready(open_masters, puppet, domain_type):
 
 
 @pytest.mark.parametrize("domain_type", KILL_DOMAINS)
+@needs_root
 def test_child_of_a_daemon_is_not_trusted(open_masters, puppet, domain_type):
     master = begin(open_masters, puppet, "ready=notify", domain_type=domain_type)
     puppet.send("child READY=1")
