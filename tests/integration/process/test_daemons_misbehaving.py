@@ -291,7 +291,7 @@ def test_dropped_lines_are_counted(masters):
         stderr=write_fd,
     )
     os.close(write_fd)
-    wait_full(read_fd)
+    wait_full(read_fd, minimum=0)  # a long write does not fit after a short one
     fifo = os.open(masters.directory / "fifo", os.O_WRONLY)
     for _ in range(120):
         os.write(fifo, b"s")
