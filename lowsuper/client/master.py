@@ -496,11 +496,9 @@ class Client:
             end: Deadline as a `time.monotonic` value, or None for no limit.
             tell: Called every second with the daemons that are not ready yet.
         """
-        from lowsuper.client.startup import await_up
+        from lowsuper.client.deployment import await_deployment
 
-        changed = answer.get("changes", {}).get("master", ())
-        rejoins = any(key.startswith("legion") for key in changed)
-        await_up(self, answer.get("runs", {}), end, tell, rejoins=rejoins)
+        await_deployment(self, answer, end, tell)
 
     def signal(self, names: Names, signal: str | int) -> None:
         """Send a signal to daemons. The signal is a name or number: "HUP", "SIGHUP" or 1."""

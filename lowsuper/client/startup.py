@@ -53,6 +53,13 @@ if TYPE_CHECKING:
 _INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
 _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
+_MAX_LISTED = 10
+
+
+def abridge(texts: Sequence[str], separator: str = ", ") -> str:
+    """Join the first few texts, and count the others."""
+    rest = [f"and {len(texts) - _MAX_LISTED} more"] if len(texts) > _MAX_LISTED else []
+    return separator.join((*texts[:_MAX_LISTED], *rest))
 
 
 def start_and_wait(
@@ -200,9 +207,8 @@ class EventWaiter:
                 return
             now = monotonic()
             if self._deadline is not None and now >= self._deadline:
-                description = "; ".join(
-                    f"{each.name}: {each.words}" for each in self._query(pending)
-                )
+                texts = [f"{each.name}: {each.words}" for each in self._query(pending)]
+                description = abridge(texts, "; ")
                 raise WaitTimeoutError("timeout", f"not ready {self._deadline_text}: {description}")
             if self._on_progress is not None and now >= self._next_report:
                 self._on_progress(self._query(pending))
@@ -259,7 +265,9 @@ class _StartTracker:
         """Return the daemons that are still starting; raise ClientError if one has failed."""
         daemons = _query_daemons(self._master, names)
         try:
-            pending = [each for each in daemons if self._is_pending(each)]
+            # A daemon is skipped because another has failed, whose error says more.
+            ordered = sorted(daemons, key=lambda each: each.rollout == "skipped")
+            pending = [each for each in ordered if self._is_pending(each)]
         except ClientError as error:
             _mention_others(error, daemons)
             raise
@@ -310,29 +318,41 @@ def _mention_others(error: ClientError, daemons: list[Daemon]) -> None:
     outlook = error.answer.get("outlook")
     others = [x.name for x in daemons if not (x.ready or x.state == "done")]
     if outlook and (others := [name for name in others if not outlook.startswith(f"{name}:")]):
-        error.answer["outlook"] = f"{outlook}; also not ready: {', '.join(others)}"
+        error.answer["outlook"] = f"{outlook}; also not ready: {abridge(others)}"
 
 
 def _rollout_error(master: MasterClient, daemon: Daemon) -> ClientError:
     """Return the error for a deployment that failed at or before this daemon."""
-    daemons = master.status().values()
-    skipped = ", ".join(each.name for each in daemons if each.rollout == "skipped")
+    daemons = master.status()
+    skipped = abridge([each.name for each in daemons.values() if each.rollout == "skipped"])
     suffix = skipped and f"; not restarted: {skipped}"
-    family = _name_set(daemon.name)
+    family = name_set(daemon.name)
     # Prefer a replica of the same set, and one that has exited to one that was merely on trial.
     failed = sorted(
-        (each for each in daemons if each.rollout == "failed"),
+        (each for each in daemons.values() if each.rollout == "failed"),
         key=lambda each: (not each.name.startswith(family), each.ready, -each.restarts),
     )
-    if not (failed and failed[0].name.startswith(family)):
-        for each in daemons:
-            if each.name in daemon.requires and each.state == "stopped":
-                return _stopped_error(each, daemon)
-            if each.name in daemon.requires and each.state in ("failed", "backoff"):
-                return _start_error(master, each, daemon, suffix=suffix)
+    is_own = failed and failed[0].name.startswith(family)
+    if cause := None if is_own else _find_obstacle(daemon, daemons):
+        if cause.state == "stopped" and cause.rollout != "failed":
+            return _stopped_error(cause, daemon)
+        return _start_error(master, cause, daemon, suffix=suffix)
     if not failed:
         return ClientError("failed", f"rolling restart failed{suffix}", vars(daemon))
     return _start_error(master, failed[0], suffix=suffix)
+
+
+def _find_obstacle(daemon: Daemon, daemons: dict[str, Daemon]) -> Daemon | None:
+    """Return a direct or indirect dependency that has failed or is stopped."""
+    todo = [*vars(daemon).get("blocked_by", ()), *daemon.requires]
+    for name in todo:
+        each = daemons.get(name)
+        if each and each.state in ("failed", "backoff", "stopped"):
+            return each
+        todo += (
+            (x for x in each.requires if x not in todo) if each and each.state == "waiting" else ()
+        )
+    return None
 
 
 def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
@@ -392,7 +412,10 @@ def _start_error(
         dependent: The daemon that was requested, if it is waiting for the one that failed.
         suffix: Appended to the message.
     """
-    reasons = master.why(daemon.name)
+    try:
+        reasons = master.why(daemon.name)
+    except ClientError:  # it has just returned to its previous settings
+        reasons = master.why(daemon.name)
     if reasons.failure:
         cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
     elif daemon.exit is not None and (status := daemon.exit.status):
@@ -403,6 +426,7 @@ def _start_error(
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": reasons.lines}
+    answer["failed"] = daemon.name
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
 
 
@@ -410,16 +434,16 @@ def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     """Say whether a process from before the failed start is still serving; "" if there was none."""
     others = master.status().values()
     old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
-    family = _name_set(daemon.name)
-    related = (x for x in others if x.rollout == "skipped" or _name_set(x.name) == family)
+    family = name_set(daemon.name)
+    related = (x for x in others if x.rollout == "skipped" or name_set(x.name) == family)
     if replicas := [x.name for x in related if x.ready and x.name != daemon.name and not old]:
-        return f"still serving: {', '.join(replicas)}"
+        return f"still serving: {abridge(replicas)}"
     if not old:
         return "no old process is serving" if daemon.run > 1 else ""
     return f"the old process (pid {old[-1].pid}) is still serving"
 
 
-def _name_set(name: str) -> str:
+def name_set(name: str) -> str:
     """Return the name of a daemon without its replica number."""
     family, _, number = name.rpartition("-")
     return family if number.isdecimal() else name

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from time import monotonic
 
+from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
 from lowsuper.commands.table import format_seconds
 from lowsuper.commands.tree import STATES, read_process
@@ -67,14 +68,15 @@ class ProgressLine:
         """Show a progress message built from one description per pending daemon."""
         if self._is_quiet or not texts:
             return
-        text = screen.escape(", ".join(texts))
+        text = screen.escape(abridge(texts))
         now = monotonic()
+        is_new = text != self._last_text and not (self._last_text and text.endswith(" more"))
         if self.is_terminal:
             line = f"waiting {now - self._started_at:.0f} s for {text}"
             width = max(20, screen.width(2) - 1)
             line = line if len(line) <= width else f"{line[: width - 1]}~"
             screen.write(f"\r\x1b[K{line}", 2)
-        elif text != self._last_text or now - self._last_printed_at >= REPEAT_INTERVAL:
+        elif is_new or now - self._last_printed_at >= REPEAT_INTERVAL:
             screen.write(f"lowsuper: waiting for {text}\n", 2)
             self._last_printed_at = now
         self._last_text = text

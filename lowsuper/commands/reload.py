@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from lowsuper.client import ClientError
+from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
 from lowsuper.commands.errors import print_last_lines, report_error
 from lowsuper.commands.output import print_json
+from lowsuper.commands.plan import count_changes, format_plan
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
 from lowsuper.config import values
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 MAX_INLINE_LENGTH = 50
 """Maximum combined length of an old and a new value that `diff` prints on one line."""
+MAX_APPLY_LINES = 40
+"""The number of lines of changes that `apply` prints; `diff` prints them all."""
 
 
 def _reload_daemons(call: Invocation, master: Client) -> int:
@@ -76,51 +80,71 @@ def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, ob
 
 
 def diff(call: Invocation) -> int:
-    """Print what a reload would change."""
+    """Print what has changed in the configuration, and what `apply` would do."""
     with call.connect() as master:
         changes = master.diff()
     if call.has("json"):
         print_json({"changes": changes})
     elif not call.has("quiet"):
         color = screen.wants_color(call.options.get("color", "auto"))
-        screen.write(format_changes(changes, color=color))
+        screen.write(format_changes(changes, color=color) + format_plan(changes.get("plan", {})))
     return 0
 
 
 def apply(call: Invocation) -> int:
     """Apply configuration changes without restarting unchanged daemons."""
     with call.connect() as master:
-        deadline = call.deadline
-        with ProgressLine(call) as progress:
-            response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
-        _report_warnings(call, response)
-        if not call.has("json") and not call.has("quiet"):
-            color = screen.wants_color(call.options.get("color", "auto"))
-            screen.write(format_changes(response.get("changes", {}), color=color))
-        if not call.has("no-block"):
-            try:
-                with ProgressLine(call) as progress:
-                    master.await_up(response, deadline, tell=progress.show_daemons)
-            except ClientError as error:
-                if error.code not in ("failed", "timeout") or call.has("json"):
-                    raise
-                code = report_error(call, error)
-                with suppress(ClientError):
-                    _report_kept(master, response.get("changes", {}).get("removed", ()))
-                return code
+        try:
+            return _deploy(call, master)
+        except KeyboardInterrupt:
+            print_error("interrupted; the deployment continues in the master (see lowsuper status)")
+            raise
+
+
+def _deploy(call: Invocation, master: Client) -> int:
+    deadline, is_verbose = call.deadline, not (call.has("json") or call.has("quiet"))
+    with ProgressLine(call) as progress:
+        response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
+    _report_warnings(call, response)
+    changes = response.get("changes", {})
+    color = screen.wants_color(call.options.get("color", "auto"))
+    lines = format_changes(changes, color=color, unchanged_text="").splitlines(keepends=True)
+    if is_verbose:
+        rest = len(lines) - MAX_APPLY_LINES
+        screen.write("".join(lines[:MAX_APPLY_LINES]) + (f"and {rest} more\n" if rest > 0 else ""))
+    if not call.has("no-block"):
+        try:
+            with ProgressLine(call) as progress:
+                master.await_up(response, deadline, tell=progress.show_daemons)
+        except ClientError as error:
+            if error.code not in ("failed", "timeout") or call.has("json"):
+                raise
+            return _report_failure(call, master, error, changes.get("removed", ()))
+    if is_verbose:
+        verb = "applying" if call.has("no-block") else "applied"
+        result = f"{verb}: {count_changes(changes.get('plan', {})) or 'no daemon has changed'}"
+        screen.write(f"{result if lines else 'no changes'}\n")
     return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
 
 
-def _report_kept(master: Client, removed: Collection[str]) -> None:
-    """Name the removed daemons that a failed `apply` has left running."""
-    daemons = master.status() if removed else {}
-    running = (name for name in removed if name in daemons and daemons[name].is_active)
-    # The name of a single daemon that has become a replica set selects the replicas.
-    if kept := [x for x in running if f"{x}-1" not in daemons or x in master.status(x)]:
-        print_error(
-            f"removed but still running: {', '.join(kept)}; to release a port or file that a "
-            f"new daemon needs, use lowsuper stop {' '.join(kept)}"
-        )
+def _report_failure(
+    call: Invocation, master: Client, error: ClientError, removed: Collection[str]
+) -> int:
+    """Print the error of an `apply`, and then its result, with the removed daemons that remain."""
+    code = report_error(call, error)
+    result = "apply timed out; the deployment continues"
+    if error.code == "failed":
+        name = error.answer.get("failed") or error.answer.get("name")
+        result = f"apply failed at {name}" if name else "apply failed"
+    with suppress(ClientError):
+        daemons = master.status() if removed else {}
+        running = (name for name in removed if name in daemons and daemons[name].is_active)
+        # The name of a single daemon that has become a replica set selects the replicas.
+        if kept := [x for x in running if f"{x}-1" not in daemons or x in master.status(x)]:
+            names = abridge(kept, " ")
+            result += f"; to end what is removed but still running, use lowsuper stop {names}"
+    print_error(result)
+    return code
 
 
 def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:

@@ -19,7 +19,8 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.report import messages
-from lowsuper.core.report.log_events import WatchLoopDetected
+from lowsuper.core.report.history import Failure
+from lowsuper.core.report.log_events import DaemonDied, WatchLoopDetected
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -456,6 +457,12 @@ def describe_device(
 def failure_text(event: LogEvent | None) -> str | None:
     """Format the log event of a failed start, or return None if there is none."""
     return None if event is None else messages.format_log_event(event)
+
+
+def find_failure(history: DaemonHistory, *, is_undone: bool) -> LogEvent | None:
+    """Return the event of a failed start. With `is_undone`, later starts do not hide it."""
+    faults = [x for _, x in history.events if is_undone and isinstance(x, Failure | DaemonDied)]
+    return faults[-1] if faults else history.failure
 
 
 # Conditions for the `wait` request.

@@ -11,6 +11,7 @@ from lowsuper.config.instance import options
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.signals import signal_name
 from lowsuper.core.base.units import format_duration
+from lowsuper.core.reload.changes import ADD
 from lowsuper.core.spec.values import (
     BindMount,
     CgroupSetting,
@@ -57,6 +58,30 @@ def describe_changes(
         "values": [row for value in changes.values for row in _describe_value(value)],
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
         **({"envfiles": envfiles} if envfiles else {}),
+        **({"plan": _describe_plan(changes)} if changes.plan else {}),
+    }
+
+
+def _describe_plan(changes: ConfigDiff) -> dict[str, object]:
+    waits = [(before, after) for before, after in changes.successions if before and after]
+    leaving = {name for before, _ in waits for name in before}
+    kept = [each for each in changes.plan if each.name not in leaving]
+    beside = {name for names in {x.successors or x.substitutes for x in kept} for name in names}
+    daemons = {}
+    for each in changes.plan:
+        stays = each.name not in leaving and (each.successors or each.dependents)
+        fields = {
+            "method": each.method,
+            "overlaps": bool(stays) or (each.method == ADD and each.name in beside),
+            "awaits": list(each.awaited),
+            "reverts": each.previous is not None,
+            "substitutes": list(each.substitutes),
+        }
+        daemons[each.name] = {key: value for key, value in fields.items() if value}
+    return {
+        "daemons": daemons,
+        "order": [{"exit": list(before), "start": list(after)} for before, after in waits],
+        "untouched": list(changes.untouched),
     }
 
 
@@ -94,7 +119,7 @@ def _by_name(env: object) -> dict[str, list[EnvChange]]:
     return grouped
 
 
-def format_value(field: str, value_type: str, value: object) -> str | None:  # noqa: C901, PLR0911, PLR0912
+def format_value(field: str, value_type: str, value: object) -> str | None:  # noqa: PLR0911
     """Format a field's value for display; return None if it is unset or has no one-line form."""
     match value:
         case () if field == "caps":
@@ -105,22 +130,33 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return f"{count} in {format_duration(time)}"
         case (str(user), group) if field == "control_owner":
             return f"{user}:{group}" if group else user
-        case bool():
-            return "true" if value else "false"
         case str():
             return secrets.hide_by_syntax(value_type, value)
-        case int() if value_type in (values.TIME, values.TIME_RANGE):
-            return format_duration(value)
-        case int() if value_type == values.SIGNAL:
-            return signal_name(value) or str(value or "none")
-        case int() if value_type == values.MODE:
-            return f"{value:03o}"
-        case int() if field == "caps":
-            return CAPABILITIES[value] if value < len(CAPABILITIES) else str(value)
-        case int() if value < 0 and field.endswith("_codes"):
-            return signal_name(-value)
         case int():
-            return str(value)
+            return _format_number(field, value_type, value)
+        case tuple() if type(value) is tuple:
+            parts = [format_value(field, value_type, each) for each in value]
+            return None if None in parts else ", ".join(map(str, parts))
+        case _:
+            return _format_record(value)
+
+
+def _format_number(field: str, value_type: str, value: int) -> str | None:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if value_type in (values.TIME, values.TIME_RANGE):
+        return format_duration(value)
+    if value_type == values.SIGNAL:
+        return signal_name(value) or str(value or "none")
+    if value_type == values.MODE:
+        return f"{value:03o}"
+    if field == "caps" and value < len(CAPABILITIES):
+        return CAPABILITIES[value]
+    return signal_name(-value) if value < 0 and field.endswith("_codes") else str(value)
+
+
+def _format_record(value: object) -> str | None:  # noqa: C901, PLR0911  # one case per record
+    match value:
         case Command(text=text) | Endpoint(text=text):
             return text
         case ProbeSpec(kind=kind, target=text):
@@ -142,8 +178,5 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return name
         case Credential(name=name, path=path):
             return f"{name}:{path}"
-        case tuple() if type(value) is tuple:
-            parts = [format_value(field, value_type, each) for each in value]
-            return None if None in parts else ", ".join(map(str, parts))
         case _:
             return None

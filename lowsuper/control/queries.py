@@ -25,11 +25,12 @@ from lowsuper.control.server import timestamp_fields
 from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Down, Up
-from lowsuper.core.master import find_pending, find_waiting
+from lowsuper.core.master import find_pending, find_waiting, is_ready
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.index import index_of
 from lowsuper.core.master.legion import find_resigned, is_disallowed
+from lowsuper.core.master.pending import changes_of
 from lowsuper.core.report import messages
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
@@ -129,11 +130,13 @@ class QueryHandler:
         history = self._master.histories.get(name)
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
-        failure = None if history is None else describe.failure_text(history.failure)
+        stage = self._find_rollout_stage(name)
+        is_undone = stage == "reverted" or (stage == "failed" and type(state) is Down)
+        fault = None if history is None else describe.find_failure(history, is_undone=is_undone)
         yield success_response(
             **self._describe(name, spec, waiting),
             **self._describe_devices(),
-            failure=failure,
+            failure=describe.failure_text(fault),
             lines=lines,
             no_lines=no_lines,
             history=[
@@ -156,7 +159,7 @@ class QueryHandler:
                 has_resigned=spec.legion in find_resigned(master),
                 next_run=format_time(self._master.next_run(name)),
             ),
-            deployment=describe.explain_rollout(name, self._find_rollout_stage(name), master),
+            deployment=describe.explain_rollout(name, stage, master),
             **timestamp_fields(now),
         )
 
@@ -267,7 +270,7 @@ class QueryHandler:
             leaf=runs.leaf_of(name),
             status_text=runs.status_of(name),
             missing=() if waiting is None else waiting.names,
-            blocked_by=() if waiting is None else waiting.lost,
+            blocked_by=self._find_awaited(name) if waiting is None else waiting.lost,
             rollout=describe.name_stage(self._find_rollout_stage(name)),
             standby=self._find_standby(spec),
             disabled=self._is_disabled(spec),
@@ -282,6 +285,15 @@ class QueryHandler:
         if not master.deployment.is_unfinished or name not in self._supervisor.table.configured:
             return None
         return find_pending(master, name).rollout
+
+    def _find_awaited(self, name: str) -> tuple[str, ...]:
+        """Return the dependencies that have kept a daemon from getting its new settings."""
+        master = self._supervisor.master
+        change = changes_of(master).get(name)
+        if change is None or (name, "skipped") not in master.deployment.outcomes:
+            return ()
+        names = index_of(self._supervisor.spec).expand(change.awaited)
+        return tuple(n for n in names if not is_ready(self._supervisor.states.get(n)))
 
     def _expand(self, spec: DaemonSpec) -> DaemonSpec:
         """Return a specification whose dependencies name replicas instead of their sets."""

@@ -86,8 +86,9 @@ class ReloadHandler:
         if not self._supervisor.is_drained:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
-        restarted = (x.name for x in differences.plan if x.method not in (IN_PLACE, REMOVE))
-        names = list(dict.fromkeys((*differences.added, *differences.removed, *restarted)))
+        planned = (each.name for each in differences.plan if each.method != REMOVE)
+        names = list(dict.fromkeys((*differences.added, *differences.removed, *planned)))
+        moved = {each.name for each in differences.plan if each.method != IN_PLACE}
         runs = dict.fromkeys(self._find_on_trial(differences), 0) | dict(result.runs)
         earlier, runs = self._unproven.add(runs)
         is_removal = bool({x.name for x in before.daemons}.intersection(differences.removed))
@@ -97,7 +98,7 @@ class ReloadHandler:
             runs = dict.fromkeys(sorted(earlier), 0) | runs
         envfiles = yield from self._find_changed_envfiles(connection)
         description = describe_changes(
-            differences, {x: envfiles[x] for x in envfiles if x not in names}
+            differences, {x: envfiles[x] for x in envfiles if x not in moved}
         )
         yield success_response(changes=description, names=names, runs=runs, **result.warnings)
 

@@ -39,6 +39,7 @@ class DaemonTable:
         self.specs = dict(self.configured)  # what each daemon was last started with
         self.states: dict[str, State] = dict.fromkeys(self.configured, Down())
         self.has_moved = False  # resources are needed or have been released; cleared by the reader
+        self.restored: set[str] = set()  # back on settings that a failed `apply` had replaced
 
     def install(self, spec: MasterSpec) -> None:
         """Install a configuration without moving any daemon to it."""
@@ -56,15 +57,16 @@ class DaemonTable:
         return {x.name: x.replace(generation=None if old == after else old) for x, old in inherited}
 
     def in_effect(self, spec: MasterSpec) -> MasterSpec:
-        """Return a configuration in which the replicas, which may lag behind it, are as they run.
+        """Return a configuration in which the replicas and restored daemons are as they run.
 
         This is the configuration for components that know a daemon only by its name.
         """
-        if not any(each.replica for each in spec.daemons):
+        if not (self.restored or any(each.replica for each in spec.daemons)):
             return spec
         started = self._relative_to(spec)
-        daemons = (started.get(x.name, x) if x.replica else x for x in spec.daemons)
-        return spec.replace(daemons=tuple(daemons))
+        daemons = {x.name: started.get(x.name, x) if x.replica else x for x in spec.daemons}
+        daemons |= {name: started[name] for name in sorted(self.restored)}
+        return spec.replace(daemons=tuple(daemons.values()))
 
     def resume(self, daemons: Iterable[tuple[DaemonSpec, State]]) -> None:
         """Restore the daemons that were saved before a re-exec."""
@@ -74,6 +76,7 @@ class DaemonTable:
     def move(self, name: str) -> None:
         """Switch a daemon to the current configuration, if that has it."""
         if (spec := self.configured.get(name)) is not None:
+            self._set_restored(name, is_restored=False)
             launched = self.specs[name].original
             self._replace_spec(name, spec if launched is None else spec.replace(original=launched))
 
@@ -146,16 +149,22 @@ class DaemonTable:
             self._replace_spec(name, old.original.replace(generation=old.generation))
 
     def revert(self, previous: DaemonSpec) -> None:
-        """Return a daemon to an earlier specification, which has an explicit generation."""
+        """Return a daemon to an earlier specification."""
         is_current = previous.generation == generation_of(self.master_spec)
-        self._replace_spec(
-            previous.name, previous.replace(generation=None) if is_current else previous
-        )
+        spec = previous.replace(generation=None) if is_current else previous
+        self._replace_spec(spec.name, spec)
+        self._set_restored(spec.name, is_restored=True)
+
+    def _set_restored(self, name: str, *, is_restored: bool) -> None:
+        if is_restored != (name in self.restored):
+            self.restored ^= {name}
+            self.has_moved = True
 
     def remove(self, name: str) -> None:
         """Discard a daemon."""
         spec = self.specs.pop(name)
         del self.states[name]
+        self._set_restored(name, is_restored=False)
         self.has_moved |= bool(spec.listen or spec.image)
 
     def is_surplus(self, name: str) -> bool:

@@ -171,6 +171,8 @@ class Supervisor:
         self._effects.load_state_machines()
         self.master = state
         self.table.resume(daemons)
+        planned = state.deployment.changes
+        self.table.restored = {x.name for x in planned if x.is_undone or x.substitutes}
 
     def has_active_daemons(self, name: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
@@ -467,7 +469,9 @@ class Supervisor:
 
     def _move(self, name: str) -> None:
         """Let a daemon's next run use the current configuration, unless it is pinned."""
-        if name not in self.master.deployment.pinned:
+        if name not in self.table.configured and name in self.specs:
+            self.table.revert(self.specs[name])  # a removed dependency comes back
+        elif name not in self.master.deployment.pinned:
             self.table.move(name)
         elif previous := find_previous(self.master, name):
             self.table.revert(previous)

@@ -361,7 +361,7 @@ class OuterRequestHandler:
             return
         description, daemons = spec_transfer.load(BytesIO(data))
         inner = (yield from self._ask_for_diff(connection, daemons)) if self._outer.is_open else {}
-        keys = ("envfiles",) if description["master"] else ("changed", "values", "envfiles")
+        keys = ("envfiles",) if description["master"] else ("changed", "values", "envfiles", "plan")
         yield success_response(changes=description | {x: inner[x] for x in keys if x in inner})
 
     def _ask_for_diff(

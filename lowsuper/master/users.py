@@ -29,12 +29,13 @@ class DaemonUsers:
     def configure(self, spec: MasterSpec, in_effect: MasterSpec) -> None:
         """Resolve the users of a configuration, or raise SpawnPlanError.
 
-        A replica that lags behind in `in_effect` keeps its user.
+        A daemon that lags behind in `in_effect` keeps its user.
         """
         identities = resolve(spec)
         self._configured = {daemon.name: daemon for daemon in spec.daemons}
         for daemon in () if in_effect is spec else in_effect.daemons:
-            if _user_settings(daemon) != _user_settings(self._configured[daemon.name]):
+            configured = self._configured.get(daemon.name)
+            if configured is None or _user_settings(daemon) != _user_settings(configured):
                 with suppress(SpawnPlanError):  # `find` reports it at the next start
                     earlier = _resolve_alone(daemon, spec)
                     identities.pop(daemon.name, None)

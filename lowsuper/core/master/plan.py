@@ -54,7 +54,11 @@ def make_plan(  # noqa: PLR0917
     planner.order_resources(resolve)
     planner.order_stop_first()
     planner.complete(diff)
-    return diff.replace(plan=tuple(planner.changes.values()), successions=tuple(planner.waits))
+    return diff.replace(
+        plan=tuple(planner.changes.values()),
+        successions=tuple(planner.waits),
+        untouched=tuple(each.name for each in after.daemons if each.name not in planner.changes),
+    )
 
 
 def can_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:

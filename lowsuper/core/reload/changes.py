@@ -104,6 +104,7 @@ class ConfigDiff(Record):
     # Filled in by `core.master.plan`.
     plan: tuple[Change, ...] = ()
     successions: Successions = ()
+    untouched: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
         """Whether anything differs."""

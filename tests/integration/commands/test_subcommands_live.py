@@ -221,8 +221,8 @@ def test_reload_and_apply_load_a_changed_file(masters, shell):
         daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1002", "name=new,cmd=sleep 9")
     )
     changes = ["+ new", "~ db   command: sleep 1001 -> sleep 1002"]
-    assert shell.pipe("diff").stdout.splitlines() == changes
-    assert shell.pipe("apply").stdout.splitlines() == changes
+    assert shell.pipe("diff").stdout.partition("plan:")[0].splitlines() == changes
+    assert shell.pipe("apply").stdout.splitlines()[:-1] == changes
     assert shell.pipe("wait", "--all", "--running").returncode == 0
     assert master.pid_of("web") == web
     masters.write("attach-daemon2 = name=web,cmd=sleep 1000,bogus=1\n")
@@ -250,7 +250,7 @@ def test_apply_changes_stopped_daemon_once(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     assert shell.pipe("stop", "web").returncode == 0
     masters.write(daemons("name=web,cmd=sleep 1001"))
-    assert shell.pipe("apply").stdout == "~ web  command: sleep 1000 -> sleep 1001\n"
+    assert shell.pipe("apply").stdout.startswith("~ web  command: sleep 1000 -> sleep 1001\n")
     assert shell.pipe("diff").stdout == "no changes\n"
     assert "sleep 1001" in shell.pipe("why", "web").stdout
 

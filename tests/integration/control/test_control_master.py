@@ -262,7 +262,7 @@ def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
         web, db = client.daemon("web")["pid"], client.daemon("db")["pid"]
-        masters.write(sleeper("web") + sleeper("db", stop_timeout=3) + sleeper("new"))
+        masters.write(sleeper("web") + sleeper("db", nice=3) + sleeper("new"))
         found = client.done("apply")
         assert sorted(found["names"]) == ["db", "new", "old"]
         assert found["changes"]["removed"] == ["old"]

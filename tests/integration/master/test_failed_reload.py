@@ -172,7 +172,7 @@ def test_apply_refuses_a_change_that_is_certain_to_fail(masters, before, after):
     ("command", "keys", "change"),
     [
         ("apply", "", "[lowsuper]\nchdir = /"),
-        ("apply", "", "stop_timeout = 9s"),
+        ("apply", "", "nice = 9"),
         ("apply", "pidfile = web.pid\ndaemonize = true", "env = V=2"),
         ("reload", "overlap = true\nrequires = db", ""),
     ],

@@ -56,8 +56,8 @@ def test_moved_lines_do_not_affect_other_daemons(masters, shell):
         check()
 
     masters.write(plain("z") + smart("a") + plain("x") + smart("b"))
-    assert shell.pipe("diff").stdout.splitlines() == ["+ sleep-4"]
-    assert shell.pipe("apply").stdout.splitlines() == ["+ sleep-4"]
+    assert shell.pipe("diff").stdout.splitlines()[:2] == ["+ sleep-4", "plan:"]
+    assert shell.pipe("apply").stdout.splitlines()[:-1] == ["+ sleep-4"]
     check()
     assert is_alive(x)
 
@@ -100,7 +100,7 @@ def test_replacement_starts_after_predecessor_exits(masters, shell, way):
     old = journal.wait(1)
     masters.write(text("new"))
     if way == "apply":
-        assert shell.pipe("apply").stdout.splitlines() == ["+ new", "- old"]
+        assert shell.pipe("apply").stdout.splitlines()[:-1] == ["+ new", "- old"]
     else:
         master.signal(signal.SIGHUP)
         master.wait_event("ReloadCompleted")

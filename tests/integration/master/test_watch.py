@@ -65,9 +65,9 @@ def test_apply_replaces_the_patterns(masters):
         edit(masters, "mark")
         client.wait("marker", past={"marker": 1}, timeout=DEADLINE)
         master.wait_idle()
-        assert client.status()["app"].run == 2
+        assert client.status()["app"].run == 1
         edit(masters, "new/a")
-        client.wait("app", past={"app": 2}, timeout=DEADLINE)
+        client.wait("app", past={"app": 1}, timeout=DEADLINE)
 
 
 def test_change_during_a_reexec_is_not_lost(masters):

@@ -1,0 +1,64 @@
+"""The text for the plan of `apply`: in full for `diff`, and as one line of result."""
+
+from __future__ import annotations
+
+from lowsuper.client.startup import abridge
+from lowsuper.commands import screen
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_METHODS = {  # method: its description, and the word that counts it
+    "add": ("started", "added"),
+    "start": ("not running; its next start uses the new settings", "changed"),
+    "in-place": ("updated in place", "updated in place"),
+    "one-by-one": ("replaced one by one", "changed"),
+    "beside": ("started beside the old process", "changed"),
+    "stop-first": ("stopped first", "changed"),
+    "remove": ("removed at once", "removed"),
+}
+_OVERLAPPING = {"add": _METHODS["beside"][0], "remove": "removed when it is no longer needed"}
+
+
+def format_plan(plan: dict[str, Any]) -> str:
+    """Format a plan, with one line for the daemons that are treated alike."""
+    if not plan:
+        return ""
+    exits: dict[str, list[str]] = {}
+    for each in plan["order"]:
+        names = abridge(each["exit"])
+        for name in each["start"]:
+            exits.setdefault(name, []).append(names)
+    leaving = {name for each in plan["order"] for name in each["exit"]}
+    groups: dict[str, list[str]] = {}
+    for name, fields in plan["daemons"].items():
+        text = _describe(fields, exits.get(name, []), is_awaited=name in leaving)
+        groups.setdefault(text, []).append(name)
+    lines = [f"{', '.join(names)}: {text}" for text, names in groups.items()]
+    if count := len(plan["untouched"]):
+        lines.append(f"{count} other daemon{'s' if count != 1 else ''}: untouched")
+    return "plan:\n" + "".join(f"  {screen.escape(line)}\n" for line in lines)
+
+
+def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> str:
+    method = "stop-first" if is_awaited and fields["method"] == "remove" else fields["method"]
+    text = _OVERLAPPING[method] if fields.get("overlaps") else _METHODS[method][0]
+    if awaits := fields.get("awaits"):
+        text += f", once {abridge(awaits)} {'are' if awaits[1:] else 'is'} ready"
+    if exits:
+        text += f"; starts after the exit of {abridge(list(dict.fromkeys(exits)))}"
+    if fields.get("reverts"):
+        text += "; reverted if it fails"
+    if substitutes := fields.get("substitutes"):
+        text += f"; comes back if {abridge(substitutes, ' or ')} fails"
+    return text
+
+
+def count_changes(plan: dict[str, Any]) -> str:
+    """Return a text such as "1 added, 2 changed, 5 untouched"."""
+    daemons = plan.get("daemons", {})
+    words = [_METHODS[x["method"]][1] for name, x in daemons.items() if "~" not in name]
+    counts = {word: words.count(word) for _, word in _METHODS.values()}
+    counts["untouched"] = len(plan.get("untouched", ()))
+    return ", ".join(f"{count} {word}" for word, count in counts.items() if count)

@@ -1,0 +1,169 @@
+"""The plan of `apply`, its result, and the ways back from a failure; see also `tests/sim`."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from lowsuper.client import ClientError
+from tests.integration.master.test_generations import apply, apply_badly, serving
+from tests.integration.master.test_replicas import SLEEP, connect
+from tests.support.control import socket_of
+from tests.support.masters import DEADLINE, read_environ, wait_gone
+
+QUICK = "min_uptime = 0.1s\n"
+
+
+def command(masters, *arguments):
+    return [sys.executable, "-m", "lowsuper", *arguments, "-n", str(socket_of(masters))]
+
+
+def run(masters, *arguments):
+    done = subprocess.run(
+        command(masters, *arguments),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=DEADLINE,
+        check=False,
+    )
+    return done.returncode, done.stdout
+
+
+def test_diff_shows_the_plan_that_apply_follows(masters):
+    def text(version):
+        env = f"{SLEEP}{QUICK}env = V={version}\n"
+        return (
+            f"[daemon:db]\n{SLEEP}[daemon:proxy]\n{SLEEP}stop_timeout = {version}m\n"
+            f"[daemon:cron]\n{env}[daemon:api]\n{env}overlap = true\n"
+            f"[daemon:web]\n{env}replicas = 2\nrequires = api\n"
+        )
+
+    masters.start(text(1))
+    with connect(masters) as client:
+        client.wait("*", "ready", timeout=DEADLINE)
+        before = serving(client)
+        masters.write(text(2))
+        plan = client.diff()["plan"]
+        assert plan["untouched"] == ["db"]
+        assert plan["daemons"] == {
+            "proxy": {"method": "in-place"},
+            "cron": {"method": "stop-first"},
+            "api": {"method": "beside"},
+            "web-1": {"method": "one-by-one", "awaits": ["api"]},
+            "web-2": {"method": "one-by-one", "awaits": ["api"]},
+        }
+        assert "cron: stopped first" in run(masters, "diff")[1]
+        code, output = run(masters, "apply")
+        assert (code, "4 changed" in output.splitlines()[-1]) == (0, True)
+        kept = {name for name, pid in serving(client).items() if before.get(name) == pid}
+        assert (kept, client.diff()["changed"]) == ({"db", "proxy"}, {})
+
+
+def with_cache(masters, name, program="echo up; exec sleep 1000"):
+    """Return a file whose cache holds a lock, which stands for a port that it does not declare."""
+    return (
+        f"[daemon:{name}]\ncommand = flock -Fn {masters.directory}/lock sh -c '{program}' {name}\n"
+        f"ready = log:up\nlog = ring\n{QUICK}[daemon:web]\n{SLEEP}requires = {name}\n"
+    )
+
+
+def test_exchanged_dependency_makes_room_or_comes_back(masters):
+    masters.start(with_cache(masters, "redis"))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        before = serving(client)
+        masters.write(with_cache(masters, "valkey", "echo bad option; exit 3"))
+        code, output = run(masters, "apply", "-q")
+        assert (code, "bad option" in output, "valkey" in output.splitlines()[-1]) == (
+            1,
+            True,
+            True,
+        )
+        after = serving(client)
+        assert (after.keys(), after["web"]) == (before.keys(), before["web"])
+        assert after["redis"] != before["redis"]
+        assert "up" in client.logs("redis")
+
+        client.reexec()
+        apply(client, masters, with_cache(masters, "valkey"))
+        wait_gone(after["redis"])
+        assert (serving(client)["web"], client.diff()["changed"]) == (before["web"], {})
+
+
+def test_failure_names_stop_first_which_then_repairs_it(masters):
+    def text(version, keys=""):
+        lock = f"flock -Fn {masters.directory}/lock"
+        return (
+            f"[daemon:migrate]\ntype = oneshot\nrestart = never\ncommand = {lock} true {version}\n"
+            f"[daemon:web]\ncommand = {lock} sh -c 'echo >&4; exec sleep 100{version}'\n"
+            f"ready = fd:4\nrequires = migrate\n{keys}\n"
+        )
+
+    masters.start(text(1))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        with pytest.raises(ClientError, match="stop_first"):
+            apply(client, masters, text(2))
+        apply(client, masters, text(2, "stop_first = true"))
+        apply(client, masters, text(3, "stop_first = true"))
+        assert not client.diff()["changed"]
+
+
+@pytest.mark.parametrize("keys", ["", "control = true", "overlap = true", "replicas = 2"])
+def test_auto_revert_restores_the_previous_generation(masters, keys):
+    def text(version):
+        # The second release works only in the first replica.
+        return (
+            f"auto-revert = true\nenv = V={version}\n[daemon:web]\nready = fd:4\n{QUICK}{keys}\n"
+            f"log = {masters.directory}/{version}.log\nlog_maxsize = 1m\n"
+            'command = echo v$V; [ $V = 1 -o "$REPLICA" = 1 ] && echo >&4 && exec sleep 1000\n'
+        )
+
+    masters.start(text(1))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        count = len(serving(client))
+        apply_badly(client, masters, text(2))
+        versions = [b"V=1" in read_environ(pid).split(b"\0") for pid in serving(client).values()]
+        assert versions == [True] * count
+        assert "v1" not in (masters.directory / "2.log").read_text()
+        assert len(client.diff()["changed"]) == count
+        assert "failed" in {each.rollout for each in client.status().values()}
+        apply(client, masters, text(1))
+        assert not any(each.rollout for each in client.status().values())
+
+
+def test_failure_names_an_indirect_dependency(masters):
+    web = f"[daemon:web]\n{SLEEP}replicas = 2\n"
+    masters.start(web)
+    masters.write(
+        f"{web}requires = migrate\n[daemon:migrate]\ntype = oneshot\ncommand = true\n"
+        "requires = pg\n[daemon:pg]\ncommand = echo bad option; exit 1\n"
+        "ready = fd:4\nrestart = never\n"
+    )
+    for _ in range(2):
+        code, output = run(masters, "apply", "-q")
+        assert (code, "bad option" in output, "pg" in output.splitlines()[-1]) == (1, True, True)
+
+
+def test_output_stays_short_and_an_interrupt_leaves_the_deployment_running(masters):
+    masters.start(f"[daemon:db]\n{SLEEP}")
+    masters.write(
+        f"[daemon:db]\n{SLEEP}[daemon:gate]\n{SLEEP}ready = fd:4\n"
+        f"[daemon:web]\n{SLEEP}replicas = 500\nrequires = gate\n"
+    )
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(command(masters, "apply"), **options) as process:
+        output = ""
+        while "waiting for" not in output:
+            output += process.stdout.readline() or pytest.fail(output)
+        process.send_signal(signal.SIGINT)
+        output += process.stdout.read()
+    assert (process.returncode, "continues" in output.splitlines()[-1]) == (130, True)
+    assert len(output) < 2000
+    with connect(masters) as client:
+        assert client.status("gate")["gate"].state == "running"
