@@ -121,6 +121,8 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
         case [name, *_] if name in _NEWER_SUBCOMMANDS and _is_shadowed_by_file(name):
             return _start(args)
         case [name, *rest] if name in _MODULES:
+            if name == "check":
+                _prepare_many_imports()
             return _call(_MODULES[name], rest)
         case _:
             return _control_or_start(args)
@@ -199,14 +201,23 @@ def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
     return bool(invalid_keys) and len(files) == 2 and not os.path.exists(files[1])
 
 
-def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
+def _prepare_many_imports() -> None:
+    """Speed up the loading of a master or of `check`. A client loads too little to gain."""
     gc.set_threshold(_GC_THRESHOLD)
+    from lowsuper.linux.pinning import open_archive
+
+    open_archive()
+
+
+def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
+    _prepare_many_imports()
     from lowsuper.master.start import start_master
 
     return start_master(list(args), listener)
 
 
 def _resume() -> int:
+    _prepare_many_imports()
     from lowsuper.master.resume import main as resume
 
     def resume_init(saved: SavedInit) -> ControllerChannel:

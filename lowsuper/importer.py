@@ -1,8 +1,8 @@
 """The import hook: loads pinned modules from memory, and lowsuper's other modules quickly.
 
 `linux.pinning` fills `FINDER.pinned`, after which an import needs no access to the file system.
-Until then, the finder checks only a module's source file and bytecode cache, which takes half the
-time of the default finder. In any unexpected case it defers to the default finder.
+Until then, the finder compares a module's source file with the bytecode archive or its .pyc file.
+In any unexpected case it defers to the default finder.
 
 The modules in `DEFERRED` are executed only when they are first used.
 """
@@ -28,6 +28,8 @@ else:
     ModuleType = type(sys)  # importing `types` would take longer than loading this module
 
 PREFIX = "lowsuper."
+DIRECTORY = __file__.rpartition("/")[0]
+ARCHIVE_SOURCE, ARCHIVE_END = f"{DIRECTORY}/archive.py", b"lowsuper"
 PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
 READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
@@ -86,6 +88,7 @@ class BytecodeLoader(SourceFileLoader):
     """Loads a module from the contents of a .pyc file that has already been validated."""
 
     data: bytes | memoryview | None = None
+    offset = 0  # of the .pyc file in `data`
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Create a module with its attributes preset, which is faster than importlib's way."""
@@ -101,7 +104,7 @@ class BytecodeLoader(SourceFileLoader):
         """Return the module's code object."""
         if self.data is None:
             return super().get_code(fullname)
-        code: CodeType = loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
+        code: CodeType = loads(memoryview(self.data)[self.offset + PYC_HEADER_SIZE :])  # noqa: S302
         _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
@@ -119,6 +122,10 @@ class Finder:
     def __init__(self) -> None:
         self.pinned: dict[str, BytecodeLoader | ExtensionFileLoader] = {}
         """The loader of each module that can be imported from memory."""
+        self.archive = memoryview(b"")
+        self.offsets: dict[bytes, int] = {}
+        """The position of each .pyc file in the archive, by `archive_key`."""
+        self.is_archive_stale = False
         self.before_search: Callable[[], None] | None = None
         self.is_sealed = False
 
@@ -133,26 +140,26 @@ class Finder:
         if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"
-        return _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
+        return self._find(name, f"{stem}.py") or self._find(name, f"{stem}/__init__.py")
+
+    def _find(self, name: str, source: str) -> ModuleSpec | None:
+        """Return the spec for a source file if it has up-to-date bytecode."""
+        loader = BytecodeLoader(name, source)
+        try:
+            header = expected_header(stat(source))
+            offset = self.offsets.get(archive_key(source, header), 0)
+            if offset and self.archive[offset : offset + PYC_HEADER_SIZE] == header:
+                loader.data, loader.offset = self.archive, offset
+            elif (data := read_file(cache_path(source))).startswith(header):
+                loader.data, self.is_archive_stale = data, True
+            else:
+                return None
+        except OSError:
+            return None
+        return _build_spec(name, loader, source)
 
 
 FINDER = Finder()
-
-
-def _find_cached(name: str, source: str) -> ModuleSpec | None:
-    """Return the spec for a source file if it has an up-to-date bytecode cache."""
-    cache = cache_path(source)
-    try:
-        data = read_file(cache)
-        if not data.startswith(expected_header(stat(source))):
-            return None
-    except OSError:
-        return None
-    loader = BytecodeLoader(name, source)
-    loader.data = data
-    spec = _build_spec(name, loader, source)
-    spec.cached = cache
-    return spec
 
 
 def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
@@ -160,6 +167,8 @@ def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
     if "/__init__." in file:
         spec.submodule_search_locations = [file.rpartition("/")[0]]
     spec.has_location = True
+    if file.endswith(".py"):
+        spec.cached = cache_path(file)  # several times faster than the default
     return spec
 
 
@@ -175,6 +184,11 @@ def expected_header(source: stat_result) -> bytes:
     """Return the header of a .pyc file that is up to date with its source file."""
     mtime, size = int(source.st_mtime) & UINT32_MASK, source.st_size & UINT32_MASK
     return MAGIC_NUMBER + (mtime << 32 | size << 64).to_bytes(12, "little")  # flags are 0
+
+
+def archive_key(source: str, header: bytes) -> bytes:
+    """Identify one version of a source file. The key stays valid if the package is moved."""
+    return header + source.removeprefix(DIRECTORY).encode("utf-8", "surrogatepass")
 
 
 def read_file(path: str) -> bytes:

@@ -311,9 +311,9 @@ int lowsuper_map_file(int fd, size_t size, char **address)
 	return *address == MAP_FAILED ? -errno : 0;
 }
 
-int lowsuper_unmap(const char *address, size_t size)
+int lowsuper_release_pages(const char *address, size_t size)
 {
-	return result_of(munmap((void *)(uintptr_t)address, size));
+	return result_of(madvise((void *)(uintptr_t)address, size, MADV_DONTNEED));
 }
 
 /* See PR_SET_PDEATHSIG(2const). Changing the user ID clears the setting. */

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import marshal
 import os
 import sys
 from _frozen_importlib import ModuleSpec
@@ -12,14 +13,14 @@ from _frozen_importlib_external import (
     PathFinder,
 )
 
-import lowsuper
 from lowsuper import importer
-from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
+from lowsuper.core.base.errors import suppress
+from lowsuper.importer import ARCHIVE_END, ARCHIVE_SOURCE, FINDER, PYC_HEADER_SIZE, BytecodeLoader
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from types import CodeType, ModuleType
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
@@ -48,23 +49,27 @@ _SUFFIXES = {".py", ".pyc", *EXTENSION_SUFFIXES}
 
 
 class _MappedLoader(BytecodeLoader):
-    """Loads a module from a mapping of its .pyc file."""
+    """Loads a module from a mapping of the archive or of its .pyc file."""
 
-    header = b""
+    def __init__(self, name: str, path: str, header: bytes, data: memoryview, offset: int) -> None:
+        self.name, self.path, self._header, self.offset = name, path, header, offset
+        # Keep only the buffer, because a view needs five times as much memory.
+        self.data = data.obj  # type: ignore[assignment]
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the module's code object, unless its file has been overwritten in place."""
-        if self.data is not None and self.data[:PYC_HEADER_SIZE] != self.header:
+        end = self.offset + PYC_HEADER_SIZE
+        if self.data is not None and self.data[self.offset : end] != self._header:
             raise ImportError(f"the bytecode of {fullname} has been overwritten", name=fullname)
         return super().get_code(fullname)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Execute the module and release its mapping."""
+        """Execute the module and release its pages."""
         mapping = self.data
         super().exec_module(module)
         if mapping is not None:
             del FINDER.pinned[self.name]
-            native.unmap(memoryview(mapping))
+            native.release_pages(memoryview(mapping))
 
 
 class _CopiedLoader(BytecodeLoader):
@@ -133,10 +138,16 @@ def map_modules() -> None:
         _TolerantPathFinder if each is PathFinder else each for each in sys.meta_path
     ]
     files = _find_modules()
+    files.pop("lowsuper.archive", None)
     # Extension modules come last, because opening one can import other modules.
     for name in sorted(files, key=lambda name: files[name].endswith(".so")):
         if name not in sys.modules:
             _pin_module(name, files[name])
+    native.release_pages(FINDER.archive)
+    if FINDER.is_archive_stale and not sys.dont_write_bytecode and sys.pycache_prefix is None:
+        with suppress(OSError):  # the installation may be read-only
+            _replace_archive(path for path in files.values() if path.endswith(".py"))
+    FINDER.offsets = {}
 
 
 def _find_modules() -> dict[str, str]:
@@ -158,7 +169,7 @@ def _find_modules() -> dict[str, str]:
             if "/__init__." in path:
                 search(path.rpartition("/")[0], name)
 
-    search(lowsuper.__path__[0], "lowsuper")
+    search(importer.DIRECTORY, "lowsuper")
     for directory in sys.path:
         search(directory, "")
     return files
@@ -194,8 +205,12 @@ def _pin_module(name: str, path: str) -> None:
             loader = _map_bytecode(name, path.removesuffix("c"), path, MAGIC_NUMBER)
         else:
             header = importer.expected_header(os.stat(path))
-            loader = _map_bytecode(name, path, importer.cache_path(path), header)
-            loader = loader or _CopiedLoader(name, path)
+            if offset := FINDER.offsets.get(importer.archive_key(path, header)):
+                loader = _MappedLoader(name, path, header, FINDER.archive, offset)
+            elif loader := _map_bytecode(name, path, importer.cache_path(path), header):
+                FINDER.is_archive_stale = True
+            else:
+                loader = _CopiedLoader(name, path)
     except (ImportError, OSError):
         return  # an ordinary import would fail too, and reports the error if the module is needed
     if loader is not None:
@@ -209,12 +224,42 @@ def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _Mapped
     except OSError:
         return None
     try:
-        loader = _MappedLoader(name, path)
-        loader.header = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
-        if not loader.header.startswith(header):
+        found = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
+        if not found.startswith(header):
             return None
-        # Keep only the buffer, because a view needs five times as much memory.
-        loader.data = native.map_file(fd).obj  # type: ignore[assignment]
+        return _MappedLoader(name, path, found, native.map_file(fd), 0)
     finally:
         os.close(fd)
-    return loader
+
+
+def _replace_archive(sources: Iterable[str]) -> None:
+    """Write an archive of the up-to-date .pyc files. Running masters keep the old one mapped."""
+    status, path = os.stat(ARCHIVE_SOURCE), importer.cache_path(ARCHIVE_SOURCE)
+    if os.geteuid() not in (0, status.st_uid):
+        return  # nobody would trust it
+    temporary = f"{path}.{os.urandom(4).hex()}"
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with open(fd, "wb") as file:
+            file.write(importer.expected_header(status) + marshal.dumps(compile("", "", "exec")))
+            offsets = {}
+            for key, data in _read_bytecode(sources):
+                offsets[key] = file.tell()
+                file.write(data)
+            file.write(marshal.dumps(offsets) + file.tell().to_bytes(8) + ARCHIVE_END)
+            file.flush()
+            os.fchmod(fd, status.st_mode & 0o644)  # whatever the umask is
+            os.fsync(fd)
+        os.rename(temporary, path)
+    except OSError:
+        os.unlink(temporary)
+
+
+def _read_bytecode(sources: Iterable[str]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the archive key and the .pyc file of each source whose bytecode is up to date."""
+    for source in sources:
+        with suppress(FileNotFoundError, PermissionError):
+            header = importer.expected_header(os.stat(source))
+            data = importer.read_file(importer.cache_path(source))
+            if data.startswith(header):
+                yield importer.archive_key(source, header), data

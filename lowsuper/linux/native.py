@@ -242,16 +242,15 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
 
 
 def map_file(fd: int) -> memoryview:
-    """Map a whole file read-only, until `unmap`. The descriptor may be closed. See mmap(2)."""
+    """Map a whole file read-only and permanently. The descriptor may be closed. See mmap(2)."""
     size = os.lseek(fd, 0, os.SEEK_END)
     _check_result(lib.lowsuper_map_file(fd, size, _address), "mmap")
     return memoryview(ffi.buffer(_address[0], size))
 
 
-def unmap(mapping: memoryview) -> None:
-    """Remove a mapping that `map_file` returned. No slice of it may be in use."""
-    _check_result(lib.lowsuper_unmap(ffi.from_buffer(mapping), len(mapping)), "munmap")
-    mapping.release()
+def release_pages(mapping: memoryview) -> None:
+    """Remove a file's mapping from the resident set, until it is read again. See madvise(2)."""
+    lib.lowsuper_release_pages(ffi.from_buffer(mapping), len(mapping))
 
 
 def close_all_but(*fds: int) -> None:

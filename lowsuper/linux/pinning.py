@@ -4,14 +4,38 @@ A master can lose access to its modules in four ways: another release is install
 enters a jail, it changes its user, or it runs out of descriptors. `pin_modules` therefore maps
 their bytecode into memory without executing it. A mapping needs no descriptor, survives fork(2)
 and the removal of the file, and uses no memory beyond the page cache until the module is imported.
+
+If possible, one mapping of the bytecode archive serves all modules; see `lowsuper.archive`.
 """
 
 from __future__ import annotations
 
 import os
+from marshal import loads
 
-from lowsuper.importer import FINDER
+from lowsuper.core.base.errors import suppress
+from lowsuper.importer import ARCHIVE_END, ARCHIVE_SOURCE, FINDER, cache_path
 from lowsuper.linux import native
+
+
+def open_archive() -> None:
+    """Let the finder use the bytecode archive, if only root or the sources' owner can write it."""
+    with suppress(OSError, EOFError, TypeError, ValueError):  # a missing archive only costs time
+        owner = os.stat(ARCHIVE_SOURCE).st_uid
+        fd = os.open(cache_path(ARCHIVE_SOURCE), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            status = os.fstat(fd)
+            end = os.pread(fd, 16, status.st_size - 16)
+            if (
+                status.st_uid in (0, owner)
+                and not status.st_mode & 0o022
+                and end[8:] == ARCHIVE_END
+            ):
+                archive = native.map_file(fd)
+                FINDER.offsets = loads(archive[int.from_bytes(end[:8]) :])  # noqa: S302
+                FINDER.archive, FINDER.is_archive_stale = archive, False
+        finally:
+            os.close(fd)
 
 
 class _Pinner:

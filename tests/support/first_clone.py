@@ -24,7 +24,10 @@ if __name__ == "__main__":
     from lowsuper.cli import main
 
     importer.install()
-    from lowsuper.linux import native
+    from lowsuper.linux import native, pinning
+
+    pinning.open_archive()
+    pinning.open_archive = lambda: None
     from lowsuper.process import spawn
 
     native.pidfd_open = lambda *_: os.open("/dev/null", os.O_RDONLY)

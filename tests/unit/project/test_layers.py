@@ -15,7 +15,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 
 LAYERS = (
-    "importer",
+    *("archive", "importer"),
     *("core", "config"),  # pure decisions, no system calls
     "linux",  # makes system calls but no decisions
     *("cgroup", "process", "pidfile", "log", "hooks", "sdnotify", "probes"),

@@ -6,14 +6,17 @@ import compileall
 import os
 import py_compile
 import shutil
+import stat
 import subprocess
 import sys
 import sysconfig
 from importlib.util import cache_from_source
+from pathlib import Path
 
 import pytest
 
 from lowsuper.linux.module_files import CLIENT_PACKAGES
+from tests.support.masters import need
 from tests.unit.project.test_layers import MODULES, ROOT, foreign, layer, reach, read_imports
 
 OTHER_PROGRAMS = ("__main__", "legion.agent", "legion.etcd", "legion.sandbox", "legion.udp")
@@ -21,7 +24,7 @@ OTHER_PROGRAMS += ("network.link_helper",)
 """Modules that run in another interpreter."""
 MASTER_MODULES = {
     name
-    for name in MODULES.keys() - {"__init__", "cli"}
+    for name in MODULES.keys() - {"__init__", "archive", "cli"}
     if layer(name) not in CLIENT_PACKAGES and not name.startswith(OTHER_PROGRAMS)
 }
 NOT_PINNED = {
@@ -138,12 +141,22 @@ def source(tmp_path):
     package = tmp_path / "lowsuper"
     for part in ("core/base", "linux"):
         shutil.copytree(ROOT / part, package / part)
-    for file in (*ROOT.glob("*.so"), ROOT / "__init__.py", ROOT / "importer.py"):
+    for file in (
+        *ROOT.glob("*.so"),
+        *(ROOT / f"{x}.py" for x in ("__init__", "archive", "importer")),
+    ):
         shutil.copy2(file, package)
     shutil.copy2(ROOT / "core/__init__.py", package / "core")
     (package / "late.py").write_text("print('first')\n")
-    compileall.compile_file(package / "late.py", quiet=1)
+    compileall.compile_dir(package, quiet=1)
     return package / "late.py"
+
+
+def write_archive(source):
+    """Start like a master with a restrictive umask, and return the path of the archive."""
+    script = "os.umask(0o77); importer.install(); pinning.open_archive(); pinning.pin_modules()"
+    run(script, source.parents[1])
+    return Path(cache_from_source(source.with_name("archive.py")))
 
 
 def keep(source):
@@ -174,11 +187,14 @@ def remove_source(source):
 @pytest.mark.parametrize(
     "prepare", [keep, edit, remove_bytecode, edit_with_hashed_bytecode, remove_source]
 )
-def test_module_is_imported_as_it_was_when_pinned(source, prepare):
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_module_is_imported_as_it_was_when_pinned(source, prepare, has_archive):
+    if has_archive:
+        write_archive(source)
     expected = prepare(source)
     script = f"""
 import shutil
-pinning.pin_modules()
+pinning.open_archive(); pinning.pin_modules()
 with open({str(source)!r}, "w") as file:
     file.write("print('another release')")
 shutil.rmtree({str(source.parent / "__pycache__")!r})
@@ -219,3 +235,39 @@ except ModuleNotFoundError:
     print("missing")
 """
     assert run(script, source.parents[1]) == "missing\n"
+
+
+def test_archive_is_replaced_only_after_a_change(source):
+    archive = write_archive(source)
+    first = archive.stat()
+    assert stat.S_IMODE(first.st_mode) == source.with_name("archive.py").stat().st_mode & 0o644
+    compileall.compile_dir(source.parent, quiet=1)
+    assert write_archive(source).stat().st_mtime_ns == first.st_mtime_ns
+    edit(source)
+    compileall.compile_file(source, quiet=1)
+    assert write_archive(source).stat().st_ino != first.st_ino
+    assert b"edited since" in archive.read_bytes()
+
+
+def give_away(archive):
+    need(os.geteuid() == 0, "root")
+    os.chown(archive, 12345, -1)
+
+
+ARCHIVE_FAULTS = {
+    "none": lambda archive: None,
+    "writable by the group": lambda archive: archive.chmod(0o664),
+    "owned by another user": give_away,
+    "truncated": lambda archive: os.truncate(archive, archive.stat().st_size // 2),
+    "empty": lambda archive: os.truncate(archive, 0),
+}
+
+
+@pytest.mark.parametrize("fault", ARCHIVE_FAULTS)
+@pytest.mark.parametrize("pin", ["", "pinning.pin_modules()"])
+def test_archive_is_used_only_if_it_is_whole_and_trusted(source, fault, pin):
+    archive = write_archive(source)
+    archive.write_bytes(archive.read_bytes().replace(b"\x05first", b"\x05other"))
+    ARCHIVE_FAULTS[fault](archive)
+    script = f"importer.install(); pinning.open_archive()\n{pin}\nimport lowsuper.late"
+    assert run(script, source.parents[1]) == ("other\n" if fault == "none" else "first\n")
