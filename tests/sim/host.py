@@ -507,7 +507,8 @@ class SimulatedSmartManager:
     def signal(self, daemon_run: SmartRun, signal: int) -> None:
         """Signal the main process or, if it has exited, the remaining processes."""
         state = self.world.state(daemon_run.name)
-        told = isinstance(state, Down) and daemon_run.spec.notify_pid
+        policy = self.world.supervisor.specs[daemon_run.name]  # `apply` changes it in place
+        told = isinstance(state, Down) and policy.notify_pid
         configured = self.world.supervisor.table.configured.get(daemon_run.name, daemon_run.spec)
         ends = isinstance(state, Stopping) and (
             state.then in (RESTART, CRASHED, UNREADY)

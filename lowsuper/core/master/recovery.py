@@ -25,7 +25,7 @@ from lowsuper.core.report.log_events import RecoveryStarted
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction, RunFailed
-    from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
+    from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
     from lowsuper.core.reload.changes import Change
     from lowsuper.core.spec.model import MasterSpec
 
@@ -91,14 +91,7 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
     if not undone or name in deployment.pinned:
         return state, ()
     moved = [n for n in group if n not in deployment.pinned and n in changes]
-    # These have no earlier process to return to, or it is still serving.
-    halted = {n for n in moved if n in deployment.unproven and n not in undone}
-    halted.update(n for n in moved if _has_old_process(state, n, daemons))
-    returning = [n for n in moved if n in undone - halted]
-    queue = tuple(n for n in returning if n != name and is_serving(daemons.get(n)))
-    first = tuple(
-        n for n in returning if n not in queue and (n == name or not is_stopped(state, n, daemons))
-    )
+    halted, first, queue = _divide(state, name, moved, undone, daemons)
     changes = {
         n: x.replace(method=ONE_BY_ONE, awaited=(), is_undone=True) if n in undone else x
         for n, x in changes.items()
@@ -114,6 +107,21 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
     state, restarts = stop_order.stop_and_start(spec, state, first, TERMINATE, daemons)
     log = Log(RecoveryStarted(name, "returning to the previous settings"))
     return state, (log, *stops, *restarts)
+
+
+def _divide(
+    state: MasterState, name: str, moved: list[str], undone: set[str], daemons: Daemons
+) -> tuple[set[str], Names, Names]:
+    """Return the replaced daemons that stop, that return at once, and that return in turn."""
+    # These have no earlier process to return to, or it is still serving.
+    halted = {n for n in moved if n in state.deployment.unproven and n not in undone}
+    halted.update(n for n in moved if _has_old_process(state, n, daemons))
+    returning = [n for n in moved if n in undone - halted]
+    queue = tuple(n for n in returning if n != name and is_serving(daemons.get(n)))
+    first = tuple(
+        n for n in returning if n not in queue and (n == name or not is_stopped(state, n, daemons))
+    )
+    return halted, first, queue
 
 
 def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:
