@@ -240,13 +240,7 @@ def _handle_event(  # noqa: C901, PLR0912
         ):
             return _on_daemon_notification(spec, state, event, daemons, now)
         case ControlDaemonExited():
-            is_recovered = state.deployment.changes and recovery.is_covered(state, event.name)
-            if state.phase in (STOPPING, ENDED) or is_recovered:
-                return state, ()
-            # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
-            exiting = state.replace(code=exit_code(event.status) or state.code)
-            reason = f"{event.name} exited"
-            return _shut_down(spec, exiting, reason, daemons, now, requested=False, already_down=1)
+            return _on_control_daemon_exited(spec, state, event, daemons, now)
         case LordChanged():
             if state.phase in (STOPPING, ENDED):
                 return legion.revoke(state, event), ()
@@ -265,6 +259,18 @@ def _handle_event(  # noqa: C901, PLR0912
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
         case _:
             assert_never(event)
+
+
+def _on_control_daemon_exited(
+    spec: MasterSpec, state: MasterState, event: ControlDaemonExited, daemons: Daemons, now: Ns
+) -> Result:
+    is_recovered = state.deployment.changes and recovery.is_covered(state, event.name)
+    if state.phase in (STOPPING, ENDED) or is_recovered:
+        return state, ()
+    # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
+    exiting = state.replace(code=exit_code(event.status) or state.code)
+    reason = f"{event.name} exited"
+    return _shut_down(spec, exiting, reason, daemons, now, requested=False, already_down=1)
 
 
 def _startup_tasks(spec: MasterSpec) -> tuple[Task | Hook, ...]:
