@@ -4,6 +4,7 @@
  * These get a stricter check in addition to the path policy. Where other users can replace the
  * file, it must be a regular file with one hard link, owned by root, the current user or the
  * daemon's user. Otherwise a third user could receive the daemon's output or supply its input.
+ * A share that forces one owner on all files is exempt, because that owner gains nothing.
  *
  * A log belongs to root, but its daemon chooses the contents, and may rename or link it to a file
  * that root trusts. Each log therefore names its writers in extended attributes; see xattr(7).
@@ -15,6 +16,7 @@
 #include <fcntl.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/xattr.h>
 #include <unistd.h>
 
@@ -23,6 +25,7 @@
 #include "protocol/constants.h"
 
 #define OPEN_ATTEMPTS 10
+#define SQUASHED_UID 65534		/* root_squash in exports(5) */
 #define XATTR_SIZE 4096
 #define WRITER_NAME "lowsuper.writer."
 #define SHARED_NAME "user." WRITER_NAME "4294967295"	/* NO_ID */
@@ -73,7 +76,42 @@ void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd)
 	close(fd);
 }
 
-static int validate(int dir_fd, int fd, int trust, uint32_t uid, int access,
+/* Return whether `owner` may be the one that a file system gives to all files; see statfs(2). */
+static int may_be_forced(int dir_fd, uid_t owner)
+{
+	/* vboxsf, CIFS, SMB2, 9p, FUSE, NFS, FAT, exFAT */
+	static const uint32_t types[] = { 0x786f4256, 0xff534d42, 0xfe534d42, 0x01021997,
+					  0x65735546, 0x6969,	  0x4d44,     0x2011bab0 };
+	struct statfs system;
+	struct stat directory;
+
+	if (fstatfs(dir_fd, &system) || fstat(dir_fd, &directory) ||
+	    (owner != directory.st_uid && owner != SQUASHED_UID))
+		return 0;
+	for (size_t i = 0; i < sizeof types / sizeof *types; i++)
+		if ((uint32_t)system.f_type == types[i])
+			return 1;
+	return 0;
+}
+
+/* Return whether a file that we create belongs to `owner`, who then could read a new log too. */
+static int is_forced(int dir_fd, uid_t owner)
+{
+	char name[] = ".lowsuper-owner-a";
+	struct stat status;
+	int fd, is_same;
+
+	while ((fd = openat(dir_fd, name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600)) < 0)
+		if (errno != EEXIST || name[sizeof name - 2]++ == 'z')
+			return 0;
+	is_same = !fstat(fd, &status) && status.st_uid == owner;
+	close(fd);
+	unlinkat(dir_fd, name, 0);
+	return is_same;
+}
+
+/* Only a caller that `writes` gets the exact test of a forced owner, because it creates a file. */
+static int validate(int dir_fd, int fd, int trust, uint32_t uid, int access, int writes,
 		    struct lowsuper_refusal *refusal)
 {
 	enum lowsuper_path_reason reason = LOWSUPER_REFUSED_NONE;
@@ -88,7 +126,9 @@ static int validate(int dir_fd, int fd, int trust, uint32_t uid, int access,
 		    (trust == LOWSUPER_PATH_TRUSTED || (trust == LOWSUPER_PATH_STICKY && is_ours));
 	if (!S_ISREG(status.st_mode) && !is_stream)
 		reason = LOWSUPER_REFUSED_TYPE;
-	else if (trust != LOWSUPER_PATH_TRUSTED && !is_ours && status.st_uid != uid)
+	else if (trust != LOWSUPER_PATH_TRUSTED && !is_ours && status.st_uid != uid &&
+		 !(may_be_forced(dir_fd, status.st_uid) &&
+		   (!writes || is_forced(dir_fd, status.st_uid))))
 		reason = LOWSUPER_REFUSED_OWNER;
 	else if (trust != LOWSUPER_PATH_TRUSTED && path_has_other_name(dir_fd, fd))
 		reason = LOWSUPER_REFUSED_HARD_LINK;
@@ -129,7 +169,7 @@ int lowsuper_log_file(int dir_fd, const char *name, int trust, uint32_t uid, int
 			refusal->reason = LOWSUPER_REFUSED_NO_READER;
 		return -errno;
 	}
-	result = created ? 0 : validate(dir_fd, fd, trust, uid, access, refusal);
+	result = created ? 0 : validate(dir_fd, fd, trust, uid, access, !!flags, refusal);
 	if (!result && fcntl(fd, F_SETFL, flags))
 		result = -errno;
 	if (!result && access != LOWSUPER_LOG_READ && uid && uid != geteuid())
@@ -142,7 +182,9 @@ int lowsuper_log_file(int dir_fd, const char *name, int trust, uint32_t uid, int
 int lowsuper_log_check(const struct lowsuper_path *path, uint32_t uid, int access,
 		       struct lowsuper_refusal *refusal)
 {
-	return path->fd < 0 ? 0 : validate(path->dir_fd, path->fd, path->trust, uid, access, refusal);
+	if (path->fd < 0)
+		return 0;
+	return validate(path->dir_fd, path->fd, path->trust, uid, access, 0, refusal);
 }
 
 int lowsuper_log_open(const char *path, const char *exposed, uint32_t uid, int access,
