@@ -17,8 +17,10 @@ from lowsuper.check.command import read_and_check
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
+from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
 from lowsuper.core.spec.model import has_private_mounts, uses_images
+from lowsuper.hooks.file_actions import ATTRIBUTES
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from lowsuper.check.kernel_features import ReportRow
+    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -35,8 +38,8 @@ Usage: lowsuper doctor [--json] [FILE [--OPTION VALUE]...]
 Test the kernel features and privileges that lowsuper uses. For each degraded or
 missing feature, show the consequence and a fix. The tests change nothing.
 
-  FILE    validate FILE like `lowsuper check`, and mark the features that it
-          requires with *
+  FILE    validate FILE like `lowsuper check`, show only the features that it
+          requires, and end with a verdict
   --json  print the result as JSON
 
 Exit status: 0 if all features work, 1 if any is degraded or missing, 78 if FILE
@@ -70,13 +73,15 @@ def required_features(spec: MasterSpec) -> frozenset[str]:
         needs |= _jail_features(spec.jail)
     if spec.kill_domain == "cgroup" or spec.cgroup is not None:
         needs.add("cgroup v2")
+    if any(map(_sets_attributes, spec.hooks)):
+        needs.add("mount_setattr")
     if uses_images(spec):
-        needs |= {"overlay", "seccomp filters", "program skopeo", "program umoci"}
+        needs |= {"overlay", "mount_setattr", "seccomp filters", "program skopeo", "program umoci"}
     if spec.caps is not None or spec.legions:
         needs.add("module prctl")
     if spec.cgroup_settings:
         needs.add("cgroup controllers")
-    if spec.touch_reload or any(daemon.touch or daemon.pidfile for daemon in spec.daemons):
+    if spec.touch_reload:
         needs.add("inotify")
     for daemon in spec.daemons:
         needs |= _daemon_features(daemon)
@@ -107,21 +112,12 @@ def _jail_features(jail: JailSpec) -> set[str]:
     return needs
 
 
-def _daemon_features(daemon: DaemonSpec) -> set[str]:  # noqa: C901  # one branch per setting
-    needs = {f"namespace {kind}" for kind in daemon.namespaces}
-    if daemon.ns_pid:
-        needs.add("namespace pid")
-    if daemon.root is not None or daemon.mounts:
-        needs |= {*_MOUNT_FEATURES}
-    if any(bind_mount.read_only for bind_mount in daemon.mounts):
-        needs.add("mount_setattr")
-    if has_private_mounts(daemon):
-        needs |= {*_MOUNT_FEATURES, "mount_setattr", *_capability_features("sys_admin")}
+def _daemon_features(daemon: DaemonSpec) -> set[str]:
+    needs = _isolation_features(daemon)
+    if daemon.touch or daemon.watch or daemon.pidfile:
+        needs.add("inotify")
     if daemon.pidfile is not None:
         needs |= {"state directory", "systemd unit"}
-    is_isolated = daemon.root is not None or daemon.mounts or daemon.netns is not None
-    if is_isolated or daemon.namespaces or daemon.ns_pid:
-        needs |= _capability_features("sys_admin")
     if daemon.user is not None or daemon.group is not None:
         needs |= _capability_features("setuid", "setgid", "kill")
     if daemon.caps is not None:
@@ -131,6 +127,30 @@ def _daemon_features(daemon: DaemonSpec) -> set[str]:  # noqa: C901  # one branc
     if daemon.cgroup:
         needs |= {"cgroup v2", "cgroup controllers"}
     return needs
+
+
+def _isolation_features(daemon: DaemonSpec) -> set[str]:
+    needs = {f"namespace {kind}" for kind in daemon.namespaces}
+    if daemon.ns_pid:
+        needs.add("namespace pid")
+    if daemon.root is not None or daemon.mounts or daemon.credentials or has_private_mounts(daemon):
+        needs |= {*_MOUNT_FEATURES}
+    if daemon.root is not None:
+        needs.add("pivot_root")
+    if daemon.credentials:
+        needs.add("fsopen")
+    is_protected = daemon.protect_system or daemon.protect_home or daemon.private_devices
+    if is_protected or daemon.credentials or any(each.read_only for each in daemon.mounts):
+        needs.add("mount_setattr")
+    if needs or daemon.netns is not None:
+        needs |= _capability_features("sys_admin")
+    return needs
+
+
+def _sets_attributes(hook: Hook) -> bool:
+    """Return whether a hook creates a bind mount with flags, such as a read-only one."""
+    flags = hook.action.flags if isinstance(hook.action, Mount) else 0
+    return bool(flags & MS_BIND and flags & ATTRIBUTES and not flags & MS_REMOUNT)
 
 
 def _has_filter(seccomp: tuple[str, ...] | None) -> bool:
@@ -144,15 +164,8 @@ def _capability_features(*names: str) -> set[str]:
 # Output.
 
 
-def format_table(
-    rows: Sequence[ReportRow], needs: Collection[str], *, color: bool, columns: int = 0
-) -> str:
-    """Format the results as a table.
-
-    Args:
-        needs: The feature names to mark with an asterisk.
-        columns: The width at which to wrap lines, or 0 for no wrapping.
-    """
+def format_table(rows: Sequence[ReportRow], *, color: bool, columns: int = 0) -> str:
+    """Format the results as a table, wrapping lines at `columns` unless that is 0."""
     width = max(len(row.name) for row in rows)
     indent = " " * (width + 14)
     lines: list[str] = []
@@ -161,9 +174,8 @@ def format_table(
         state = f"{row.state:8}"
         if color:
             state = f"\033[{_COLORS[row.state]}m{state}\033[0m"
-        mark = "*" if row.name in needs else " "
         seen, *rest = _wrap(row.seen, columns - len(indent))
-        lines.append(f"{mark} {state}  {row.name:{width}}  {seen}")
+        lines.append(f"  {state}  {row.name:{width}}  {seen}")
         if row.state != OK:
             rest += _wrap(row.effect, columns - len(indent))
             fix = "as above" if row.advice == advice else row.advice
@@ -171,9 +183,14 @@ def format_table(
                 rest += _wrap(f"fix: {fix}", columns - len(indent))
             advice = row.advice
         lines += [f"{indent}{text}" for text in rest]
-    if needs:
-        lines += ["", "* required by the configuration"]
     return "".join(f"{line.rstrip()}\n" for line in lines)
+
+
+def format_verdict(name: str, rows: Iterable[ReportRow]) -> str:
+    """Say whether the features that a configuration requires work."""
+    if lacking := ", ".join(row.name for row in rows if row.state != OK):
+        return f"{name}: this host lacks what the configuration requires: {lacking}\n"
+    return f"{name}: this host has everything that the configuration requires\n"
 
 
 def _wrap(text: str, columns: int) -> list[str]:
@@ -212,22 +229,21 @@ def main(args: Sequence[str]) -> int:
     if "help" in options:
         stdio.write(USAGE)
         return 0
-    needs, root = None, "/"
-    if rest:
-        spec = _check(rest)
-        if spec is None:
-            return EXIT_CONFIG
-        needs = required_features(spec)
-        if spec.jail is not None and os.path.isdir(spec.jail.root or ""):
-            root = spec.jail.root or root
-    rows = _run_probes(root)
+    spec = _check(rest) if rest else None
+    if rest and spec is None:
+        return EXIT_CONFIG
+    needs = None if spec is None else required_features(spec)
+    root = spec.jail.root if spec and spec.jail else None
+    rows = _run_probes(root if root and os.path.isdir(root) else "/")
     if "json" in options:
         text = format_json(rows, needs) + "\n"
     else:
         is_terminal = sys.stdout.isatty()
         color = is_terminal and not os.environ.get("NO_COLOR")
         columns = os.get_terminal_size(1).columns if is_terminal else 0
-        text = format_table(rows, needs or (), color=color, columns=columns)
+        shown = [row for row in rows if needs is None or row.name in needs]
+        text = format_table(shown, color=color, columns=columns)
+        text += "" if spec is None else format_verdict(spec.name, shown)
     stdio.write(text.encode("utf-8", "replace").decode())
     return 0 if all_ok(rows, needs) else EXIT_DEGRADED
 

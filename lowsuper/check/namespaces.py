@@ -77,7 +77,7 @@ def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
         (
             "mount_setattr",
             _try_setattr,
-            "read-only mounts are unavailable for jails and daemons",
+            "read-only mounts, credential, image, private_devices and protect_* cannot be used",
             "use Linux 5.12 or later",
         ),
         ("fsopen", _try_filesystem, no_jails, "use Linux 5.2 or later"),

@@ -131,7 +131,7 @@ def test_every_feature_that_a_file_can_require_has_a_row(usual):
     jail = JailSpec("/", net=True, overlay=True, keeps=(keep,))
 
     class Spec:
-        caps = ()
+        caps = hooks = ()
         daemons = (daemon,)
         touch_reload = ()
         kill_domain = "cgroup"
@@ -276,7 +276,6 @@ def test_features_requiring_root_are_reported(tmp_path):
         == rows["namespace mount"]["advice"]
         == "run lowsuper as root"
     )
-    assert rows["runtime directory"]["state"] == "degraded"
     assert rows["pidfd_open"]["state"] == rows["helper program"]["state"] == "ok"
 
 

@@ -7,7 +7,13 @@ import json
 import pytest
 
 from lowsuper.check import kernel_features
-from lowsuper.check.doctor import all_ok, format_json, format_table, required_features
+from lowsuper.check.doctor import (
+    all_ok,
+    format_json,
+    format_table,
+    format_verdict,
+    required_features,
+)
 from lowsuper.check.kernel_features import ReportRow
 from tests.support.config_world import load_text
 
@@ -58,7 +64,7 @@ def test_option_requires_its_feature(text, wanted):
 
 
 def test_table_shows_effect_and_advice():
-    assert format_table(ROWS, (), color=False) == (
+    assert format_table(ROWS, color=False) == (
         "  degraded  clone3      refused\n"
         "                        clone is used\n"
         "                        fix: a newer kernel\n"
@@ -69,25 +75,31 @@ def test_table_shows_effect_and_advice():
     )
 
 
-def test_table_marks_required_features():
-    lines = format_table(ROWS, {"pivot_root"}, color=False).splitlines()
-    assert [line for line in lines if line.startswith("*")] == [
-        "* missing   pivot_root  EINVAL",
-        "* required by the configuration",
-    ]
+def test_verdict_names_what_is_lacking():
+    assert "pivot_root" in format_verdict("web", ROWS)
+    assert "lacks" not in format_verdict("web", [row for row in ROWS if row.state == "ok"])
+
+
+@pytest.mark.parametrize(
+    ("key", "is_needed"),
+    [("credential = c:/c", True), ("mounts = /a:/b:ro", True), ("private_tmp = true", False)],
+)
+def test_settings_that_fail_on_linux_5_10(key, is_needed):
+    spec = load_text(f"[daemon:a]\ncommand = a\n{key}")
+    assert ("mount_setattr" in required_features(spec)) == is_needed
 
 
 def test_table_is_colored_only_on_request():
-    assert "\033" not in format_table(ROWS, (), color=False)
-    assert "\033[31mmissing \033[0m" in format_table(ROWS, (), color=True)
+    assert "\033" not in format_table(ROWS, color=False)
+    assert "\033[31mmissing \033[0m" in format_table(ROWS, color=True)
 
 
 def test_table_wraps_at_the_terminal_width():
     rows = (ReportRow("name", "missing", "words " * 20, "words " * 20, "words " * 20),)
-    lines = format_table(rows, (), color=False, columns=50).splitlines()
+    lines = format_table(rows, color=False, columns=50).splitlines()
     assert max(map(len, lines)) <= 50
     assert " ".join(lines).count("words") == 60
-    assert len(format_table(rows, (), color=False, columns=10).splitlines()) == 3
+    assert len(format_table(rows, color=False, columns=10).splitlines()) == 3
 
 
 def test_json_has_every_field():
