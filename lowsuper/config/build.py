@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
-from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env_list, split_user
+from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
 from lowsuper.config.instance.parsers import UwsgiValueError
@@ -226,7 +226,7 @@ class SpecBuilder:
             if options.needs_compat_warning(row, option.name):
                 self._draft.get_compat().announce(option)
             if row.names[0] == "env":
-                self._draft.problems += check_env_list(option)
+                self._draft.problems += check_env(option)
             self._apply(row, option)
 
     def _apply(self, row: OptionDefinition, option: Option) -> None:

@@ -194,7 +194,7 @@ class DaemonBuilder:
             advice = "to run both commands, use two sections with different names"
             self._problems.append(ConfigProblem(option.origin, reason, draft.name, advice, False))
         elif key.field == "env":
-            self._problems += check_env_list(option)
+            self._problems += check_env(option)
 
     def find_origin(self, name: str, key: str) -> ConfigOrigin:
         """Return the source location of a daemon's key, or of the daemon if the key is unset.
@@ -407,16 +407,13 @@ def split_user(fields: dict[str, Any]) -> str:
     return ""
 
 
-def check_env_list(option: Option) -> list[ConfigProblem]:
-    """Warn about `env = A=1,B=2`, which sets A to "1,B=2"."""
-    variable = option.value.partition("=")[0]
-    for item in () if option.base else option.value.split(",")[1:]:  # edition 2 knows its quotes
-        name, equals, _ = item.strip().partition("=")
-        if equals and name.isidentifier() and name.isupper() == variable.isupper():
-            reason = "only one variable is set; the text after the comma is part of its value"
-            advice = "use one env line for each variable"
-            return [ConfigProblem(option.origin, reason, option.daemon, advice, is_error=False)]
-    return []
+def check_env(option: Option) -> list[ConfigProblem]:
+    """Warn about an `env` line that is taken more literally than it looks."""
+    if option.base or set(option.value).isdisjoint("$,'\""):  # edition 2 has quotes and variables
+        return []
+    from lowsuper.config.advice.variables import find_literal  # lazy for fast startup
+
+    return find_literal(option)
 
 
 def _drop_dependent_fields(draft: _DaemonDraft) -> None:

@@ -176,6 +176,9 @@ def expand_magic(line: str, magic: dict[str, str]) -> tuple[str, list[str]]:
 
 _RARE = frozenset("tTijIJb")
 """Magic variables that are rarely intended inside a word, such as times and hashes."""
+_SECRET_NAMES = frozenset(("pass", "passphrase", "pw", "pwd", "secret", "token", "key"))
+_FORMAT_NAMES = frozenset(("date", "datefmt", "dateformat", "fmt", "format", "strftime", "time"))
+_CONTEXT = 200  # characters around a magic variable
 _PERCENT_ADVICE = "use %% for a literal %"
 _HEX = frozenset("0123456789abcdefABCDEF")
 
@@ -191,8 +194,27 @@ def _find_unintended_magic(raw: str) -> tuple[str, str]:
         adjacent = (raw[offset - 1 : offset] if offset else "") + after
         if char in _RARE and any(map(_is_word_char, adjacent)):
             return f"%{char}", "is expanded as a magic variable even inside a word"
+        if char.isalnum() and (kind := _guess_value(raw, offset)):
+            return f"%{char}", f"is expanded as a magic variable, even in {kind}"
         offset = raw.find("%", offset + 2)
     return "", ""
+
+
+def _guess_value(raw: str, offset: int) -> str:
+    """Say whether the text around a magic variable looks like a password or a date format."""
+    before, rest = raw[max(0, offset - _CONTEXT) : offset], raw[offset : offset + _CONTEXT]
+    if rest[1] in "dD" and before[-1:] in "= " and (rest[2:3].isalpha() or rest[2:4] in ("", "..")):
+        return ""  # the start of a path
+    text = " ".join(before.lower().replace(" = ", "=").split(" ")[-2:])
+    if "://" in text:
+        is_inside = ":" in text.partition("://")[2] and "@" in rest.partition("/")[0]
+        return "a password" if is_inside else ""
+    if "/" in text:
+        return ""  # a path
+    names = {*"".join(char if char.isalpha() else " " for char in text).split()}
+    if names & _SECRET_NAMES or any(name.endswith(("password", "passwd")) for name in names):
+        return "a password"
+    return "a date format" if names & _FORMAT_NAMES else ""
 
 
 def _is_word_char(char: str) -> bool:

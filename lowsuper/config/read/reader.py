@@ -701,11 +701,13 @@ class ConfigReader:
         if edition is not None:
             edition.check_placeholders(option.replace(value=value), unknown, declared, indexes)
         else:
-            if unknown:
+            is_doubled = (option.origin.file, option.origin.line) in self._doubled
+            if unknown and not is_doubled:
                 name = secrets.quote(option.origin, unknown[0])
                 reason = f"undefined placeholder %({name}) is left unexpanded"
-                self._warn(option.origin, reason, self._suggest(unknown[0], indexes))
-            if known and (option.origin.file, option.origin.line) in self._doubled:
+                advice = self._suggest(unknown[0], indexes) or "for a literal %(, write %%("
+                self._warn(option.origin, reason, advice)
+            if known and is_doubled:
                 name = secrets.quote(option.origin, known[0])
                 reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
                 advice = f"in a command, write '%%''({name})'; for a variable, use envfile"

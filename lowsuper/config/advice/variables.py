@@ -1,0 +1,48 @@
+"""Warnings about `env` lines that a shell or systemd would read differently."""
+
+from __future__ import annotations
+
+from lowsuper.core.spec.values import ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.config.read.option import Option
+
+_COMMON = ("PATH", "HOME", "PWD", "USER")
+
+
+def find_literal(option: Option) -> list[ConfigProblem]:
+    """Warn about the first thing in an `env` line that is kept literally by mistake."""
+    variable, _, value = option.value.partition("=")
+    if name := _find_reference(variable, value):
+        name = name if name in (variable, *_COMMON) else "NAME"  # the value may be secret
+        reason = f"${name} is not expanded"
+        advice = f"write $({name}) to insert the master's variable"
+    elif len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
+        reason, advice = "the quotes become part of the value", "remove them"
+    elif _is_list(variable, value):
+        reason = "only one variable is set; the text after the comma is part of its value"
+        advice = "use one env line for each variable"
+    else:
+        return []
+    return [ConfigProblem(option.origin, reason, option.daemon, advice, is_error=False)]
+
+
+def _find_reference(variable: str, value: str) -> str:
+    """Return a name after `$` that is unlikely to be literal text, such as part of a password."""
+    for part in value.split("$")[1:]:
+        text = part.removeprefix("{")
+        name = "".join(char if char.isalnum() or char == "_" else " " for char in text).split(" ")[
+            0
+        ]
+        is_marked = name.isupper() and text[len(name) :].startswith(("}", "/", ":"))
+        if name and (name in (variable, *_COMMON) or is_marked):
+            return name
+    return ""
+
+
+def _is_list(variable: str, value: str) -> bool:
+    """Return whether a line looks like `env = A=1,B=2`."""
+    items = (each.strip().partition("=") for each in value.split(",")[1:])
+    names = (name for name, equals, _ in items if equals and name.isidentifier())
+    return any(name.isupper() == variable.isupper() for name in names)
