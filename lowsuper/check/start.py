@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
+from errno import EACCES, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
 from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
 from lowsuper.check.outlook import (
@@ -79,6 +79,10 @@ def find_identity(outlook: Outlook, daemon: DaemonSpec) -> UserIdentity | None:
 
 def check_command(launcher: Launcher, command: Command) -> None:
     """Raise UnusableError or OSError if a command's shell or program cannot be executed."""
+    if command.argv[:2] == ("/bin/sh", "-c") and not command.shell:  # as `image.resolve` passes it
+        with suppress(ValueError, IndexError):
+            script = parse_command(command.argv[2])
+            command = script if script.shell else command
     if command.shell and launcher.files.lacks(command.argv[0]):
         reason = "the command requires /bin/sh, which does not exist"
         raise UnusableError(reason, "use a single command without shell syntax")
@@ -345,9 +349,11 @@ class _Start:
             return directory
         repair = self._setup_repair if has_own_root(daemon) else self._repair
         with self._found.about(self._at("chdir", daemon.chdir), repair):
-            path = find_directory(files, daemon.chdir, directory).path
-            files.find(f"{path}/.", "/", outlook.restricted)
-            return path
+            file = find_directory(files, daemon.chdir, directory)
+            files.find(daemon.chdir, directory, outlook.restricted)
+            if not files.permits(file, os.X_OK, outlook.restricted):
+                raise PermissionError(EACCES, os.strerror(EACCES))
+            return file.path
         return ""
 
     # Programs.

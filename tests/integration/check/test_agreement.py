@@ -1,0 +1,158 @@
+"""`check` reports an error exactly when a start fails, and `apply` then stops nothing.
+
+Each key that names a path or a program gets the usual mistakes, as the daemons of one file. That
+file is checked, started and applied in each of the usual contexts.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+
+from tests.support.image_host import IMAGE, Host
+from tests.support.jails import make_root
+from tests.support.masters import needs_root
+from tests.support.polling import attempts
+
+pytestmark = needs_root
+
+APP, ROOT, USER = "/run/app", "/run/root", "uid = 1234\ngid = 1235\n"
+CONTEXTS = {  # the master's options, and the keys of each daemon
+    "plain": ("", ""),
+    "uid": ("", USER),
+    "uid option": (f"{USER}chdir = {APP}\n", ""),
+    "chdir key": ("", f"{USER}chdir = {APP}\n"),
+    "chdir option": (f"chdir = {APP}\n", USER),
+    "private_tmp": (f"chdir = {APP}\n", "private_tmp = true\n"),
+    "root": ("", f"{USER}root = {ROOT}\nchdir = {APP}\n"),
+    "image": ("", f"{USER}image = {IMAGE}\nmounts = {APP}:{APP}\nchdir = {APP}\n"),
+    "jail": (f"namespace = {ROOT}\nchdir = {APP}\n", USER),
+}
+SCRIPT = "exec sleep $1\n"
+FILES = {
+    "ok": (f"#!/bin/sh\n{SCRIPT}", 0o755),
+    "text": ("A=b\n", 0o644),
+    "secret": ("A=b\n", 0o600),
+    "shared": ("A=b\n", 0o666),
+    "private": (f"#!/bin/sh\n{SCRIPT}", 0o700),
+    "unreadable": (f"#!/bin/sh\n{SCRIPT}", 0o711),
+    "dos": (f"#!/bin/sh\r\n{SCRIPT}", 0o755),
+    "bare": (SCRIPT, 0o755),
+    "orphan": (f"#!/missing/sh\n{SCRIPT}", 0o755),
+    "locked-out": (f"#!{APP}/closed/sh\n{SCRIPT}", 0o755),
+    "closed/ok": (f"#!/bin/sh\n{SCRIPT}", 0o755),
+}
+COMMON = (f"{APP}/missing", f"{APP}/missing/x", f"{APP}/text/x", f"{APP}/dangling", f"{APP}/open")
+PROGRAMS = (*COMMON, *(f"{APP}/{name}" for name in FILES), "./ok", "sleep", "missing", "/tmp/ok")
+INPUTS = (*COMMON, "text", *(f"{APP}/{name}" for name in ("text", "secret", "shared", "bare")))
+OUTPUTS = (*COMMON[1:3], f"{APP}/open", f"{APP}/open/new{{id}}", f"{APP}/closed/new{{id}}")
+DIRECTORIES = (*COMMON, f"{APP}/text", f"{APP}/closed", "open", "/tmp/directory")
+MISTAKES = [
+    *(f"command = {each} {{seconds}}" for each in (*PROGRAMS, f"{APP}/dynamic")),
+    *(f"command = {APP}/{each} {{seconds}} </dev/null" for each in ("ok", "missing", "text")),
+    *(f"pre_start = {each} 0" for each in (f"{APP}/missing", f"{APP}/private", "./ok")),
+    *(f"chdir = {each}" for each in DIRECTORIES),
+    *(f"envfile = {each}" for each in (*INPUTS, f"-{APP}/missing")),
+    *(f"expand_file = {each}\nenv_expand = B=$A" for each in (f"{APP}/missing", "text")),
+    *(f"{key} = {each}" for key in ("log", "log_stderr") for each in OUTPUTS),
+    *(f"listen = {each}" for each in OUTPUTS[:4]),
+]
+PRIVILEGED = [
+    *(f"mounts = {each}:{APP}/open" for each in (f"{APP}/missing", f"{APP}/text", f"{APP}/closed")),
+    *(f"mounts = {APP}/open:{each}" for each in (f"{APP}/text", f"{APP}/text/x", "/new{id}")),
+    *(f"netns = {APP}/{each}" for each in ("missing", "text")),
+]
+ON_THE_HOST = [
+    *(f"credential = c:{each}" for each in (*COMMON[::2], f"{APP}/secret", f"{APP}/shared")),
+    *(f"root = {each}" for each in (ROOT, f"{APP}/missing", f"{APP}/text", f"{APP}/open")),
+]
+
+
+def list_mistakes(context):
+    privileged = [] if context == "uid option" else PRIVILEGED
+    return [*MISTAKES, *privileged, *(ON_THE_HOST if context in ("plain", "uid") else [])]
+
+
+def render(context, mistakes, seconds):
+    options, keys = CONTEXTS[context]
+    sections = [options]
+    for number, lines in enumerate(mistakes):
+        command = "" if lines.startswith("command") else "command = /bin/sleep {seconds}\n"
+        own = re.sub("chdir.*\n", "", keys) if lines.startswith("chdir") else keys
+        section = f"[daemon:d{{id}}]\nrestart = never\n{own}{command}{lines}\n"
+        sections.append(section.format(id=number, seconds=seconds))
+    return "".join(sections)
+
+
+@pytest.fixture
+def host(tmp_path):
+    app = make_root(tmp_path / "root") / APP[1:]
+    for name, mode in (("open", 0o777), ("closed", 0o700)):
+        (app / name).mkdir(parents=True)
+        (app / name).chmod(mode)
+    for name, (text, mode) in FILES.items():
+        (app / name).write_text(text)
+        (app / name).chmod(mode)
+    (app / "dangling").symlink_to("missing")
+    (app / "closed/sh").symlink_to("/bin/sh")
+    shutil.copy("/bin/sleep", app / "dynamic")  # its dynamic linker is only on the host
+    with Host(tmp_path) as shell:
+        shell.output(f"cp -a root {ROOT}; cp -a {ROOT}{APP} {APP}; chmod 755 .")
+        shell.output(f"mkdir {ROOT}/dev; mknod -m 666 {ROOT}/dev/null c 1 3")
+        yield shell
+
+
+def read_status(host):
+    _, text = host.run("lowsuper status --json")
+    return (
+        {each["name"]: each for each in json.loads(text).get("daemons", ())} if "{" in text else {}
+    )
+
+
+def has_ended(daemon):
+    return daemon["run"] and daemon["state"] in ("failed", "stopped")
+
+
+def start(host, text, is_settled):
+    host.write(text)
+    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("test -S /run/lowsuper/app.sock")
+    for _ in attempts("the daemons have not settled"):
+        if (daemons := read_status(host)) and all(map(is_settled, daemons.values())):
+            break
+    return daemons
+
+
+@pytest.mark.parametrize("context", CONTEXTS)
+def test_check_start_and_apply_agree(host, context):
+    mistakes = list_mistakes(context)
+    if context == "image":
+        host.build(Cmd=["true"])
+        host.output(f"lowsuper image pull {IMAGE}")
+
+    def select(names):
+        return {mistakes[int(name[1:])] for name in names}
+
+    host.write(render(context, mistakes, 0))
+    problems = json.loads(host.output("lowsuper check --json app.ini", 78))["problems"]
+    errors = [each["daemon"] for each in problems if each["severity"] == "error"]
+    assert all(errors), problems
+    assert 0 < len(errors) == len(set(errors)) < len(mistakes)
+
+    daemons = start(host, render(context, mistakes, 0), has_ended)
+    host.output("kill $master; wait $master; true")
+    assert select(x for x, each in daemons.items() if each["state"] == "failed") == select(errors)
+
+    # To save starts, only every third mistake is made in a running daemon.
+    names = sorted(errors)[::3]
+    broken = [mistakes[int(name[1:])] for name in names]
+    healthy = render(context, [""] * len(broken), 1000)
+    before = start(host, healthy, lambda each: each["ready"])
+    host.write(render(context, broken, 1000))
+    refused = set(re.findall(r"error: (d\d+)", host.output("lowsuper apply", 1)))
+    assert refused == set(before)
+    assert [x["pid"] for x in read_status(host).values()] == [x["pid"] for x in before.values()]
+    host.output("kill $master; wait $master")
