@@ -263,7 +263,8 @@ class _Start:
         except KernelError as error:
             with self._found.about(self._at(error.call, error.subject), self._repair):
                 raise TemplateError(f"cannot expand the value: {error.advice}") from None
-        return None
+            # Without its template for PATH, the program is searched for in the inherited one.
+            return daemon.env if error.subject == "PATH" else None
 
     # The daemon's own view of the files.
 

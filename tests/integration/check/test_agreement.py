@@ -117,8 +117,9 @@ def has_ended(daemon):
 
 
 def start(host, text, is_settled):
+    """Start a master on a file that it can still read after it has changed its user."""
     host.write(text)
-    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.output("cp app.ini /run; lowsuper /run/app.ini >>log 2>&1 & master=$!")
     host.wait("test -S /run/lowsuper/app.sock")
     for _ in attempts("the daemons have not settled"):
         if (daemons := read_status(host)) and all(map(is_settled, daemons.values())):
@@ -152,7 +153,7 @@ def test_check_start_and_apply_agree(host, context):
     healthy = render(context, [""] * len(broken), 1000)
     before = start(host, healthy, lambda each: each["ready"])
     host.write(render(context, broken, 1000))
-    refused = set(re.findall(r"error: (d\d+)", host.output("lowsuper apply", 1)))
+    refused = set(re.findall(r"error: (d\d+)", host.output("cp app.ini /run; lowsuper apply", 1)))
     assert refused == set(before)
     assert [x["pid"] for x in read_status(host).values()] == [x["pid"] for x in before.values()]
     host.output("kill $master; wait $master")

@@ -162,7 +162,7 @@ def test_check_finds_bad_input(masters, row):
     code = master.wait()
     assert "Traceback" not in master.text
     if row == "missing chdir of the master":
-        pattern = r"test\.ini:3: error: chdir=/no/such/directory: not a directory"
+        pattern = r"test\.ini:3: error: chdir=/no/such/directory: .* does not exist"
     assert re.search(pattern, master.text), master.text
     assert code == 78
 

@@ -7,7 +7,15 @@ import signal
 import pytest
 
 from tests.support.events import RELOAD_REFUSED, Event
-from tests.support.masters import is_alive, name_of, send, wait_file, wait_gone, wait_text
+from tests.support.masters import (
+    is_alive,
+    name_of,
+    needs_root,
+    send,
+    wait_file,
+    wait_gone,
+    wait_text,
+)
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 
@@ -239,6 +247,7 @@ def title_of(pid):
         return file.read().rstrip(b"\0").decode()
 
 
+@needs_root
 def test_titles(masters):
     master = masters.start("procname-master = the boss\n" + ONE)
     assert title_of(master.pid) == "the boss"
