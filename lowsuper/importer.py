@@ -37,7 +37,8 @@ _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.b
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
-    "lowsuper.check": ("jail",),
+    "lowsuper.check": ("jail", "users"),
+    "lowsuper.config.advice": ("uwsgi_options",),
     "lowsuper.config.read": ("keyval",),
     "lowsuper.control": ("socket",),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
@@ -47,10 +48,10 @@ DEFERRED = {
     ),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook", "template"),
-    "lowsuper.linux": ("files", "pathpolicy", "statedir"),
+    "lowsuper.linux": ("capabilities", "files", "pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "streams"),
     "lowsuper.master": ("exec_commands",),
-    "lowsuper.process": ("entry_point", "listen"),
+    "lowsuper.process": ("entry_point", "input_pipes", "listen"),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 from importlib.util import find_spec
 
+from lowsuper.check import jail, users
 from lowsuper.check.file_tree import FileTree
-from lowsuper.check.jail import check_jail
 from lowsuper.check.outlook import START_PHASES, Outlook
 from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.check.problems import deduplicate, find_problems
-from lowsuper.check.users import find_user_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
@@ -27,9 +26,7 @@ from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
-from lowsuper.linux import stdio
-from lowsuper.linux.capabilities import find_unavailable
+from lowsuper.linux import capabilities, stdio
 from lowsuper.process import exposure
 from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import build_environment
@@ -122,10 +119,10 @@ def _check_host(spec: MasterSpec) -> list[ConfigProblem]:
         hooks = find_hooks(spec, *START_PHASES)
         found = find_problems(Outlook(spec, FileTree(), directory, environment, hooks))
     else:
-        found = check_jail(spec, directory, lambda name: find_spec(name) is not None)
+        found = jail.check_jail(spec, directory, lambda name: find_spec(name) is not None)
         if spec.jail.users is not None:
-            found += find_user_problems(spec, read_privileges())
-    if spec.caps and (missing := find_unavailable(spec.caps)):
+            found += users.find_user_problems(spec, read_privileges())
+    if spec.caps and (missing := capabilities.find_unavailable(spec.caps)):
         found.append(missing_caps_problem(spec, missing))
     if spec.legions:
         found += _check_legion_support(spec)
@@ -162,6 +159,7 @@ def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
     from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.etcd.driver import require_etcd_client
     from lowsuper.legion.etcd.tls import check_tls_files
+    from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 
     disable_unused_legacy_provider(each.cipher for each in spec.legions)
     found = []

@@ -6,7 +6,7 @@ import resource
 
 from lowsuper.cgroup import limits, paths
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.linux.capabilities import find_unavailable, read_sets
+from lowsuper.linux import capabilities, proc
 from lowsuper.linux.native import lib
 from lowsuper.process.rlimits import merge_limits
 
@@ -29,7 +29,7 @@ def check_support(daemon: DaemonSpec, found: Findings, repair: str, *, has_host_
             found.fail(at(f"cgroup_{file.replace('.', '_')}", value), reason, "", repair)
     dropped = lib.LOWSUPER_DEVICE_CAPS if daemon.private_devices else 0
     kept = [cap for cap in daemon.caps or () if not dropped >> cap & 1]
-    if has_host_caps and kept and (missing := find_unavailable(kept)):
+    if has_host_caps and kept and (missing := capabilities.find_unavailable(kept)):
         reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
         found.fail(at("caps", ""), reason, "remove them from the caps key")
 
@@ -42,7 +42,8 @@ def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:
             hard = resource.getrlimit(limit.resource)[1]
             reason = f"the master cannot raise its hard limit of {hard} that far"
             # With CAP_SYS_RESOURCE, the obstacle is fs.nr_open, which a command can raise.
-            is_privileged = read_sets()["CapEff"] >> CAPABILITIES.index("sys_resource") & 1
+            effective = proc.read_capabilities()["CapEff"]
+            is_privileged = effective >> CAPABILITIES.index("sys_resource") & 1
             origin = daemon.origin.of_key(f"rlimit_{limit.name}", str(value))
             found.fail(origin, reason, "", repair if is_privileged else "")
 

@@ -25,7 +25,6 @@ except ImportError:
     prctl = None  # `check` and `doctor` only read capabilities, and must work without it
 
 _MAX_CAPABILITIES = 64  # bits in a capability set
-_SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
 _ADVICE = "start lowsuper as root with all of the requested capabilities"
 
 
@@ -95,17 +94,12 @@ def finish(caps: Collection[int]) -> None:
         if result < 0:
             raise KernelError("prctl", -result, f"PR_CAP_AMBIENT {format_capability(cap)}", _ADVICE)
     expected = sum(1 << cap for cap in caps)
-    for name, actual in read_sets().items():
+    for name, actual in proc.read_capabilities().items():
         if actual != expected:
             advice = (
                 f"expected {expected:x}, got {actual:x}; python-prctl may be older than the kernel"
             )
             raise KernelError("capset", EPERM, name, advice)
-
-
-def read_sets() -> dict[str, int]:
-    """Return this process's five capability sets. CapAmb requires Linux 4.3."""
-    return {name: int(text, 16) for name, text in proc.status().items() if name in _SETS}
 
 
 def format_capability(cap: int) -> str:
@@ -118,6 +112,6 @@ def find_unavailable(caps: Collection[int]) -> list[str]:
     supported = list_supported()
     missing = [cap for cap in sorted(caps) if cap not in supported]
     if os.geteuid() == 0:
-        permitted = read_sets()["CapPrm"]
+        permitted = proc.read_capabilities()["CapPrm"]
         missing += [cap for cap in sorted(caps) if cap in supported and not permitted >> cap & 1]
     return [format_capability(cap) for cap in missing]

@@ -113,3 +113,8 @@ def parse_mount(line: str) -> MountInfo:
 def _unescape(path: str) -> str:
     first, *escaped = path.split("\\")
     return first + "".join([chr(int(part[:3], 8)) + part[3:] for part in escaped])
+
+
+def read_capabilities() -> dict[str, int]:
+    """Return this process's five capability sets. CapAmb requires Linux 4.3."""
+    return {name: int(text, 16) for name, text in status().items() if name.startswith("Cap")}

@@ -15,8 +15,8 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.process import input_pipes
 from lowsuper.process.daemon_run import DaemonRun
-from lowsuper.process.input_pipes import InputPipes
 from lowsuper.process.launch import DaemonLauncher
 from lowsuper.process.plan import EXEC, SpawnPlan
 from lowsuper.process.spawn import ChildProcess, pack
@@ -83,7 +83,14 @@ class DaemonStarter:
         self.on_address_lost: Callable[[str], None] = lambda _reason: None
         self.envfiles: dict[str, dict[str, int]] = {}  # their checksums at each daemon's start
         self._launcher = DaemonLauncher(context.spawner, context.domains)
-        self.inputs = InputPipes(context.loop)
+        self._inputs: input_pipes.InputPipes | None = None
+
+    @property
+    def inputs(self) -> input_pipes.InputPipes:
+        """The daemons' input pipes, created on first use."""
+        if self._inputs is None:
+            self._inputs = input_pipes.InputPipes(self._context.loop)
+        return self._inputs
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration to the spare processes."""

@@ -2,7 +2,7 @@
 
 `first_clone.py FILE` prints the modules loaded by then and exits with 0. It finds site-packages
 through the PACKAGES variable, so it works with `-I -S`. pidfd_open(2) is stubbed out because
-valgrind does not support it.
+valgrind does not support it. If JAIL is set, it also pins the modules, as a jail does first.
 """
 
 from __future__ import annotations
@@ -32,5 +32,9 @@ if __name__ == "__main__":
 
     native.pidfd_open = lambda *_: os.open("/dev/null", os.O_RDONLY)
     spawn._spawn = end
+    if "JAIL" in os.environ:
+        from lowsuper.jail import process
 
-    sys.exit(main(sys.argv[1:]) or 1)
+        spawn._spawn = process._fork = lambda *_: end(pinning.pin_modules())
+
+    os._exit(main(sys.argv[1:]) or sys.argv[1] != "check")

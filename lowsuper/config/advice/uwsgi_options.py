@@ -191,41 +191,6 @@ _LOGS = """
 log-drain log-encoder log-filter log-route log-socket log-syslog log-truncate log-zeromq
 """
 
-_IMPLEMENTED = """
-add-gid attach-control-daemon attach-daemon attach-daemon2 auto-procname binsh cap cgroup
-cgroup-dir-mode cgroup-opt chdir chdir2 chmod chmod-socket chroot config cron cron-harakiri
-cron-legion cron2 daemonize daemonize2 daemons-honour-stdin declare-option declare-option2
-die-on-term drop-after-apps drop-after-init early-envdir end-for end-if endfor endif env envdir
-exec-as-root exec-as-user exec-as-user-atexit exec-asap exec-in-jail exec-post-jail exec-pre-jail
-exit-on-reload file-write for for-glob for-readline for-times fs-brutal-reload fs-reload gid
-honour-stdin hook-as-root hook-as-user hook-as-user-atexit hook-asap hook-in-jail hook-master-start
-hook-post-jail hook-pre-jail hook-touch if-dir if-directory if-env if-exists if-file if-hostname
-if-hostname-match if-not-dir if-not-env if-not-exists if-not-file if-not-hostname
-if-not-hostname-match if-not-opt if-not-plugin if-not-reload if-opt if-plugin if-reload ifdir ifenv
-ifexists ifplugin include inherit ini iprint jailed js json legion legion-attach-daemon legion-cron
-legion-death legion-death-on-lord-error legion-freq legion-join legion-lord legion-mcast legion-node
-legion-node-joined legion-node-left legion-quorum legion-scroll legion-scroll-list-max-size
-legion-scroll-max-size legion-setup legion-skew-tolerance legion-smart-attach-daemon
-legion-smart-attach-daemon2 legion-tolerance legion-unlord limit-as limit-nproc log-backupname
-log-date log-format log-maxsize log-prefix log-reopen logdate logfile-chmod logfile-chown logger
-logto logto2 master master-as-root master-fifo max-fd mount-as-root mount-asap mount-in-jail
-mount-post-jail mount-pre-jail multicast-ttl namespace namespace-keep-mount namespace-net
-no-initgroups ns ns-net pidfile pidfile2 pivot-root print prio procname procname-append
-procname-master procname-prefix procname-prefix-spaced re-fork re-fork-as-root re-fork-post-jail
-refork refork-as-root refork-post-jail reload-mercy safe-pidfile safe-pidfile2 set set-ph
-set-placeholder setns setns-preopen setns-skip setns-socket setns-socket-skip smart-attach-daemon
-smart-attach-daemon2 stats stats-http stats-min stats-minified stats-no-cores stats-no-metrics
-stats-server strict touch-exec touch-logreopen touch-logrotate touch-reload uid umask umount-as-root
-umount-asap umount-in-jail umount-post-jail umount-pre-jail unenv unique-cron unique-cron-legion
-unique-legion-cron unshare unshare2 vacuum wait-for-dir wait-for-file wait-for-fs
-wait-for-fs-timeout wait-for-iface wait-for-iface-timeout wait-for-interface
-wait-for-interface-timeout wait-for-mountpoint wait-iface wait-iface-timeout wait-interface
-wait-interface-timeout xml xmlconfig yaml yml
-"""
-
-IMPLEMENTED = frozenset(_IMPLEMENTED.split())
-"""The options and directives that both programs have. uWSGI reads all others as placeholders."""
-
 CRON = frozenset(_CRON.split())
 """Options that fetch URLs on a schedule."""
 

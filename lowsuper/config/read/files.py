@@ -33,7 +33,7 @@ from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec import hook as actions
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
-from lowsuper.linux import pathpolicy
+from lowsuper.linux import pathpolicy, proc
 from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
@@ -189,14 +189,12 @@ def _clamp_limits(spec: MasterSpec) -> MasterSpec:
 
 def _will_have_capability(spec: MasterSpec, name: str) -> bool:
     """Return whether the master will have a capability when it starts daemons."""
-    from lowsuper.linux.capabilities import read_sets
-
     number = CAPABILITIES.index(name)
     if spec.caps is not None and not spec.master_as_root:
         return number in spec.caps
     if spec.user not in _ROOT_USERS and not spec.master_as_root:
         return False
-    return bool(read_sets()["CapEff"] >> number & 1)
+    return bool(proc.read_capabilities()["CapEff"] >> number & 1)
 
 
 def _warning(spec: MasterSpec, key: str, reason: str) -> ConfigProblem:

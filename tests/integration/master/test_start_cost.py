@@ -30,9 +30,11 @@ HEAVY = {
 }
 DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() for name in names}
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
-# built; these leave about 10% of headroom with Debian 12's Python.
+# built; these leave about 5% of headroom with Debian 12's Python.
 MAX_STATUS_RATIO = 1.7
 MAX_START_RATIO = 4.5
+MAX_JAIL_RATIO = 6.4
+MAX_CHECK_RATIO = 6.15
 
 
 def count(tmp_path, *command, **env):
@@ -109,8 +111,24 @@ def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_start_takes_few_instructions(file, tmp_path):
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
-    most = MAX_START_RATIO * count(tmp_path, *PASS)
-    assert count(tmp_path, *START, str(file)) < most
+    assert count(tmp_path, *START, file) / count(tmp_path, *PASS) < MAX_START_RATIO
+
+
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
+@needs_root
+def test_start_of_a_jail_takes_few_instructions(file, tmp_path):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    (tmp_path / "root").mkdir()
+    file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
+    env = {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+    subprocess.run([*START, file], env=ENV | env, capture_output=True, check=True)  # the archive
+    assert count(tmp_path, *START, file, **env) / count(tmp_path, *PASS) < MAX_JAIL_RATIO
+
+
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
+def test_check_takes_few_instructions(file, tmp_path):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    assert count(tmp_path, *START, "check", file) / count(tmp_path, *PASS) < MAX_CHECK_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")

@@ -8,7 +8,6 @@ import subprocess
 
 import pytest
 
-from lowsuper.config.advice.uwsgi_options import IMPLEMENTED
 from lowsuper.config.instance import options
 from lowsuper.config.placeholders import DUAL
 from lowsuper.core.base.errors import ConfigError
@@ -119,4 +118,4 @@ def test_extensions_are_the_names_that_uwsgi_does_not_know():
     known = {
         options.normalize(name) for name in re.findall(r"^ +(?:-.\|)?--(\S+)", usage, re.MULTILINE)
     }
-    assert known & set(options.list_implemented()) == IMPLEMENTED
+    assert known & set(options.list_implemented()) == options.IMPLEMENTED

@@ -7,7 +7,6 @@ import os
 import pytest
 
 from lowsuper.cgroup import limits
-from lowsuper.check import host_support
 from lowsuper.convert import refusals
 from lowsuper.convert.command import convert_with_losses
 from tests.support.masters import needs_root
@@ -53,7 +52,7 @@ def test_unavailable_capability(convert, monkeypatch):
     pytest.importorskip("yaml")
     text = "services: {a: {command: a, cap_add: [SYS_TIME]}}"
     assert convert("a.yml", text) == []
-    monkeypatch.setattr(host_support, "find_unavailable", lambda _: ["sys_time"])
+    monkeypatch.setattr("lowsuper.linux.capabilities.find_unavailable", lambda _: ["sys_time"])
     assert convert("a.yml", text) == ["a.yml:1: caps"]
 
 
