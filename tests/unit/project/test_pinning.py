@@ -244,7 +244,7 @@ def test_archive_is_replaced_only_after_a_change(source):
     compileall.compile_dir(source.parent, quiet=1)
     assert write_archive(source).stat().st_mtime_ns == first.st_mtime_ns
     edit(source)
-    compileall.compile_file(source, quiet=1)
+    compileall.compile_file(source, quiet=1, force=True)  # it overlooks an edit in the same second
     assert write_archive(source).stat().st_ino != first.st_ino
     assert b"edited since" in archive.read_bytes()
 
