@@ -101,7 +101,8 @@ class OutputRelay:
         self._is_done = False
         self._started_at: Ns = 0
         self._timer = ("relay", self.source)
-        owner.active.append(self)
+        owner.by_name.setdefault(name, []).append(self)
+        owner.active[self] = None
         if capture is not None:
             capture.relays.append(self)
 
@@ -275,7 +276,10 @@ class OutputRelay:
         os.close(self.source)
         if self.destination >= 0:
             os.close(self.destination)
-        self._owner.active.remove(self)
+        del self._owner.active[self]
+        self._owner.by_name[self.name].remove(self)
+        if not self._owner.by_name[self.name]:
+            del self._owner.by_name[self.name]
         if self.capture is not None:
             self.capture.relays.remove(self)
 
@@ -285,7 +289,8 @@ class OutputRelays:
 
     def __init__(self, loop: EventLoop, spawner: Spawner, log: Callable[[str], None]) -> None:
         self.loop, self.spawner, self.log = loop, spawner, log
-        self.active: list[OutputRelay] = []
+        self.active: dict[OutputRelay, None] = {}  # an ordered set
+        self.by_name: dict[str, list[OutputRelay]] = {}
         self.captures: dict[str, LineCapture] = {}
 
     def insert(self, plan: SpawnPlan, run: RunId, opened: list[int]) -> SpawnPlan:

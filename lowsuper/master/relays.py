@@ -74,7 +74,7 @@ class LogRelays(OutputRelays):
         processed = self.select_processed(spec)
         plain = () if spec.pidfile is None else only_option(lib.LOWSUPER_RELAY_SURVIVES)
         arguments = dict.fromkeys(targets, plain) | processed
-        count = sum(each.name == plan.name for each in self.active)
+        count = len(self.by_name.get(plan.name, ()))
         if processed or is_confined(spec):
             if count >= MAX_REQUIRED_PER_DAEMON:
                 advice = "the output of earlier runs is still waiting for the log"
@@ -95,10 +95,9 @@ class LogRelays(OutputRelays):
 
     def flush(self, name: str) -> None:
         """Wait briefly until the output of a daemon's exited processes is in the log."""
-        for relay in self.active:
+        for relay in self.by_name.get(name, ()):
             if (
-                relay.name == name
-                and relay.channel >= 0
+                relay.channel >= 0
                 and self.loop.now() >= self._stalled_until
                 and not relay.has_writer()
                 and not wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
