@@ -374,7 +374,10 @@ static void copy_until_eof(struct relay *relay)
 static int serve(void *argument)
 {
 	struct relay *relay = argument;
+	char block[BLOCK] __attribute__((aligned(4096)));
 
+	madvise(block, sizeof block, MADV_DONTNEED); /* free the stack that the setup has used */
+	relay->backlog.bytes = block;
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	copy_until_eof(relay);
 	if (relay->syslog.queue)
@@ -458,11 +461,9 @@ void relay_run(struct task *task)
 	const int opens_log = task->plan->flags & LOWSUPER_HAS_LOG;
 	int destination = opens_log ? -1 : task->fds[1].fd;
 	int fds[] = { task->fds[0].fd, task->head.channel_fd, destination };
-	char block[BLOCK];
 	struct relay relay = { .source = fds[0], .channel = fds[1], .path = task->log,
 			       .log = { .fd = -1 }, .new_log = -1,
-			       .backlog = { .bytes = block, .capacity = sizeof block },
-			       .takes_requests = opens_log };
+			       .backlog = { .capacity = BLOCK }, .takes_requests = opens_log };
 	struct lowsuper_refusal refusal;
 	char *stack = NULL;
 
