@@ -9,15 +9,15 @@ import pytest
 
 from tests.support.masters import has_cgroups, need, status_of
 
-FEW, MANY = 10, 60
+FEW, MANY = 60, 160  # the first daemons fit into the heap that the imports have left free
 PER_ITERATION = re.compile(
     r"(?:epoll_wait|write|timerfd_settime)\(|read\(\d+, .*, (?:8|128)\) +=|waitid\(P_ALL"
 )
 """The calls of each event loop iteration. The number of iterations depends on the system load."""
 
 CALLS_TO_START = 45  # 14 of them for a pipe of its own
-CALLS_TO_STOP = 19.5  # one checks for unwritten output; four pass the cgroup to the guard
-BYTES = 7_500  # about 6,200, depending on how much free heap the imports have left
+CALLS_TO_STOP = 18.9  # one checks for unwritten output; four pass the cgroup to the guard
+BYTES = 5_800  # about 5,500
 
 
 @pytest.fixture
