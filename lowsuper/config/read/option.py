@@ -36,7 +36,7 @@ class ConfigFile(Record):
     kind: str  # the format
     base: str  # that of the option which names the file
     is_first: bool
-    is_only: bool  # neither the command line nor the environment has another option
+    is_only: bool  # no other argument is a directive or has a placeholder
 
 
 class RawConfig(Record):

@@ -424,7 +424,7 @@ class ConfigReader:
         self._chain.append(file_section)
         magic = yield from self._build_magic(path, section, source, is_template=is_template)
         kind = FORMATS.get(options.normalize(option.name)) or find_format(path)
-        is_only = len(self._arguments) == len(self._chain) == 1
+        is_only = len(self._chain) == 1 and sum(map(_may_refer, self._arguments)) == 1
         file = ConfigFile(path, section, source, kind, option.base, is_first, is_only)
         parsed = yield from self._parse_file(file, magic)
         if parsed is not None:
@@ -775,6 +775,11 @@ class ConfigReader:
                 chains += [chain] * (len(self._options) - len(chains))
             index += 1
         self._chain = []
+
+
+def _may_refer(argument: Option) -> bool:
+    """Return whether an argument can refer to a name, directly or through another file."""
+    return "%(" in argument.value or bool(options.find_reader_option(argument.name))
 
 
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
