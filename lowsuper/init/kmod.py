@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 IS_COMPRESSED = 4  # MODULE_INIT_COMPRESSED_FILE, Linux 5.17
-SUFFIXES = (".ko", ".ko.xz", ".ko.gz", ".ko.zst")
 
 
 def module_name(path: str) -> str:

@@ -243,11 +243,6 @@ class MasterInterfaces:
         except (OSError, LowsuperError) as error:
             self._log.put(f"cannot change the permissions of the control socket: {error}")
 
-    @property
-    def has_control_socket(self) -> bool:
-        """Whether the control socket is open."""
-        return self._acceptor is not None
-
     def get_server(self) -> ControlServer:
         """Return the control server, creating it on first use."""
         if self._server is None:

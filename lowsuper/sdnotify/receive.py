@@ -243,11 +243,6 @@ class NotifyServer:
         peer = self._peers.get(name)
         return peer.status if peer is not None and peer.status else None
 
-    def phase_of(self, name: str) -> str:
-        """Return "reloading" or "stopping" if the daemon has reported that, otherwise ""."""
-        peer = self._peers.get(name)
-        return "" if peer is None else peer.phase
-
     def post_ready(self, name: str) -> None:
         """Post a daemon's readiness event again."""
         peer = self._peers.get(name)

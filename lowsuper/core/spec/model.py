@@ -482,25 +482,6 @@ POLICY_FIELDS = (
 """The fields that only the master uses, as the rows of `config.daemon.keys` declare."""
 
 
-def differs_only_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:
-    """Return whether only the health check settings differ, which needs no restart."""
-    if _health_settings(before) == _health_settings(after):
-        return False
-    normalized = after.replace(
-        origin=before.origin,
-        stem=before.stem,
-        health=before.health,
-        health_every=before.health_every,
-        health_fails=before.health_fails,
-        health_grace=before.health_grace,
-    )
-    return normalized == before
-
-
-def _health_settings(spec: DaemonSpec) -> tuple[object, ...]:
-    return spec.health, spec.health_every, spec.health_fails, spec.health_grace
-
-
 PROTECTION_KEYS = ("private_tmp", "private_devices", "protect_system", "protect_home")
 
 
