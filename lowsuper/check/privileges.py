@@ -106,23 +106,12 @@ def _describe_missing(privileges: Privileges, cap: str) -> str:
     return f"requires CAP_{cap.upper()}, which uid {privileges.uid} lacks"
 
 
-def _required_capabilities(  # noqa: C901  # one branch per setting
+def _required_capabilities(  # one branch per setting
     daemon: DaemonSpec, privileges: Privileges
 ) -> Iterator[tuple[str, str, str]]:
     """Yield (key, value, capability) for each setting that requires a capability."""
-    if daemon.ns_pid:
-        yield "ns_pid", "true", "sys_admin"
-    for credential in daemon.credentials:
-        yield "credential", f"{credential.name}:{credential.path}", "sys_admin"
-    for key, value in (
-        ("namespaces", " ".join(daemon.namespaces)),
-        ("netns", daemon.netns),
-        ("image", daemon.image) if daemon.image else ("root", daemon.root),
-        ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
-        *((key, str(getattr(daemon, key) or "").lower()) for key in PROTECTION_KEYS),
-    ):
-        if value:
-            yield key, value, "sys_admin"
+    for key, value in _list_namespace_settings(daemon):
+        yield key, value, "sys_admin"
     if daemon.nice is not None and daemon.nice < privileges.min_nice:
         yield "nice", str(daemon.nice), "sys_nice"
     if daemon.oom_score is not None and daemon.oom_score < privileges.oom_score:
@@ -136,3 +125,20 @@ def _required_capabilities(  # noqa: C901  # one branch per setting
             yield "listen", endpoint.text, "net_bind_service"
     for number in daemon.caps or ():
         yield "caps", CAPABILITIES[number], CAPABILITIES[number]
+
+
+def _list_namespace_settings(daemon: DaemonSpec) -> Iterator[tuple[str, str]]:
+    """Yield the key and value of each setting that creates or enters a namespace."""
+    if daemon.ns_pid:
+        yield "ns_pid", "true"
+    for credential in daemon.credentials:
+        yield "credential", f"{credential.name}:{credential.path}"
+    for key, value in (
+        ("namespaces", " ".join(daemon.namespaces)),
+        ("netns", daemon.netns),
+        ("image", daemon.image) if daemon.image else ("root", daemon.root),
+        ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
+        *((key, str(getattr(daemon, key) or "").lower()) for key in PROTECTION_KEYS),
+    ):
+        if value:
+            yield key, value

@@ -111,7 +111,7 @@ def pid_of(state: State) -> int:
     return state.pid if isinstance(state, Up | AwaitingPidfile | Stopping) else 0
 
 
-def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911, PLR0912
+def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911
     """Return a short description of a state that does not depend on the current time."""
     match state:
         case Down():
@@ -129,16 +129,8 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
         case SpawnAborted(failure=failure):
             operation = f"{failure.step} {failure.subject}".rstrip()
             return f"start failed: {operation}" if operation else "start failed"
-        case Up(ready=False, detail=finding):
-            return f"up, not ready: {finding}" if finding else "up, not ready"
-        case Up() if state.failed_checks:
-            return f"up, health check failing ({state.failed_checks}x): {state.detail}"
-        case Up() if state.confirm_at:
-            return "up, waiting for min_uptime"
-        case Up(background=True):
-            return "up, in the background"
         case Up():
-            return "up"
+            return _describe_up(state)
         case Stopping(killed=True):
             return "stopping, after SIGKILL"
         case Stopping():
@@ -149,6 +141,16 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
             exit_text = "never ran" if status is None else messages.format_status(status)
             return f"{outcome}, {exit_text}"
     raise AssertionError(f"unhandled state: {state!r}")
+
+
+def _describe_up(state: Up) -> str:
+    if not state.ready:
+        return f"up, not ready: {state.detail}" if state.detail else "up, not ready"
+    if state.failed_checks:
+        return f"up, health check failing ({state.failed_checks}x): {state.detail}"
+    if state.confirm_at:
+        return "up, waiting for min_uptime"
+    return "up, in the background" if state.background else "up"
 
 
 def describe_exit(last_exit: LastExit | None) -> dict[str, object] | None:
@@ -273,7 +275,7 @@ def describe_start(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str,
     }
 
 
-def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
+def explain_next_action(
     spec: DaemonSpec,
     state: State,
     now: Ns,
@@ -297,7 +299,9 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
         has_resigned: This node has resigned from the daemon's legion.
         next_run: The formatted time of the next scheduled run, or "".
     """
-    if disabled and isinstance(state, Down | Finished):
+    is_idle = isinstance(state, Down | Finished)
+    may_start = not (held or standby_reason)
+    if disabled and is_idle:
         return "disabled by an operator, even after a reboot; use lowsuper enable to start it"
     legion_note = ""
     if standby_reason:
@@ -307,15 +311,22 @@ def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
             f"; this node remains the lord of legion {spec.legion}, "
             "so no other node runs the daemon"
         )
-    if missing and not (held or standby_reason) and isinstance(state, Down | Backoff):
+    if missing and may_start and isinstance(state, Down | Backoff):
         names = " and ".join(name for name, _ in missing)
         reason = "; ".join(f"{name}: {description}" for name, description in missing)
         verb = "are" if len(missing) > 1 else "is"
         return f"starts when {names} {verb} ready ({reason}){legion_note}"
-    if next_run and not (held or standby_reason) and isinstance(state, Down | Finished):
+    if next_run and may_start and is_idle:
         return f"next run at {next_run}; use lowsuper start to run it now"
-    if standby_reason and isinstance(state, Down | Finished) and (has_resigned or not held):
+    if standby_reason and is_idle and (has_resigned or not held):
         return standby_reason
+    return _explain_state(spec, state, now, legion_note, waiting=waiting, held=held)
+
+
+def _explain_state(  # noqa: PLR0911  # one case per state
+    spec: DaemonSpec, state: State, now: Ns, legion_note: str, *, waiting: bool, held: bool
+) -> str:
+    """Explain what follows from a daemon's own state, when nothing else delays its start."""
     match state:
         case Backoff(until=until, spawns=spawns):
             delay = format_duration(max(0, until - now))

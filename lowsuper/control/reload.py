@@ -148,12 +148,24 @@ class ReloadHandler:
         if spec is None or differences is None:
             self._waiters.notify(ReloadResult(None, lines))
             return
+        runs = self._list_runs(spec, differences)
+        if self._hook_run is not None:
+            self._hook_run.finish()
+        displacing = succession.find_displacing(self._supervisor.spec, spec)
+        self._unbound = {name: run for name, run in runs if name in displacing}
+        self._hook_run = HookRun() if spec.hooks or self._unbound else None
+        self._waiters.notify(ReloadResult(differences, lines, runs, self._hook_run))
+
+    def _list_runs(
+        self, spec: MasterSpec, differences: changes.ConfigDiff
+    ) -> tuple[tuple[str, RunId], ...]:
+        """Return the name and last run of each daemon that the change starts on this node."""
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
         started = {each.name for each in differences.plan if each.method != IN_PLACE}
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
-        runs = tuple(
+        return tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
             if each.name in started
@@ -162,12 +174,6 @@ class ReloadHandler:
             and each.legion in (None, *lord_of)
             and (starts_with_master(each) or _is_restarted(each, states))
         )
-        if self._hook_run is not None:
-            self._hook_run.finish()
-        displacing = succession.find_displacing(self._supervisor.spec, spec)
-        self._unbound = {name: run for name, run in runs if name in displacing}
-        self._hook_run = HookRun() if spec.hooks or self._unbound else None
-        self._waiters.notify(ReloadResult(differences, lines, runs, self._hook_run))
 
     def on_log_event(self, event: LogEvent) -> None:
         """Record the failure that undoes the current reload."""

@@ -233,22 +233,9 @@ class _Resolver:
         for volume in _unmounted(settings, (*kept, *indirect)):
             reason = f"data in the image's volume {volume} is lost when the jail stops or reloads"
             self._warn(reference, reason, f"add namespace-keep-mount = DIRECTORY:{volume}")
-        keeps_root = spec.user in (None, "0", "root") or spec.master_as_root
-        daemons = []
-        for each in spec.daemons:
-            daemon = self._apply(each, settings)
-            user, group = _choose_user(root, daemon, spec, settings)
-            if spec.user is None and (settings.user or (spec.group is None and spec.caps is None)):
-                daemon = daemon.replace(user=user, group=group)
-                if spec.caps is not None and each.user is None and not spec.master_as_root:
-                    self._warn_about_caps(reference, daemon, spec.caps)
-            with suppress(SpawnPlanError):  # a hook or a mount may provide the user
-                identity = _look_up(root, user, group, daemon)
-                home = _find_home((*settings.env, *spec.env), identity)
-                daemon = daemon.replace(image_env=(home,))
-            if not keeps_root or spec.caps is not None:  # the master gives up CAP_SETPCAP
-                daemon = daemon.replace(bounding_caps=None)
-            daemons.append(daemon)
+        daemons = [
+            self._apply_in_jail(each, spec, reference, root, settings) for each in spec.daemons
+        ]
         jail = jail.replace(
             root=root,
             overlay=True,
@@ -260,6 +247,30 @@ class _Resolver:
         )
         chdir = spec.chdir or settings.directory
         return spec.replace(jail=jail, daemons=tuple(daemons), chdir=chdir)
+
+    def _apply_in_jail(
+        self,
+        configured: DaemonSpec,
+        spec: MasterSpec,
+        reference: str,
+        root: str,
+        settings: ImageSettings,
+    ) -> DaemonSpec:
+        """Return a daemon with the settings, user and home directory of the jail's image."""
+        daemon = self._apply(configured, settings)
+        user, group = _choose_user(root, daemon, spec, settings)
+        if spec.user is None and (settings.user or (spec.group is None and spec.caps is None)):
+            daemon = daemon.replace(user=user, group=group)
+            if spec.caps is not None and configured.user is None and not spec.master_as_root:
+                self._warn_about_caps(reference, daemon, spec.caps)
+        with suppress(SpawnPlanError):  # a hook or a mount may provide the user
+            identity = _look_up(root, user, group, daemon)
+            home = _find_home((*settings.env, *spec.env), identity)
+            daemon = daemon.replace(image_env=(home,))
+        keeps_root = spec.user in (None, "0", "root") or spec.master_as_root
+        if not keeps_root or spec.caps is not None:  # the master gives up CAP_SETPCAP
+            daemon = daemon.replace(bounding_caps=None)
+        return daemon
 
     def _expand_env(self, image_env: Sequence[EnvChange]) -> tuple[EnvChange, ...]:
         """Return the `env` options, with each template expanded in the jail's image."""

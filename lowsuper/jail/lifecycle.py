@@ -262,7 +262,7 @@ def build_inner_spec(spec: MasterSpec) -> MasterSpec:
     )
 
 
-def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  # noqa: C901, PLR0911, PLR0912
+def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  # noqa: C901, PLR0911
     """Handle one event; return the new state and the actions to perform in order.
 
     For a configuration-loaded event, `spec` is already the new configuration. `now` is
@@ -277,30 +277,37 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _on_request(spec, state, request, now)
         case ReloadFileTouched(path=path):
             return _reload(spec, state, f"touch-reload {path}", False, now)
-        case JailReloadRequested():
-            return _reload(spec, state, "SIGHUP in the jail", False, now)
         case ConfigReloaded():
             return _loaded(spec, state.replace(may_revert=True), now)
         case ConfigRestored() if state.phase == WAITING and state.goal == RUN:
             return _prepare_soon(spec, state.replace(spawns=0), now)
-        case JailAccepted() if state.goal == RUN:
-            return state.replace(may_revert=False, last_setup=(state.creations, "")), ()
         case ConfigRejected():
             return state, ()
         case NetworkCreated(problem=problem):
             return _network_created(spec, state, problem, now)
         case NetworkRemoved(problem=problem):
             return _network_removed(spec, state, problem, now)
+        case HookFinished():
+            return _hook_finished(spec, state, event, now)
+        case JailTimerExpired():
+            return _timer_expired(spec, state, now)
+        case _:
+            return _on_jail_event(spec, state, event, now)
+
+
+def _on_jail_event(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  # noqa: C901, PLR0911
+    """Handle a message from the jail, or its exit."""
+    match event:
+        case JailReloadRequested():
+            return _reload(spec, state, "SIGHUP in the jail", False, now)
+        case JailAccepted() if state.goal == RUN:
+            return state.replace(may_revert=False, last_setup=(state.creations, "")), ()
         case JailEntered() if (
             spec.jail is not None and spec.jail.needs_network_setup and not state.network
         ):
             return state.replace(network=CREATING), (CreateNetwork(),)
         case JailExited() if state.network:
             return _defer_exit(state, event)
-        case JailTimerExpired() if state.deferred_exit is not None:
-            return state, ()
-        case HookFinished():
-            return _hook_finished(spec, state, event, now)
         case JailEntered():
             runs_outside = spec.jail is not None and spec.jail.post_jail == "outside"
             todo = hooks.find_hooks(spec, *POST_JAIL_PHASES) if runs_outside else ()
@@ -317,21 +324,22 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return state.replace(goal=STOP), (StopWatching(),)
         case JailExited():
             return _jail_exited(spec, state, event, now)
-        case JailTimerExpired() if state.phase == WAITING and state.hook is None:
-            return _prepare(spec, state, now)
-        case JailTimerExpired() if state.phase == WAITING:
-            return state, (SetJailTimer(Ns(now + SECOND)),)  # a killed hook has not exited yet
-        case JailTimerExpired() if (
-            state.phase == ALIVE and state.goal == RUN and state.deferred_reload
-        ):
-            return _reload(spec, state, state.deferred_reload, state.forced_reload, now)
-        case JailTimerExpired() if state.phase == ALIVE and state.stops > 1:
-            return state, (
-                LogLine("timed out waiting for the jail to stop; killing it"),
-                KillJail(),
-            )
         case _:
             return state, ()
+
+
+def _timer_expired(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    if state.deferred_exit is not None:
+        return state, ()
+    if state.phase == WAITING and state.hook is None:
+        return _prepare(spec, state, now)
+    if state.phase == WAITING:
+        return state, (SetJailTimer(Ns(now + SECOND)),)  # a killed hook has not exited yet
+    if state.phase == ALIVE and state.goal == RUN and state.deferred_reload:
+        return _reload(spec, state, state.deferred_reload, state.forced_reload, now)
+    if state.phase == ALIVE and state.stops > 1:
+        return state, (LogLine("timed out waiting for the jail to stop; killing it"), KillJail())
+    return state, ()
 
 
 def describe_phase(state: JailState) -> str:

@@ -40,14 +40,9 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan, *, is_jailed: bool) -> lis
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
     may_relay = _may_relay(spec)
-    has_terminal = any(each.target == each.fd == 0 for each in plan.fds) and os.isatty(0)
+    has_terminal = _reads_terminal(plan)
     targets = []
-    for source in plan.fds:
-        if source.target not in (1, 2):
-            continue
-        log = (spec.log_stderr if source.target == 2 else None) or spec.log
-        if spec.log_direct and log is not None and log.kind == "file" and not log.piped:
-            continue
+    for source, log in _list_outputs(spec, plan):
         if is_confined(spec):
             is_shared = source.fd in (1, 2) and not (has_terminal and os.isatty(source.fd))
             needs_relay = is_shared or _is_host_file(source, log)
@@ -58,13 +53,32 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan, *, is_jailed: bool) -> lis
         elif log is not None and log.piped:
             needs_relay = source.fd in (LOG_FD, log.fd) and not source.path
         elif source.fd == LOG_FD or source.flags == OPEN_AS_LOG:
-            is_device = os.path.dirname(source.path or plan.log or b"") in DEVICE_DIRECTORIES
-            needs_relay = may_relay and (is_jailed or uid != os.geteuid()) and not is_device
+            is_foreign = is_jailed or uid != os.geteuid()
+            needs_relay = may_relay and is_foreign and not _is_device(source, plan)
         else:
             needs_relay = False
         if needs_relay:
             targets.append(source.target)
     return targets
+
+
+def _list_outputs(spec: DaemonSpec, plan: SpawnPlan) -> list[tuple[FdSource, OutputTarget | None]]:
+    """Return stdout and stderr, each with its log, except for files under `log_direct`."""
+    outputs = []
+    for source in plan.fds:
+        if source.target in (1, 2):
+            log = (spec.log_stderr if source.target == 2 else None) or spec.log
+            if not (spec.log_direct and log is not None and log.kind == "file" and not log.piped):
+                outputs.append((source, log))
+    return outputs
+
+
+def _reads_terminal(plan: SpawnPlan) -> bool:
+    return any(each.target == each.fd == 0 for each in plan.fds) and os.isatty(0)
+
+
+def _is_device(source: FdSource, plan: SpawnPlan) -> bool:
+    return os.path.dirname(source.path or plan.log or b"") in DEVICE_DIRECTORIES
 
 
 def is_confined(spec: DaemonSpec) -> bool:

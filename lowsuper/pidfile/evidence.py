@@ -110,15 +110,8 @@ class EvidenceCollector:
             is_outer = reading.pid and not entry.spec.ns_pid
             zombie_parent = procfs.describe_zombie_parent(reading.pid) if is_outer else ""
             return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
-        spec, daemon_run = entry.spec, entry.daemon_run
-        is_launched = daemon_run is not None and daemon_run.launched_pid == named[1].id.pid
-        is_command = not is_launched and self._is_from_command(entry, named[1].id.pid)
-        if is_launched or is_command:
-            in_domain, other = True, ""
-        else:
-            in_domain, other = self._domain_finder.classify(spec.name, entry.record, named[1])
-        if not in_domain and not other:
-            other = self.find_other_daemon(spec, named[1])
+        spec = entry.spec
+        in_domain, is_command, other = self._locate(entry, named)
         if not in_domain and isinstance(entry.program, bool):
             directory = os.path.abspath(spec.chdir or ".")
             entry.program = program.look_up_program(spec.command, self._search_path, directory)
@@ -138,6 +131,18 @@ class EvidenceCollector:
             has_init=spec.ns_pid and spec.ns_init,
             user=0 if identity is None or identity.uid == os.geteuid() else identity.uid,
         )
+
+    def _locate(self, entry: SmartDaemonEntry, named: OpenedProcess) -> tuple[bool, bool, str]:
+        """Return (is in the kill domain, was started by a command, other owning daemon)."""
+        pid = named[1].id.pid
+        if entry.daemon_run is not None and entry.daemon_run.launched_pid == pid:
+            return True, False, ""
+        if self._is_from_command(entry, pid):
+            return True, True, ""
+        in_domain, other = self._domain_finder.classify(entry.spec.name, entry.record, named[1])
+        if not in_domain and not other:
+            other = self.find_other_daemon(entry.spec, named[1])
+        return in_domain, False, other
 
     def find_other_daemon(self, spec: DaemonSpec, process: ProcessInfo) -> str:
         """Return a description of the other daemon that a process belongs to, or "".

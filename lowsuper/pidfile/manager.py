@@ -394,10 +394,7 @@ class SmartDaemonManager:
         return ProcessFound(run, pid, 0, 0, daemon_run.domain_type, self._loop.now(), "")
 
     def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
-        reading = read_pidfile(entry.path)
-        changed, until = self._stale.get(entry.path, (0, 0))
-        if reading.pid and reading.changed == changed and self._loop.now() < until:
-            reading = reading.replace(pid=0, reason="was left by the previous run")
+        reading = self._read_current(entry)
         recorded = self._evidence.open_recorded(entry)
         daemon_run = entry.daemon_run
         if (
@@ -428,13 +425,20 @@ class SmartDaemonManager:
                 return self._adopter.handle_absent(
                     entry, decision.replace(finding=gone, noteworthy=True)
                 )
-            watched = entry.daemon_run is not None and entry.daemon_run.is_watching(chosen[1].id)
-            if watched and decision.finding:
+            if _is_watched(entry, chosen) and decision.finding:
                 return ProcessNotFound(entry.run, decision.finding, True, True)
             return self._adopter.adopt(entry, (os.dup(chosen[0]), chosen[1]), decision)
         finally:
             for pidfd in {opened[0] for opened in (named, recorded) if opened is not None}:
                 os.close(pidfd)
+
+    def _read_current(self, entry: SmartDaemonEntry) -> PidfileContents:
+        """Read the pidfile, ignoring a pid that the previous run left in it."""
+        reading = read_pidfile(entry.path)
+        changed, until = self._stale.get(entry.path, (0, 0))
+        if reading.pid and reading.changed == changed and self._loop.now() < until:
+            reading = reading.replace(pid=0, reason="was left by the previous run")
+        return reading
 
     def _mark_stale(self, entry: SmartDaemonEntry, reading: PidfileContents) -> None:
         """Ignore the current pidfile during the next launch if a new pid namespace reuses its pid.
@@ -458,3 +462,7 @@ def _was_rewritten(entry: SmartDaemonEntry, reading: PidfileContents) -> bool:
     """Return whether a launch that has no verified main process has written a new pid."""
     stale_pid = None if entry.record is None else entry.record.stale_pid
     return stale_pid is not None and reading.pid not in (0, stale_pid)
+
+
+def _is_watched(entry: SmartDaemonEntry, opened: OpenedProcess) -> bool:
+    return entry.daemon_run is not None and entry.daemon_run.is_watching(opened[1].id)

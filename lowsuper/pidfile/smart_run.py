@@ -597,18 +597,18 @@ class SmartDaemonRun:
             return False
         if main_pid and any(each.contains(main_pid) for each in kept):
             main_pid = 0
-        if self._launch is None and (self._domain is None or self.groups is not None) and kept:
-            is_enforced = not main_pid
-        elif self._launch is not None:
-            is_enforced = self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))
-        else:
-            is_enforced = isinstance(self._domain, CgroupKillDomain) and self._domain.fence(
-                until, main_pid
-            )
         # A process that has just exited is no longer in any domain.
-        return is_enforced or (
+        return self._fence_domain(until, main_pid, has_commands=bool(kept)) or (
             bool(main_pid) and has_exited(self._pidfd) and not self._has_remaining()
         )
+
+    def _fence_domain(self, until: Ns, main_pid: int, *, has_commands: bool) -> bool:
+        """Fence the run's own domain; return whether that covers `main_pid`, unless it is 0."""
+        if self._launch is not None:
+            return self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))
+        if has_commands and (self._domain is None or self.groups is not None):
+            return not main_pid
+        return isinstance(self._domain, CgroupKillDomain) and self._domain.fence(until, main_pid)
 
     def _is_inside(self, pid: int) -> bool:
         """Return whether a process is in the kill domain that this master created for the run."""

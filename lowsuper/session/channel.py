@@ -276,19 +276,7 @@ class RunnerChannel:
             name for name in unready if self._has_failed(name) or self._has_address_conflict(name)
         ]
         if is_stopping or self._timed_out or failed:
-            if failed and not self._timed_out:
-                # Report the failed daemons and their dependents, but not daemons that are still
-                # starting.
-                unready = [each for each in unready if each in failed or is_inactive(states[each])]
-            for name in unready:
-                self._send("not-ready", name, self._failure_report(name))
-            waited = format_duration(Ns(self._master.loop.now() - self._started_at))
-            self._startup_failed = True
-            self._master.log.hold(is_held=False)
-            self._send(
-                "refused",
-                f"timed out after {waited} waiting for the daemons" if self._timed_out else "",
-            )
+            self._refuse_startup(unready, failed)
         elif unready or supervisor.master.phase == BOOTING:
             self._log_progress(unready)
             return
@@ -302,6 +290,22 @@ class RunnerChannel:
         self._startup_reported = True
         self._master.loop.cancel_timer(READY_TIMER)
         self._master.loop.cancel_timer(PROGRESS_TIMER)
+
+    def _refuse_startup(self, unready: list[str], failed: list[str]) -> None:
+        states = self._supervisor.states
+        if failed and not self._timed_out:
+            # Report the failed daemons and their dependents, but not daemons that are still
+            # starting.
+            unready = [each for each in unready if each in failed or is_inactive(states[each])]
+        for name in unready:
+            self._send("not-ready", name, self._failure_report(name))
+        waited = format_duration(Ns(self._master.loop.now() - self._started_at))
+        self._startup_failed = True
+        self._master.log.hold(is_held=False)
+        self._send(
+            "refused",
+            f"timed out after {waited} waiting for the daemons" if self._timed_out else "",
+        )
 
     def _log_progress(self, unready: list[str]) -> None:
         """Periodically log the daemons that are not ready yet, with their states."""

@@ -125,6 +125,10 @@ class UwsgiCompatOptions:
             group = "interface" if subject == "interface" else "fs"
             timeout = self._timeout.get(f"{group}_timeout") or _WAIT_TIMEOUT
             hooks.append(create_wait_hook(subject, timeout, option.origin))
+        return hooks + self._list_log_hooks(spec)
+
+    def _list_log_hooks(self, spec: MasterSpec) -> list[Hook]:
+        hooks: list[Hook] = []
         early = spec.daemonize or spec.daemonize2 or spec.logto
         is_rotated = spec.log_maxsize is not None or spec.log_max_age is not None
         if is_rotated or not (early or spec.logto2):

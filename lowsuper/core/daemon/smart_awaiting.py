@@ -114,12 +114,7 @@ def step_awaiting(  # noqa: C901, PLR0912
         case ProcessFound():
             return _on_valid_pidfile(spec, state, event, now)
         case ProcessNotFound():
-            state = state.replace(detail=event.detail)
-            if event.launcher_status is not None and not state.main_lost:
-                state = state.replace(status=event.launcher_status)
-            if _has_launch_failed(spec, state, event, now):
-                return _fail_run(spec, state, now)
-            return _on_invalid_pidfile(spec, state, now, lookup_ok=True)
+            return _on_not_found(spec, state, event, now)
         case LookupFailed():
             return _on_invalid_pidfile(
                 spec, state.replace(detail=event.detail), now, lookup_ok=False
@@ -127,15 +122,7 @@ def step_awaiting(  # noqa: C901, PLR0912
         case PidfileWriteFailed():
             return _fail_run(spec, state.replace(detail=event.detail), now)
         case Exited():
-            # Race: a new main process, found while the exit event of its predecessor was still
-            # queued, may have exited too.
-            exited = state.replace(
-                exited=True, status=event.status, oom=event.oom, empty=not event.has_processes
-            )
-            is_early = not (state.main_lost or state.overdue)
-            if event.status == 0 and is_early and not (event.has_processes or spec.control):
-                exited = exited.replace(delegated=True)
-            return exited, (FindRunning(state.run),)
+            return _on_exited(spec, state, event)
         case KillDomainEmpty() if state.exited:
             return state.replace(empty=True), (FindRunning(state.run),)
         case Reaped() if state.main_lost and state.exited:
@@ -153,6 +140,29 @@ def step_awaiting(  # noqa: C901, PLR0912
             return release(spec, state, "reload", None)
         case _:
             return state, ()
+
+
+def _on_not_found(
+    spec: DaemonSpec, state: AwaitingPidfile, event: ProcessNotFound, now: Ns
+) -> Result:
+    state = state.replace(detail=event.detail)
+    if event.launcher_status is not None and not state.main_lost:
+        state = state.replace(status=event.launcher_status)
+    if _has_launch_failed(spec, state, event, now):
+        return _fail_run(spec, state, now)
+    return _on_invalid_pidfile(spec, state, now, lookup_ok=True)
+
+
+def _on_exited(spec: DaemonSpec, state: AwaitingPidfile, event: Exited) -> Result:
+    # Race: a new main process, found while the exit event of its predecessor was still
+    # queued, may have exited too.
+    exited = state.replace(
+        exited=True, status=event.status, oom=event.oom, empty=not event.has_processes
+    )
+    is_early = not (state.main_lost or state.overdue)
+    if event.status == 0 and is_early and not (event.has_processes or spec.control):
+        exited = exited.replace(delegated=True)
+    return exited, (FindRunning(state.run),)
 
 
 def _has_launch_failed(

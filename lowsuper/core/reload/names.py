@@ -32,18 +32,7 @@ def keep_names(
         return after
     named = {each.name for each in after.daemons if not each.stem}
     unmatched = {name: each for name, each in started.items() if name not in named}
-    renames: dict[str, str] = {}  # generated name -> preserved name
-    for identify in (_by_pidfile, _by_spec, _by_text):
-        names_by_key: dict[Hashable, deque[str]] = {}
-        for name, daemon in unmatched.items():
-            if (key := identify(daemon, before.chdir or "")) is not None:
-                names_by_key.setdefault(key, deque()).append(name)
-        for daemon in unnamed:
-            if daemon.name not in renames:
-                matches = names_by_key.get(identify(daemon, after.chdir or ""))
-                if matches:
-                    renames[daemon.name] = matches.popleft()
-                    del unmatched[renames[daemon.name]]
+    renames = _match(unnamed, unmatched, before.chdir or "", after.chdir or "")
     added = [each for each in unnamed if each.name not in renames]
     # A removed smart daemon keeps running. Reusing its name would stop it.
     taken = {*named, *renames.values(), *(name for name, each in unmatched.items() if each.pidfile)}
@@ -51,6 +40,25 @@ def keep_names(
     if all(name == kept for name, kept in renames.items()):
         return after
     return after.replace(daemons=tuple(_rename(each, renames) for each in after.daemons))
+
+
+def _match(
+    unnamed: Sequence[DaemonSpec], unmatched: dict[str, DaemonSpec], old_chdir: str, new_chdir: str
+) -> dict[str, str]:
+    """Map generated names to the names of existing daemons, which are removed from `unmatched`."""
+    renames: dict[str, str] = {}
+    for identify in (_by_pidfile, _by_spec, _by_text):
+        names_by_key: dict[Hashable, deque[str]] = {}
+        for name, daemon in unmatched.items():
+            if (key := identify(daemon, old_chdir)) is not None:
+                names_by_key.setdefault(key, deque()).append(name)
+        for daemon in unnamed:
+            if daemon.name not in renames:
+                matches = names_by_key.get(identify(daemon, new_chdir))
+                if matches:
+                    renames[daemon.name] = matches.popleft()
+                    del unmatched[renames[daemon.name]]
+    return renames
 
 
 def _by_pidfile(daemon: DaemonSpec, directory: str) -> Hashable:

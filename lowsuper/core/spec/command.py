@@ -279,6 +279,10 @@ def parse_command(text: str) -> Command:
     plain = _split_plain(text)
     if plain:
         return Command(text, tuple(plain))
+    return _parse_shell_syntax(text)
+
+
+def _parse_shell_syntax(text: str) -> Command:
     words = list(_ShellTokenizer(text).scan())
     while words and words[-1].operator and words[-1].value in (";", "\n"):
         words.pop()  # a trailing separator has no effect

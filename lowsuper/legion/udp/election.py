@@ -353,19 +353,7 @@ class _UdpElectionStep(AnnounceStep):
     def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
         """Return the valor and UUID of the highest-ranking candidate."""
         config, node = self.config, self.node
-        # The votes of a node without a quorum are never binding.
-        voters = [m for m in members if m.quorum > 1 and _can_sustain_lease(config, m)]
-        # A node is not a candidate if it is suspended, lacks a quorum, recently lost an election,
-        # or has `nopreempt` set while another node is lord.
-        is_candidate = node.state != SUSPENDED and (
-            not binding
-            or node.state == LORD
-            or (
-                self.now >= node.withdrawn_until
-                and self.find_quorum(voters) > 0
-                and not (config.nopreempt and self._may_have_lord(members))
-            )
-        )
+        is_candidate = self._is_candidate(members, binding=binding)
         candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
         # A node that returns from a partition is a candidate until it learns of this lord.
         may_yield = not (config.nopreempt and node.state == LORD)
@@ -376,6 +364,25 @@ class _UdpElectionStep(AnnounceStep):
             if m.valor and (not may_decline or m.lord or (may_yield and m.wish == m.uuid)):
                 candidates.append((m.valor, m.uuid))
         return max(candidates, key=_rank, default=(0, NULL_UUID))
+
+    def _is_candidate(self, members: list[Member], *, binding: bool) -> bool:
+        """Return whether this node stands for election.
+
+        It does not if it is suspended, lacks a quorum, recently lost an election, or has
+        `nopreempt` set while another node is lord.
+        """
+        config, node = self.config, self.node
+        if node.state == SUSPENDED:
+            return False
+        if not binding or node.state == LORD:
+            return True
+        # The votes of a node without a quorum are never binding.
+        voters = [m for m in members if m.quorum > 1 and _can_sustain_lease(config, m)]
+        return (
+            self.now >= node.withdrawn_until
+            and self.find_quorum(voters) > 0
+            and not (config.nopreempt and self._may_have_lord(members))
+        )
 
     def _may_have_lord(self, members: list[Member]) -> bool:
         """Return whether a member is the lord, or this new node may have yet to hear the lord."""

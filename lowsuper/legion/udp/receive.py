@@ -155,8 +155,12 @@ class PacketHandler(ElectionStep):
             return
         if previous is not None and previous.lord and not (packet.seq or packet.lord):
             self.delay_takeover(self.now)
+        self._schedule_reply(packet, member, previous)
+
+    def _schedule_reply(self, packet: Packet, member: Member, previous: Member | None) -> None:
+        """Announce a new member, and send the next packet early if the sender is waiting for it."""
         node = self.node
-        if is_confirmed and (previous is None or not previous.is_confirmed):
+        if member.is_confirmed and (previous is None or not previous.is_confirmed):
             self.emit(
                 LogLine(f"{packet.name} (valor {packet.valor}) joined"),
                 TriggerHooks("node-joined", member),
@@ -170,7 +174,7 @@ class PacketHandler(ElectionStep):
             and previous.vote[1] != packet.uuid
         ):
             self.node = node.replace(due=self.now)  # a new candidate needs a fresh vote
-        elif not is_confirmed or (packet.lord and packet.seq):
+        elif not member.is_confirmed or (packet.lord and packet.seq):
             # Lords and newly discovered nodes are waiting for an acknowledgment.
             if self.now - self.last_sent() >= self.config.freq // 4 or previous is None:
                 self.node = node.replace(due=self.now)
