@@ -34,7 +34,7 @@ def test_value_matches_sh(written, tmp_path):
         ["/bin/sh", "-c", f'. {file}; printf %s. "$X"'], capture_output=True, text=True, check=True
     ).stdout
     changes = parse(file.read_bytes(), str(file))
-    assert [tuple(each) for each in changes] == [("X", shown[:-1]), ("NEXT", "1")]
+    assert [(each.name, each.value) for each in changes] == [("X", shown[:-1]), ("NEXT", "1")]
 
 
 def test_random_quoted_values_match_sh(tmp_path):
