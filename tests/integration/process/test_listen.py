@@ -345,7 +345,9 @@ def test_untrusted_envfile_is_not_read(open_masters, how):
 def test_keys_of_a_line(masters):
     text = 'attach-daemon2 = name=web,cmd=sleep 1000,env=A=1,env="B=x,y",clean_env\n'
     master = masters.start(text)
-    assert environ_of(master) == {"PATH": environ_of(master)["PATH"], "A": "1", "B": "x,y"}
+    found = environ_of(master)
+    kept = {name: found[name] for name in ("PATH", "PARENT_LOWSUPER")}
+    assert found == {**kept, "A": "1", "B": "x,y"}
 
 
 def check(masters, text: str) -> str:
