@@ -54,6 +54,7 @@ def test_duplicate_signal_from_timeout_counts_once(monkeypatch):
     posted = []
     runtime = ProcessRuntime.__new__(ProcessRuntime)
     runtime.post_master, runtime._duplicates = posted.append, DuplicateSignals(3600 * SECOND)
+    runtime._terminal = None
     signals = signal.SIGTERM, signal.SIGTERM, signal.SIGHUP, signal.SIGHUP
     for number in signals:
         runtime._on_signal(SignalInfo(number, 77, 0, 0))
