@@ -298,7 +298,8 @@ def test_failed_fetch_changes_nothing(host):
     host.output("truncate -s 100000 app.tar; cp app.tar corrupt.tar")
     host.output(f"lowsuper image pull {IMAGE}", 1)
     host.write(LAYOUTS["daemon"].replace("app.tar", "corrupt.tar"))
-    change, uncached = host.run("lowsuper diff")[1].splitlines()
+    change, uncached, *plan = host.run("lowsuper diff")[1].splitlines()
+    assert plan == ["plan:", "  app: stopped first"]
     assert "corrupt.tar" in change
     assert "corrupt.tar" in uncached
     for reference in ("oci-archive:corrupt.tar", "oci-archive:missing.tar", "no-transport"):
