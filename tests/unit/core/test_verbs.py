@@ -28,7 +28,14 @@ HANDLERS = {
     "disabled": DisableHandler,
     "pauses": PauseHandler,
 }
-FIELDS = {"names": ["web"], "name": "web", "pid": 2, "signal": "HUP", "argv": ["id"]}
+FIELDS = {
+    "names": ["web"],
+    "name": "web",
+    "pid": 2,
+    "signal": "HUP",
+    "argv": ["id"],
+    "user": "root",
+}
 
 
 def parse(name, fields):
