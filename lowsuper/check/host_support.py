@@ -45,7 +45,8 @@ def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:
             effective = proc.read_capabilities()["CapEff"]
             is_privileged = effective >> CAPABILITIES.index("sys_resource") & 1
             origin = daemon.origin.of_key(f"rlimit_{limit.name}", str(value))
-            found.fail(origin, reason, "", repair if is_privileged else "")
+            advice = "" if is_privileged else "lower the limit, or grant CAP_SYS_RESOURCE"
+            found.fail(origin, reason, advice, repair if is_privileged else "")
 
 
 def _may_raise(number: int, value: int) -> bool:
