@@ -47,7 +47,11 @@ def test_only_invalid_pairs_are_omitted(open_masters):
     testbed.create_files(base)
     (base / "subject").symlink_to("/bin/true")
     pairs = sorted(features.VALID_PAIRS | features.REJECTED, key=sorted)
-    assert find_rejected(base, pairs) == features.REJECTED
+    subprocess.run(["mount", "--bind", "/proc/self/ns/net", base / "netns"], check=True)
+    try:
+        assert find_rejected(base, pairs) == features.REJECTED
+    finally:
+        subprocess.run(["umount", base / "netns"], check=True)
 
 
 def test_the_plan_covers_all_pairs():

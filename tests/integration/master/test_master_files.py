@@ -153,7 +153,7 @@ def test_reload_with_a_log_file_that_cannot_be_opened_changes_nothing(masters):
     old = master.pid_of("one")
     masters.write("logto = {T}/no/such/log\n" + ONE)
     master.signal(signal.SIGHUP)
-    master.wait_line(r"logto .*/no/such/log: No such file or directory")
+    master.wait_line(r"logto=.*/no/such/log: directory .*/no/such does not exist")
     master.wait_line(RELOAD_REFUSED)
     assert is_alive(old)
     assert master.stop() == 0

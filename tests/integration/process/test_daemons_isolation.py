@@ -265,7 +265,7 @@ def test_capability_that_lowsuper_does_not_have_is_reported(masters):
             "ns_pid=0: conflicts with namespaces = pid; remove one of them",
         ),
         ("root=jail", "root=jail: must be an absolute path"),
-        ("mounts=/a", "mounts=/a: invalid mount /a; expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("mounts=/a", r"mounts=/a: invalid mount /a; expected SOURCE:TARGET\[:ro\|:rw\]"),
         ("hostname=a/b", "hostname=a/b: invalid character '/'"),
         ("caps=net_rwa", "caps=net_rwa: unknown capability net_rwa; did you mean net_raw"),
         ("caps=", "web: caps.*must not be empty"),
@@ -452,7 +452,7 @@ def test_check_finds_a_missing_root(masters, tmp_path):
     command = [*Master.program, "check", str(path)]
     result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     assert result.returncode == 78
-    assert "web: root=/nonexistent: not a directory" in result.stdout
-    assert "other" not in result.stdout.replace(str(tmp_path), "")
+    assert "web: root=/nonexistent: directory /nonexistent does not exist" in result.stdout
+    assert "other: chdir=/only/there: directory /only/there does not exist" in result.stdout
     assert "third: command=/mnt/only-there: file " in result.stdout
-    assert "1 error, 1 warning" in result.stdout
+    assert "3 errors, no warnings" in result.stdout
