@@ -25,14 +25,17 @@ CATCH_UP_AFTER = 4  # scenarios of an operation; then the features that it has n
 NEW_FEATURES = {
     "protected",
     "alert",
+    "exponential-backoff",
     "image",
     "control-commands",
+    "log-direct",
     "log-stderr",
     "log-timestamps",
     "min-uptime",
     "replicas",
     "requires-device",
     "start-stop-commands",
+    "stop-first",
     "watch",
 }
 """The features that the release before an upgrade does not have."""
