@@ -28,7 +28,9 @@ def find_rejected(base: Path, daemons: list[frozenset[str]]) -> set[frozenset[st
     subjects += [each for subject in subjects for each in subject.create_dependencies()]
     text = testbed.render({}, subjects)
     (base / "test.ini").write_text(text)
-    command = [runner.PROGRAM, "check", "--json", base / "test.ini"]
+    script = 'mount --bind /proc/self/ns/net "$0" && exec "$@"'
+    command = ["unshare", "--mount", "sh", "-c", script, base / "netns"]
+    command += [runner.PROGRAM, "check", "--json", base / "test.ini"]
     report = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
     names = {each["daemon"] for each in report["problems"] if each["severity"] == "error"}
     return {daemons[int(name[1:])] for name in names}
@@ -47,11 +49,7 @@ def test_only_invalid_pairs_are_omitted(open_masters):
     testbed.create_files(base)
     (base / "subject").symlink_to("/bin/true")
     pairs = sorted(features.VALID_PAIRS | features.REJECTED, key=sorted)
-    subprocess.run(["mount", "--bind", "/proc/self/ns/net", base / "netns"], check=True)
-    try:
-        assert find_rejected(base, pairs) == features.REJECTED
-    finally:
-        subprocess.run(["umount", base / "netns"], check=True)
+    assert find_rejected(base, pairs) == features.REJECTED
 
 
 def test_the_plan_covers_all_pairs():
