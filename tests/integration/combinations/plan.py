@@ -21,6 +21,7 @@ TARGETS = 7
 MAX_FEATURES = 10
 STEPS = 3
 CATCH_UP_AFTER = 4  # scenarios of an operation; then the features that it has not met come first
+LAST_TURNS = 20  # the end of a block is for the operations that lack a successor
 
 NEW_FEATURES = {
     "protected",
@@ -102,9 +103,18 @@ class _Planner:
         self.counts[*context, choice] += 1
         return choice
 
-    def scenario(self, seed: int) -> Scenario:
+    def first_operation(self, seed: int) -> str:
         # The upgrade can only come first, so it gets additional turns.
-        operations = ["upgrade" if seed % UPGRADE_PERIOD == 5 else self.choose(OPERATIONS, "first")]
+        if seed % UPGRADE_PERIOD == 5:
+            return "upgrade"
+        lagging = set()
+        if seed % BLOCK >= BLOCK - LAST_TURNS:
+            pairs = itertools.product(OPERATIONS, repeat=2)
+            lagging = {a for a, b in pairs if can_follow([a], b) and not self.counts["after", a, b]}
+        return self.choose(lagging or OPERATIONS, "first")
+
+    def scenario(self, seed: int) -> Scenario:
+        operations = [self.first_operation(seed)]
         while len(operations) < STEPS:
             choices = [name for name in OPERATIONS if can_follow(operations, name)]
             operations.append(self.choose(choices, "after", operations[-1]))
