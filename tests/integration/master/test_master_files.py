@@ -112,7 +112,7 @@ def test_log_file_is_appended_to(masters):
 def test_log_open_failure_is_reported(masters):
     master = masters.begin("logto = {T}/no/such/log\n" + ONE)
     assert master.wait() == 125
-    assert master.has_line(r"error: logto=.*/no/such/log")
+    assert master.has_line(r"logto .*/no/such/log: No such file or directory")
 
 
 def test_reload_switches_to_another_log_file(masters):
