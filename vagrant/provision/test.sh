@@ -78,8 +78,8 @@ unpack_appliance_packages() {
 # shellcheck disable=SC2086
 set_up_tests() {
   install_packages $build_packages $first_test_packages
-  install_test_programs
   install_test_environment
+  install_test_programs
   unpack_appliance_packages
 }
 
