@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
+# If all processes on a socket answer equally often, about 1 series in 4,096 misses the new one.
 _CHECKS_PER_PROCESS, _MAX_EXTRA_CHECKS = 12, 200
 
 
