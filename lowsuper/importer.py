@@ -37,7 +37,7 @@ _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.b
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
-    "lowsuper.check": ("jail", "users"),
+    "lowsuper.check": ("changes", "jail", "preflight", "problems", "users"),
     "lowsuper.config.advice": ("uwsgi_options",),
     "lowsuper.config.read": ("keyval",),
     "lowsuper.control": ("socket",),

@@ -35,7 +35,7 @@ from lowsuper.process.user import reload_phases, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
     from lowsuper.core.daemon import State
     from lowsuper.core.reload.changes import ConfigDiff
@@ -57,14 +57,18 @@ class Preflight:
         states: Mapping[str, State],
         start_directory: str,
         exec_context: ExecContext,
+        master: tuple[int, Collection[int]],
         *,
         applies: bool,
     ) -> None:
-        """Describe the master. `applies` is false for a reload, which also runs the hooks."""
+        """Describe the master.
+
+        `master` is its PID and the inodes of its sockets. `applies` is false for a reload, which
+        also runs the hooks.
+        """
         self._started, self._states, self._start_directory = started, states, start_directory
-        self._exec_context = exec_context
-        self._applies, self._master_pid = applies, os.getpid()
-        self._own_sockets = listener.list_inodes()  # the worker may not inspect the master
+        self._exec_context, self._applies = exec_context, applies
+        self._master_pid, self._own_sockets = master
 
     def check(self, active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
         """Return the errors that forbid a change, and the warnings that it would add."""

@@ -15,7 +15,7 @@ from lowsuper.core.spec.model import (
     without_machine_section,
 )
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import passwd, pathpolicy, safepath
+from lowsuper.linux import listener, passwd, pathpolicy, safepath
 from lowsuper.process.environment import enter_working_directory
 from lowsuper.process.user import resolve, resolve_master
 
@@ -322,7 +322,7 @@ class ConfigReloader:
             self._on_loaded(None, False)
 
     def _read(self, started: Mapping[str, DaemonSpec], states: Mapping[str, State] | Judge) -> None:
-        from lowsuper.check.preflight import Preflight
+        from lowsuper.check import preflight
         from lowsuper.master.config_reader import ConfigReader, reread
 
         source, current, applies = self._source, self._current, self.applies
@@ -339,11 +339,15 @@ class ConfigReloader:
             def read() -> MasterSpec:
                 return decode_daemons(current, data)
 
-        judge = (
-            states
-            if callable(states)
-            else Preflight(started, states, directory, self._exec_context, applies=applies).check
-        )
+        master = os.getpid(), listener.list_inodes()  # the worker may not inspect this process
+
+        def judge(active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
+            if callable(states):
+                return states(active, spec)
+            return preflight.Preflight(
+                started, states, directory, self._exec_context, master, applies=applies
+            ).check(active, spec)
+
         self._reader = self._reader or ConfigReader(self._loop, self._on_read)
         self._reader.start(current, read, judge)
 

@@ -1,6 +1,7 @@
 """Reread the configuration in a worker process and pass the result to the master.
 
 Reading files, running commands and parsing thousands of daemons must not block the event loop.
+Nor must loading the checker, so only the worker executes its modules; see `importer.DEFERRED`.
 """
 
 from __future__ import annotations
@@ -9,8 +10,7 @@ import os
 from _io import BytesIO
 from _pickle import UnpicklingError
 
-from lowsuper.check.changes import select_new
-from lowsuper.check.problems import deduplicate
+from lowsuper.check import changes, problems
 from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
 from lowsuper.control.spec_transfer import TIMEOUT, dump, load, pack, unpack
 from lowsuper.control.worker import start_task, timeout_message
@@ -156,13 +156,13 @@ def _read_config(
     """Return the configuration and its new warnings, or None and the errors."""
     try:
         spec = read()
-        problems = [*select_new(spec.notices, active.notices), *judge(active, spec)]
-        problems = deduplicate(problems, spec.daemons)
+        found = [*changes.select_new(spec.notices, active.notices), *judge(active, spec)]
+        found = problems.deduplicate(found, spec.daemons)
     except (LowsuperError, OSError, ImportError) as error:
         return None, format_error_lines(error)
-    if errors := [each for each in problems if each.is_error]:
+    if errors := [each for each in found if each.is_error]:
         return None, list(map(format_problem, errors))
-    return spec, list(map(format_problem, problems))
+    return spec, list(map(format_problem, found))
 
 
 def _run_worker(
