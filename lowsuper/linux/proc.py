@@ -79,6 +79,12 @@ def status(pid: int | str = "self", *, dir_fd: int | None = None) -> dict[str, s
     return {key: value.strip() for key, _, value in lines}
 
 
+def caught_signals(pid: int) -> set[int]:
+    """Return the signals for which a process has installed a handler."""
+    mask = int(status(pid)["SigCgt"], 16)
+    return {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+
+
 def mounts(fstype: str = "") -> Iterator[MountInfo]:
     """Read the mount table in mount order, optionally for one file system type only."""
     marker = f" - {fstype} " if fstype else " - "

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import suppress
+from lowsuper.core.base.signals import SIGPIPE, SIGUSR2
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONESHOT
@@ -21,12 +22,10 @@ from lowsuper.pidfile.domain import CommandKillDomain
 from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
 from lowsuper.pidfile.verify import runs_command
 from lowsuper.process.daemon_run import DaemonRun
-from lowsuper.process.program import look_up_program, read_final_command
-from lowsuper.process.script import base_name, find_script
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
@@ -120,7 +119,8 @@ class Successors:
         if writes_pidfile or spec.kind == ONESHOT or spec.tty or spec.image:
             return False
         with suppress(OSError):
-            copy = self._find_copy(spec, daemon_run.members(), state.since + STARTUP_TIME)
+            argv = static_argv(spec.command)
+            copy = _find_copy(daemon_run.members(), argv, state.since + STARTUP_TIME)
             opened = None if copy is None else procfs.open_process(copy.id.pid)
             if copy is None or opened is None:
                 return False
@@ -131,26 +131,6 @@ class Successors:
             finally:
                 os.close(opened[0])
         return False
-
-    def _find_copy(self, spec: DaemonSpec, members: list[int], earliest: Ns) -> ProcessInfo | None:
-        """Return the only orphan that has executed the command again, if it did so late enough."""
-        orphans = list(_list_executed_orphans(frozenset(members)))
-        if not orphans:
-            return None
-        commands = [static_argv(spec.command)]
-        path = self._context.exec_context.environment.variables.get("PATH", os.defpath)
-        directory = os.path.abspath(spec.chdir or ".")
-        if program := look_up_program(spec.command, tuple(path.split(":")), directory):
-            commands.append(read_final_command(program))
-        forms = [form for argv in commands for form in _list_forms(argv)]
-        copies = [
-            each
-            for each in orphans
-            if any(runs_command(each, form) for form in forms) or _is_new_gunicorn(each)
-        ]
-        if len(copies) != 1 or procfs.monotonic_start_time(copies[0].id.start) < earliest:
-            return None
-        return copies[0]
 
     def on_reload_command(self, spec: DaemonSpec, command: CommandRun) -> None:
         """Count a running `reload_command` as part of its daemon, since it may start a successor.
@@ -199,32 +179,31 @@ class Successors:
             self._context.monitor.track_run(spec, run, daemon_run, adopted=False)
 
 
-def _list_executed_orphans(pids: frozenset[int]) -> Iterator[ProcessInfo]:
-    """Yield the candidates for a copy. A forked worker has the same command line, but no exec."""
+def _find_copy(members: list[int], argv: tuple[str, ...], earliest: Ns) -> ProcessInfo | None:
+    """Return the only orphan that can be a copy, provided that it started after `earliest`.
+
+    A copy has executed `argv`, or can be upgraded in turn. A forked worker has the same command
+    line and signal handlers, but has executed nothing.
+    """
+    pids, copies = frozenset(members), []
     for pid in pids:
         is_candidate = procfs.has_executed(pid) and procfs.parent_of(pid) not in pids
         if is_candidate and (opened := procfs.open_process(pid)):
             os.close(opened[0])
-            yield opened[1]
+            if runs_command(opened[1], argv) or _awaits_upgrade(pid):
+                copies.append(opened[1])
+    if len(copies) != 1 or procfs.monotonic_start_time(copies[0].id.start) < earliest:
+        return None
+    return copies[0]
 
 
-def _list_forms(argv: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    """Yield a command line, and what Python's `sys.argv` holds for it."""
-    yield argv
-    is_python = bool(argv) and base_name(argv[0]).startswith("python")
-    if is_python and (script := find_script(argv, argv[0])) and script in argv:
-        index = argv.index(script)
-        is_module = argv[index - 1].startswith("-") and argv[index - 1].endswith("m")
-        for file in (f"{script.rpartition('.')[2]}.py", "__main__.py") if is_module else (script,):
-            yield file, *argv[index + 1 :]
+def _awaits_upgrade(pid: int) -> bool:
+    """Return whether a process has chosen to handle SIGUSR2, the usual request for an upgrade.
 
-
-def _is_new_gunicorn(process: ProcessInfo) -> bool:
-    """Return whether a process is gunicorn's new master, whatever has started the old one."""
-    if "".join(process.argv[:1]).startswith("gunicorn: master"):  # this overwrites the environment
-        return True
+    Runtimes such as Go and the JVM install that handler in every program, and one for SIGPIPE too.
+    """
     with suppress(OSError):
-        return "\0GUNICORN_PID=" in "\0" + proc.read_file(f"/proc/{process.id.pid}/environ")
+        return proc.caught_signals(pid) & {SIGUSR2, SIGPIPE} == {SIGUSR2}
     return False
 
 

@@ -15,7 +15,7 @@ def would_interrupt(pid: int, signal: int) -> bool:
     """Return whether a process is a shell that runs a script and has no handler for a signal."""
     try:
         argv = tuple(proc.read_file(f"/proc/{pid}/cmdline").split("\0")[:-1])
-        if int(proc.status(pid)["SigCgt"], 16) >> (signal - 1) & 1:
+        if signal in proc.caught_signals(pid):
             return False
         return not argv or _runs_script(pid, argv)  # it has no arguments during an exec
     except (OSError, ValueError):

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import suppress
-from lowsuper.core.spec.command import is_interactive, parse_command, static_argv
+from lowsuper.core.spec.command import static_argv
 from lowsuper.core.spec.identity import NO_SCRIPT, ExpectedProgram
 from lowsuper.linux.procfs import (
     ELF,
@@ -23,8 +22,6 @@ from lowsuper.process.script import find_script, needs_script
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.values import Command
-
-MAX_SCRIPT_BYTES = 64 * 1024
 
 
 def look_up_program(
@@ -62,16 +59,6 @@ def look_up_program(
             return None
         argv = (*interpreter, program, *argv[1:])
     return None
-
-
-def read_final_command(program: ExpectedProgram) -> tuple[str, ...]:
-    """Return the last command of a shell script as `static_argv` does, or () if there is none."""
-    with suppress(ValueError):
-        if program.script_path and is_interactive(parse_command(program.interpreter)):
-            text = decode(_read_head(program.script_path, MAX_SCRIPT_BYTES)).replace("\\\n", "")
-            lines = [x for x in map(str.strip, text.split("\n")) if x and not x.startswith("#")]
-            return _skip_env(static_argv(parse_command(lines[-1]))) if lines else ()
-    return ()
 
 
 def _skip_env(argv: tuple[str, ...]) -> tuple[str, ...]:
@@ -122,7 +109,7 @@ def _find_in_path(name: str, path: tuple[str, ...], directory: str) -> str:
     return ""
 
 
-def _read_head(file: str, size: int = HEAD_BYTES) -> bytes:
+def _read_head(file: str) -> bytes:
     """Return the first bytes of a regular file, or b"" on failure.
 
     A file without read permission is assumed to be ELF, because an interpreter could not read it.
@@ -136,7 +123,7 @@ def _read_head(file: str, size: int = HEAD_BYTES) -> bytes:
     except (OSError, ValueError):
         return b""
     try:
-        return os.read(fd, size)
+        return os.read(fd, HEAD_BYTES)
     except OSError:
         return b""
     finally:

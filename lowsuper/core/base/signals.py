@@ -17,9 +17,11 @@ SIGSTOP: int = _signal.SIGSTOP
 SIGHUP: int = _signal.SIGHUP
 SIGINT: int = _signal.SIGINT
 SIGKILL: int = _signal.SIGKILL
+SIGPIPE: int = _signal.SIGPIPE
 SIGQUIT: int = _signal.SIGQUIT
 SIGTERM: int = _signal.SIGTERM
 SIGUSR1: int = _signal.SIGUSR1
+SIGUSR2: int = _signal.SIGUSR2
 
 
 def signal_numbers() -> dict[str, int]:

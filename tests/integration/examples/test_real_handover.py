@@ -137,8 +137,16 @@ def test_upgrade_of_nginx(open_masters, domain_type):
     stop(open_masters, master, pid)
 
 
-@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
-def test_upgrade_of_gunicorn(masters, domain_type):
+@pytest.mark.parametrize(
+    ("domain_type", "command"),
+    [
+        ("cgroup", "{} -p pid\npidfile = pid"),
+        ("shim", "{} -p pid\npidfile = pid"),
+        ("shim", "sh start.sh"),
+    ],
+    ids=["cgroup", "shim", "script"],
+)
+def test_upgrade_of_gunicorn(masters, domain_type, command):
     port, directory = free_port(), masters.directory
     (directory / "app.py").write_text(
         "def app(_, respond):\n    respond('200 OK', [])\n    return []\n"
@@ -146,8 +154,10 @@ def test_upgrade_of_gunicorn(masters, domain_type):
     (directory / "gunicorn.conf.py").write_text(
         "def post_worker_init(worker):\n    open(f'serving.{worker.ppid}', 'w').close()\n"
     )
-    program = f"{sys.executable} {sys.prefix}/bin/gunicorn"
-    keys = f"command = {program} -b 127.0.0.1:{port} -p pid app:app\npidfile = pid"
+    arguments = f"-b 127.0.0.1:{port} app:app"
+    script = f"sleep 1; exec {sys.executable} -m gunicorn {arguments} -p pid"  # see STARTUP_TIME
+    (directory / "start.sh").write_text(script)
+    keys = "command = " + command.format(f"{sys.executable} {sys.prefix}/bin/gunicorn {arguments}")
     master, pid = begin(masters, domain_type, keys, f"env = HOME={directory}")
 
     def upgrade(old):
@@ -159,6 +169,7 @@ def test_upgrade_of_gunicorn(masters, domain_type):
         )
         wait_file(directory / f"serving.{int((directory / 'pid.2').read_text())}")
         send(old, signal.SIGTERM)
+        wait_until(lambda: not (directory / "pid.2").exists(), "the new master was not promoted")
         return master.wait_moved("d")
 
     with load(port):

@@ -204,6 +204,8 @@ UPGRADES = """
 import os, signal, sys, time
 from pathlib import Path
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+for name in sys.argv[2:]:
+    signal.signal(signal.Signals[name], print)
 Path(f"up.{os.getpid()}").touch()
 signal.sigwait({signal.SIGUSR2})
 time.sleep(1.1)  # an earlier copy counts as a worker
@@ -212,10 +214,8 @@ if not (child := os.fork()):
         os.execv(sys.executable, sys.orig_argv)
     if sys.argv[1] == "argv":
         os.execv(sys.executable, [sys.executable, *sys.argv])
-    if sys.argv[1] == "gunicorn":
-        os.execve(sys.executable, [*sys.orig_argv, "other"], {"GUNICORN_PID": "1"})
     if sys.argv[1] == "helper":
-        os.execv(sys.executable, [*sys.orig_argv, "other"])
+        os.execv(sys.executable, [*sys.orig_argv, "SIGHUP"])
     Path(f"up.{os.getpid()}").touch()
     time.sleep(600)
 while not os.path.exists(f"up.{child}"):
@@ -225,8 +225,7 @@ while not os.path.exists(f"up.{child}"):
 
 def begin_upgrade(masters, domain_type, kind, keys="", command="{} -I -S upgrades.py"):
     (masters.directory / "upgrades.py").write_text(UPGRADES)
-    script = f'cd .\nexec {sys.executable} \\\n  upgrades.py "$1"\n# end\n'
-    (masters.directory / "start.sh").write_text(script)
+    (masters.directory / "start.sh").write_text(f'exec {sys.executable} upgrades.py "$@"\n')
     command = f"command = {command.format(sys.executable)} {kind}"
     text = f"{begin_section(masters, domain_type)}\n{command}\nrestart = on-failure\n{keys}\n"
     master, pid = begin(masters, text)
@@ -246,20 +245,15 @@ def test_copy_that_is_not_named_is_followed(masters, domain_type, keys):
     stop(masters, master, pid)
 
 
-@pytest.mark.parametrize(
-    ("command", "kind"),
-    [("sh start.sh", "argv"), ("{} -m upgrades", "argv"), ("sh start.sh", "gunicorn")],
-)
-def test_copy_is_followed_if_its_command_line_differs(masters, command, kind):
-    master = begin_upgrade(masters, "shim", kind, command=command)
+@pytest.mark.parametrize("command", ["sh start.sh", "{} -m upgrades"])
+def test_copy_with_another_command_line_is_followed_if_it_handles_sigusr2(masters, command):
+    master = begin_upgrade(masters, "shim", "argv SIGUSR2", command=command)
     stop(masters, master, master.wait_moved("d"))
 
 
-@pytest.mark.parametrize(
-    ("command", "kind"), [("{} upgrades.py", "worker"), ("sh start.sh", "helper")]
-)
-def test_other_leftovers_are_not_taken_for_a_copy(masters, command, kind):
-    master = begin_upgrade(masters, "shim", kind, "pidfile = pid\ndaemonize = true", command)
+@pytest.mark.parametrize("kind", ["worker SIGUSR2", "helper", "helper SIGUSR2 SIGPIPE"])
+def test_other_leftovers_are_not_taken_for_a_copy(masters, kind):
+    master = begin_upgrade(masters, "shim", kind, "pidfile = pid\ndaemonize = true")
     master.wait_event("DaemonDied")
     assert master.stop() == 0
 
