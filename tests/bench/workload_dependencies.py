@@ -1,11 +1,8 @@
 """Cost of dependencies
 
-The table shows the master's CPU time, including its time in the kernel. In the first row, one
-``restart`` request names a set of 200 replicas that 200 other replicas require, so all 400 restart.
-In the second row, a new master starts a chain in which each daemon requires the previous one; the
-time includes reading the configuration. The column "independent" has the same number of daemons
-without ``replicas`` or ``requires``, and its request names all of them. The two configurations take
-turns, and each value is the median of 5 runs.
+The values are the master's CPU time, as medians of 5 runs. The first row restarts 200 replicas that
+200 others require. In the second, a new master starts daemons that each require the previous one.
+The independent daemons have neither ``replicas`` nor ``requires``.
 """
 
 from __future__ import annotations

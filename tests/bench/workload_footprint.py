@@ -1,10 +1,8 @@
 """Probes and health checks
 
-These figures cover the master and all its auxiliary processes, with 100 daemons. Memory is the
-proportional set size (PSS) that they would have if no other process shared a page with them, so
-Python and the C library count in full. A ring buffer adds 64 kB per daemon. The health checks
-request a page from a loopback server once per second. To follow the memory for an hour, run
-``python -m tests.bench.workload_footprint --seconds 3600 steady``.
+The figures cover a master with 100 daemons and all its auxiliary processes. Memory is their PSS if
+no other process shared a page with them. The health checks request a page from a loopback server
+once per second.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Jails
 
 Each program creates PID, mount, UTS, IPC and network namespaces without a network link, runs a
-static ``true`` in them, and removes them. The time is measured from launch to exit. The root is
-either a directory or an image that is already in the program's cache. The programs run in rotation,
-and the table shows the medians of 20 runs.
+static ``true`` in them, and removes them. The values are medians of 20 runs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Writing rotated logs
 
-A daemon prints 100 MB in lines of 100 bytes. The logs are on a tmpfs and rotate at 10 MB. The
-elapsed time lasts from the daemon's first write to its last. The CPU time is that of all processes,
-including the daemon, minus that of a run without output. The column "pipe" discards the output
-with cat(1). The programs run in rotation, and the table shows the medians of 5 runs.
+A daemon prints lines of 100 bytes to logs on a tmpfs that rotate at 10 MB; "pipe" discards them
+with cat(1). The CPU time is that of all processes, minus that of a run without output. The values
+are medians of 5 runs.
 """
 
 from __future__ import annotations

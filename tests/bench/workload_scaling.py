@@ -1,13 +1,8 @@
 """Cost of an event with many daemons
 
-The tables show the master's CPU time for one event, including its time in the kernel. A small and a
-large master run side by side and take turns. Each value is the median of 25 events. In the first
-table, the other daemons are running. In the second, half of them wait for a scheduled time and half
-for a connection.
-
-An on-demand cycle consists of a connection, the start of the daemon and its exit. For timer runs,
-each master in turn runs ten jobs at random times once a second, and the value is the mean. The
-response to ``status`` contains every daemon, so its size grows tenfold.
+The values are the master's CPU time for one event, as the median of 25, or the mean for timer runs.
+Waiting daemons are half scheduled jobs and half on-demand daemons. A cycle consists of a
+connection, a start and an exit.
 """
 
 from __future__ import annotations

@@ -1,24 +1,14 @@
 """Comparison with other supervisors
 
-Each test daemon reports the time at which it begins to execute, and the supervisors take turns. The
-values are medians of 15 cold starts, 30 single restarts and 3 rounds with many daemons. A daemon is
-killed only after it has run for 5.5 seconds, so that no restart delay applies. A stop lasts from
-the signal until the last process has been reaped. Memory is the total proportional set size (PSS)
-of the supervisor's processes.
+Each daemon reports when it begins to execute. The values are medians of 15 cold starts, 30 single
+restarts and 3 rounds with many daemons. Daemons are killed after 5.5 seconds and stopped 2 seconds
+after the last restart, so that no supervisor delays them; under s6 they signal readiness for the
+same reason. A stop lasts until the last process is reaped. Memory is the total proportional set
+size (PSS) of the supervisor's processes.
 
-Under s6, the daemons signal readiness, because s6 otherwise delays each restart by a second. Only
-the cold start of uWSGI is measured, because it checks for exits once a second and takes a second to
-stop each daemon. The stop is measured two seconds after the last restart, because runsv sleeps if a
-daemon exits within a second of its start; an earlier stop would make runit look much slower.
-
-systemd is the only other supervisor that creates a cgroup for each daemon. It runs as a user
-manager, without a journal, D-Bus or other units. Its start includes a shell script that sets up
-private mounts. supervisord runs the daemons as one program with ``numprocs``.
-
-lowsuper's overhead comes from Python, from one cgroup per daemon, and from an extra execve(2) of a
-helper program for each start. After a daemon's first crash, the cgroup and helper are prepared in
-advance. runit stops its daemons on all cores. lowsuper uses two: the master stops the daemons,
-while the guard removes their cgroups.
+Only lowsuper and systemd create a cgroup for each daemon. systemd runs as a user manager without a
+journal or D-Bus, and its start includes a script that sets up mounts. supervisord uses
+``numprocs``. uWSGI checks for exits only once a second, so only its start is measured.
 """
 
 from __future__ import annotations
