@@ -175,7 +175,8 @@ def _stop_faulty(
     started_at = (
         now if isinstance(log_event, StartTimedOut) or state.confirm_at else new_state.started_at
     )
-    spawns = count_spawns(state.spawns, now - started_at)
+    uptime = now - started_at
+    spawns = count_spawns(state.spawns, uptime) if spec.exponential_backoff else state.spawns
     new_state = new_state.replace(
         spawns=spawns, restart_times=state.restart_times, started_at=started_at
     )

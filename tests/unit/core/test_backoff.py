@@ -14,7 +14,7 @@ from lowsuper.core.daemon.backoff import (
     default_restart_delay,
 )
 from lowsuper.core.daemon.spare_policy import supports_spare
-from lowsuper.core.events import ExecOk, Exited, TimerExpired
+from lowsuper.core.events import ExecOk, Exited, HealthCheckResult, TimerExpired
 from lowsuper.core.spec.model import has_restart_policy
 from tests.support.config_world import load_text
 
@@ -77,3 +77,14 @@ def test_exponential_delay_starts_over_after_a_stable_run(keys):
             state, _ = step(spec, state, TimerExpired(state.run), now := until)
         state, _ = step(spec, state, ExecOk(state.run, 100, 0, 0, "cgroup"), now)
     assert delays == [0, 0.5, 1, 2, 4, 8, 16, 30, 30, 0, 0.5, 1]
+
+
+@pytest.mark.parametrize(
+    ("key", "delay"), [("backoff = 1s..1m", 16), ("exponential_backoff = true", 0)]
+)
+def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key, delay):
+    text = f"[daemon:a]\ncommand = a\nhealth = tcp:1\nhealth_fails = 1\n{key}"
+    (spec,), now = load_text(text).daemons, STABLE_UPTIME
+    state, _ = step(spec, Up(5, 0, 5, 100), HealthCheckResult(5, "refused"), now)
+    state, _ = step(spec, state, Exited(5, 15, False), now)
+    assert (state.until - now if isinstance(state, Backoff) else 0) == delay * SECOND
