@@ -83,7 +83,7 @@ def test_exponential_delay_starts_over_after_a_stable_run(keys):
     ("key", "delay"), [("backoff = 1s..1m", 16), ("exponential_backoff = true", 0)]
 )
 def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key, delay):
-    text = f"[daemon:a]\ncommand = a\nhealth = tcp:1\nhealth_fails = 1\n{key}"
+    text = f"[daemon:a]\ncommand = a\nhealth = tcp:1\nhealth_fails = 1\nstop_timeout = 1\n{key}"
     (spec,), now = load_text(text).daemons, STABLE_UPTIME
     state, _ = step(spec, Up(5, 0, 5, 100), HealthCheckResult(5, "refused"), now)
     state, _ = step(spec, state, Exited(5, 15, False), now)
