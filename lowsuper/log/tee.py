@@ -1,10 +1,9 @@
 """Control the tee process, which copies plain daemons' output to the master's (`tee.c`).
 
 Each daemon writes to a pipe. If the master's output is a terminal, the daemon gets a pseudoterminal
-instead, because programs behave differently on one. A daemon that reads from a pipe does not: line
-editors take a terminal on their output for one on their input. The master keeps both ends open, so
-a killed tee can be replaced without a broken pipe. If the master is killed, the tee runs until its
-last writer exits.
+instead, because programs behave differently on one. The master keeps both ends open, so a killed
+tee can be replaced without a broken pipe. If the master is killed, the tee runs until its last
+writer exits.
 
 Smart daemons, which outlive the master, bypass the tee, as do daemons that share the master's
 standard input. All daemons bypass it if the output is the system console, or a socket that
@@ -113,13 +112,12 @@ class OutputPipes:
         self.pipes: tuple[tuple[int, int, int], ...] = ()
         self.labels: Mapping[int, bytes] = _NO_LABELS  # as last sent to the tee
 
-    def open(self, kinds: tuple[str, str], columns: Sequence[int], *, is_piped: bool) -> None:
+    def open(self, kinds: tuple[str, str], columns: Sequence[int]) -> None:
         """Create the pipes or pseudoterminals.
 
         Args:
             kinds: The type of each master output.
             columns: The width of the line prefix on each output.
-            is_piped: Create no pseudoterminal.
 
         Raises:
             OSError: A pipe or pseudoterminal cannot be created.
@@ -127,7 +125,7 @@ class OutputPipes:
         for output in set(self.outputs):
             if kinds[output] == DIRECT:
                 continue
-            if kinds[output] == TERMINAL and not is_piped and os.isatty(output + 1):  # not hung up
+            if kinds[output] == TERMINAL and os.isatty(output + 1):  # not hung up
                 from lowsuper.log.terminal import open_terminal
 
                 read_fd, write_fd = open_terminal(output + 1, columns[output])
@@ -166,7 +164,6 @@ class TeeClient:
         self._message = ffi.new("struct lowsuper_tee_msg *")
         self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
         self._muted: Collection[str] = ()
-        self._piped: set[str] | None = None  # None until the first configuration
         self._width = 0
         self._prefix_names: bool | None = None
         self._daemon_pipes: dict[str, OutputPipes] = {}
@@ -224,14 +221,13 @@ class TeeClient:
         names: Collection[str],
         *,
         muted: Collection[str] = (),
-        piped: Collection[str] = (),
         prefix_names: bool | None = None,
     ) -> None:
         """Set the daemons whose output is captured.
 
         The slots of other daemons are freed after their last writer exits. `prefix_names` prefixes
         each line with the daemon's name; None does so only on a terminal. The output of the
-        further daemons in `muted` is only kept in memory. Those in `piped` get no pseudoterminal.
+        further daemons in `muted` is only kept in memory.
         """
         self._inspect_outputs()
         self._prefix_names = prefix_names
@@ -239,9 +235,7 @@ class TeeClient:
         self._captured = {name: number for number, name in enumerate((*names, *self._muted))}
         self._width = min(max(map(len, names), default=0), MAX_NAME_WIDTH)
         self.send_pending()
-        was_piped, self._piped, has_terminal = self._piped, {*piped}, TERMINAL in self._kinds
-        outdated = was_piped ^ self._piped if was_piped is not None and has_terminal else set()
-        for name in self._daemon_pipes.keys() - (self._captured.keys() - outdated):
+        for name in self._daemon_pipes.keys() - self._captured.keys():
             daemon_pipes = self._daemon_pipes.pop(name)
             self._queue = [each for each in self._queue if each[1] != daemon_pipes.slot]
             self._subscribers.pop(daemon_pipes.slot, None)
@@ -274,9 +268,9 @@ class TeeClient:
         )
         return shared_fd_source(1, first), shared_fd_source(2, second)
 
-    def withholds_terminal(self, name: str) -> bool:
-        """Return whether a daemon writes to a pipe although the master writes to a terminal."""
-        return TERMINAL in self._kinds and name in (self._piped or ())
+    def has_terminal(self) -> bool:
+        """Return whether the master writes to a terminal, so that daemons do too."""
+        return TERMINAL in self._kinds
 
     def select_pipes(self, name: str) -> None:
         """Duplicate a daemon's pipes onto the descriptor numbers that `plan` returned."""
@@ -304,7 +298,7 @@ class TeeClient:
         daemon_pipes = OutputPipes(self._free_slots[-1], self._outputs)
         try:
             columns = [self._make_label(name, output)[1] for output in range(2)]
-            daemon_pipes.open(self._kinds, columns, is_piped=self.withholds_terminal(name))
+            daemon_pipes.open(self._kinds, columns)
         except OSError:
             # Out of descriptors. Starting the daemon matters more than capturing its output.
             daemon_pipes.close()

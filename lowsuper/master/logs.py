@@ -7,7 +7,7 @@ from resource import RLIMIT_NOFILE, getrlimit
 from stat import S_ISREG
 
 from lowsuper.core.base.errors import suppress
-from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output, is_rotated
+from lowsuper.core.spec.model import has_processed_output, is_rotated
 from lowsuper.linux.inotify import FileWatcher, locate_file
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
@@ -87,8 +87,7 @@ class LogManager:
         if self.tee is None and (buffered or muted):
             self._create_tee()
         if self.tee is not None:
-            piped = [each.name for each in spec.daemons if each.stdin == STDIN_PIPE]
-            self.tee.configure(buffered, muted=muted, piped=piped, prefix_names=spec.log_prefix)
+            self.tee.configure(buffered, muted=muted, prefix_names=spec.log_prefix)
 
     def _create_tee(self, saved: SavedTee | None = None) -> None:
         self.tee = TeeClient(self._runtime, saved)

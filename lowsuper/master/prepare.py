@@ -10,6 +10,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import (
+    STDIN_PIPE,
     has_private_mounts,
     master_of,
     needs_monitoring,
@@ -258,9 +259,10 @@ class StartPreparer:
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
         if spec.image is None and not spec.clean_env:
             environment = self._exec_context.with_pwd(spec, environment)
-        if self._logs.tee is not None and self._logs.tee.withholds_terminal(spec.name):
-            # As on the terminal, print() must take effect immediately.
-            environment = Environment({"PYTHONUNBUFFERED": "1", **environment.variables})
+        tee = self._logs.tee
+        if spec.stdin == STDIN_PIPE and not spec.clean_env and tee and tee.has_terminal():
+            # The debugger's line editor takes a terminal on its output for one on its input.
+            environment = Environment({"RUBY_DEBUG_NO_RELINE": "1", **environment.variables})
         if spec.legion is None or self._context.legions is None:
             return environment
         return self._context.legions.daemon_environment(spec, environment)

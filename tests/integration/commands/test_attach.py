@@ -11,7 +11,7 @@ import pytest
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError
 from tests.support import control
-from tests.support.masters import DEADLINE, is_alive
+from tests.support.masters import DEADLINE, find_program, is_alive
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
@@ -105,15 +105,17 @@ def test_attach_in_stop_command_does_not_repeat_the_log(masters, keys):
     assert (text.count("started"), text.count("got stop")) == (1, 1)
 
 
-def test_daemon_with_piped_input_gets_no_terminal(masters):
-    command = "test -t 1 && echo on-terminal || echo on-pipe$PYTHONUNBUFFERED; exec sleep 1000"
-    path = masters.write(f"[daemon:app]\ncommand = {command}\n")
+def test_ruby_debugger_reads_piped_input_although_it_writes_to_a_terminal(masters):
+    ruby = find_program("ruby")
+    script = 'puts "terminal: #{$stdout.tty?}"; answer = 617; require "debug"; binding.break'
+    (masters.directory / "app.rb").write_text(script)
+    keys = f"env = TERM=xterm\nenv = HOME={masters.directory}"
+    path = masters.write(daemon(f"{ruby} {masters.directory}/app.rb", keys))
     shell = Shell(masters.directory / ".run")
     with shell.terminal(str(path)) as terminal:
-        terminal.wait_text("on-terminal")
-        masters.write(daemon(command))
-        shell.pipe("apply")
-        terminal.wait_text("on-pipe1")
-        assert "on-pipe" in shell.pipe("logs", "app").stdout
+        terminal.wait_text("terminal: true")
+        with connect(masters) as client:
+            client.send_input("app", b"answer * 2\n")
+        terminal.wait_text("1234")
         shell.pipe("shutdown")
         assert terminal.wait()[0] == 0
