@@ -9,6 +9,7 @@ from time import monotonic
 
 from lowsuper.client import ClientError
 from lowsuper.client.startup import EventWaiter
+from lowsuper.commands import screen
 from lowsuper.commands.output import format_daemon
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
-RETURN_TIMEOUT = 10.0  # seconds for which a restart waits for the dependents to come back
+RETURN_TIMEOUT = 10.0  # seconds for which a restart on a terminal waits for the dependents
 
 
 class Dependents:
@@ -60,9 +61,16 @@ class Dependents:
             print_error(f"dependents stopped too: {', '.join(self._stopped)}")
 
     def report_return(self) -> None:
-        """Wait a limited time for the stopped dependents to come back, and show their states."""
+        """Show the states of the stopped dependents. A script is not kept waiting for them."""
         if not self._stopped:
             return
+        if screen.is_terminal(1) and screen.is_terminal(2):
+            self._wait()
+        with suppress(ClientError):
+            for each in self._query():
+                print_error(format_daemon(each))
+
+    def _wait(self) -> None:
         end = monotonic() + RETURN_TIMEOUT
         end = min(end, self._deadline or end)
         with (
@@ -72,9 +80,6 @@ class Dependents:
         ):
             while pending := [each.name for each in self._query() if _is_coming_up(each)]:
                 waiter.wait(pending)
-        with suppress(ClientError):
-            for each in self._query():
-                print_error(format_daemon(each))
 
     def _query(self) -> list[Daemon]:
         daemons = self._master.status()

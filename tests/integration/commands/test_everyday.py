@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from threading import Timer
+
 import pytest
 
+from lowsuper.commands.dependents import RETURN_TIMEOUT
 from tests.support.masters import RUNTIME, Master, quote, wait_text
 from tests.support.shell import Shell
 
@@ -35,7 +38,27 @@ def test_stop_and_restart_name_the_dependents_on_standard_error(masters):
         done = shell.pipe(*words, "db")
         assert (done.returncode, done.stdout.count("\n")) == (0, 1)
         assert ": web-1, web-2, proxy\n" in done.stderr
-    assert "web-2: up, pid" in done.stderr
+    assert "web-2: " in done.stderr
+
+
+def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
+    web = "command = sleep 1000\nrequires = db\nready = exec:rm {T}/gate"
+    master = masters.begin(f"[daemon:db]\ncommand = sleep 1000\n[daemon:web]\n{web}\n")
+    master.wait_started("web")
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal("restart", "db") as terminal:
+        terminal.wait_text("dependents")
+        (masters.directory / "gate").touch()
+        terminal.wait_text("web: .*up")
+        assert terminal.wait()[0] == 0
+    # If the command waited, it would see the new run become ready.
+    opener = Timer(RETURN_TIMEOUT / 2, (masters.directory / "gate").touch)
+    opener.start()
+    try:
+        assert shell.pipe("restart", "db").returncode == 0
+        assert shell.pipe("is-ready", "web").returncode != 0
+    finally:
+        opener.cancel()
 
 
 @pytest.mark.parametrize("log", ["", "log = {T}/out"])
