@@ -155,7 +155,6 @@ MASTER_VARIABLES = frozenset(
     )
 )
 MASTER_PREFIX = "LOWSUPER_"
-KEPT_VARIABLES = ("PARENT_LOWSUPER",)  # with clean_env; see `control.discovery`
 
 
 class Environment:
@@ -216,8 +215,7 @@ def inherit_environment(spec: DaemonSpec, common: Environment) -> Environment:
     if spec.image is not None:
         common = Environment({})
     elif spec.clean_env:
-        kept = {x: common.variables[x] for x in KEPT_VARIABLES if x in common.variables}
-        common = Environment({"PATH": DEFAULT_PATH, **kept})
+        common = Environment({"PATH": DEFAULT_PATH})
     return change_environment(common, spec.image_env)
 
 

@@ -82,9 +82,7 @@ def test_job_reaches_its_own_master_if_that_has_the_daemon(masters):
     )
     program = f"{RUNTIME}={runtime} {quote(*Master.program)}"
     job = f"{program} restart web; {program} restart db; {program} stop -n other web"
-    own = masters.begin(
-        f"{web}[daemon:job]\ntype = oneshot\nafter = web\nclean_env = true\ncommand = {job}\n"
-    )
+    own = masters.begin(f"{web}[daemon:job]\ntype = oneshot\nafter = web\ncommand = {job}\n")
     own.wait_event("DaemonStopping", name="web", reason="restart")
     other.wait_event("DaemonStopping", name="db")
     other.wait_event("DaemonStopping", name="web")

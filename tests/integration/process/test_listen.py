@@ -289,7 +289,7 @@ def test_per_daemon_environment(masters):
     assert {key: environ_of(master, "db").get(key) for key in "ABCD"} == {
         "A": "all", "B": None, "C": None, "D": "all",
     }  # fmt: skip
-    assert environ_of(master, "bare").keys() == {"PATH", "PARENT_LOWSUPER", "X"}
+    assert environ_of(master, "bare").keys() == {"PATH", "X"}
 
 
 def test_envfile_is_read_at_each_start_and_never_logged(masters):
@@ -345,9 +345,7 @@ def test_untrusted_envfile_is_not_read(open_masters, how):
 def test_keys_of_a_line(masters):
     text = 'attach-daemon2 = name=web,cmd=sleep 1000,env=A=1,env="B=x,y",clean_env\n'
     master = masters.start(text)
-    found = environ_of(master)
-    kept = {name: found[name] for name in ("PATH", "PARENT_LOWSUPER")}
-    assert found == {**kept, "A": "1", "B": "x,y"}
+    assert environ_of(master) == {"PATH": environ_of(master)["PATH"], "A": "1", "B": "x,y"}
 
 
 def check(masters, text: str) -> str:
