@@ -51,8 +51,16 @@ def default_directory(uid: int) -> str:
         return DEFAULT_DIRECTORY
     system_directory = f"{DEFAULT_DIRECTORY}-{uid}"
     # Root creates this directory for a master that drops privileges.
-    home = "" if os.geteuid() != uid or os.path.isdir(system_directory) else user_directory()
-    return f"{home}/state" if home else system_directory
+    if os.geteuid() != uid or os.path.isdir(system_directory):
+        return system_directory
+    if home := user_directory():
+        return f"{home}/state"
+    parent = os.path.dirname(system_directory)
+    while not os.path.exists(parent):
+        parent = os.path.dirname(parent)
+    if os.access(parent, os.W_OK, effective_ids=True):
+        return system_directory
+    return f"/tmp/lowsuper-state-{uid}"  # noqa: S108  # `open_directory` checks the owner
 
 
 def prepare_for(directory: str, uid: int, gid: int) -> None:

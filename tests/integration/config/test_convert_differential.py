@@ -209,7 +209,6 @@ exec cat
 """
 
 
-@needs_root
 def test_programs_get_the_same_defaults_as_under_supervisord(open_masters):
     directory, master = open_masters.directory, pwd.getpwuid(os.getuid()).pw_name
     text = DEFAULTS.format(T=directory, M=master, U="nobody" if IS_ROOT else master)

@@ -342,6 +342,15 @@ def test_directory_is_named_after_the_user():
     assert default_directory(33) == "/run/lowsuper/state-33"
 
 
+@pytest.mark.parametrize("can_create", [True, False])
+def test_user_without_a_home_falls_back_to_tmp(monkeypatch, can_create):
+    monkeypatch.delenv("HOME", raising=False)
+    monkeypatch.setattr(os, "geteuid", lambda: 4321)
+    monkeypatch.setattr(os, "access", lambda *_, **__: can_create)
+    expected = "/run/lowsuper/state-4321" if can_create else "/tmp/lowsuper-state-4321"
+    assert default_directory(4321) == expected
+
+
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o077])
 def test_missing_directories_are_created(tmp_path, umask):
     before = os.umask(umask)
