@@ -6,9 +6,18 @@ on that to finish the initialization of a database.
 
 from __future__ import annotations
 
+import os
+
+from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.command import ends_with_exec, parse_command
 from lowsuper.linux import proc
 from lowsuper.process.script import split_shell
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+LISTENING = b"0A"  # TCP_LISTEN in /proc/PID/net/tcp
 
 
 def would_interrupt(pid: int, signal: int) -> bool:
@@ -20,6 +29,36 @@ def would_interrupt(pid: int, signal: int) -> bool:
         return not argv or _runs_script(pid, argv)  # it has no arguments during an exec
     except (OSError, ValueError):
         return False
+
+
+def is_serving(pid: int) -> bool:
+    """Return whether a script's descendants listen on a TCP port of all addresses.
+
+    The temporary server of an initialization uses only a UNIX socket or the loopback interface.
+    """
+    from lowsuper.linux.holders import link_target, read_link
+    from lowsuper.process.signals import list_descendants
+
+    sockets = {link_target(inode) for inode in _list_listeners(pid)}
+    links: set[str] = set()
+    with suppress(OSError):
+        for child in list_descendants(pid) if sockets else ():
+            with suppress(FileNotFoundError):
+                directory = f"/proc/{child}/fd"
+                links.update(read_link(f"{directory}/{fd}") for fd in os.listdir(directory))
+    return not sockets.isdisjoint(links)
+
+
+def _list_listeners(pid: int) -> Iterator[int]:
+    """Yield the inodes of the wildcard listeners in the network namespace of a process."""
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError), open(f"/proc/{pid}/net/{table}", "rb") as file:
+            file.readline()
+            for fields in map(bytes.split, file):
+                if fields[3] != LISTENING:
+                    break  # the connections follow, of which there can be very many
+                if not int(fields[1].partition(b":")[0], 16):
+                    yield int(fields[9])
 
 
 def _runs_script(pid: int, argv: tuple[str, ...]) -> bool:

@@ -328,8 +328,9 @@ def stop_run(
     stopping = Stopping(
         state.run, now, now + timeout, started_at, 0, state.pid, then, main_exited=main_exited
     )
-    if spec.image_env and isinstance(state, Up) and not (spec.ready and state.ready):
-        stopping = stopping.replace(may_be_initializing=True)
+    if spec.image_env and isinstance(state, Up):
+        is_new = now - state.since < max(commands.start_timeout(spec), timeout)
+        stopping = stopping.replace(may_be_initializing=not state.ready if spec.ready else is_new)
     if signal is None and spec.stop_command and isinstance(state, Up):
         if spec.legion is not None:
             timeout //= 2  # leaves time for the stop signal

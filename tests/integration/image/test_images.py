@@ -66,6 +66,8 @@ def test_keys_override_the_image(host):
 @in_both_layouts
 def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layout):
     script = """#!/bin/sh
+        httpd -f -p 127.0.0.1:80 &
+        until wget -S 127.0.0.1 2>&1 | grep -q HTTP; do sleep 0.05; done
         touch /out/began; until test -e /out/go; do sleep 0.05; done
         touch /out/initialized; exec sleep 1000"""
     host.build(files={"/entry": script}, Entrypoint=["/entry"])
@@ -82,12 +84,15 @@ def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layo
     [
         "command = sh /server\nready = exec:cat /out/began",
         "command = sh /server trap",
+        "command = sh /listener",
         "command = sh -c 'touch /out/began; sleep 1000; exit'",
     ],
 )
 def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, keys):
     script = "test -z $1 || trap exit TERM; touch /out/began; sleep 1000 & wait"
-    host.build(files={"/server": script})
+    listener = """httpd -f -p 80 &
+        until wget -S 127.0.0.1 2>&1 | grep -q HTTP; do sleep 0.05; done; touch /out/began; wait"""
+    host.build(files={"/server": script, "/listener": listener})
     host.start(f"{LAYOUTS['daemon']}stop_timeout = 1h\n{keys}")
     host.wait("test -e /run/out/began")
     host.stop()
