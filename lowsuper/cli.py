@@ -204,9 +204,9 @@ def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
 def _prepare_many_imports() -> None:
     """Speed up the loading of a master or of `check`. A client loads too little to gain."""
     gc.set_threshold(_GC_THRESHOLD)
-    from lowsuper.linux.pinning import open_archive
+    from lowsuper.linux.bytecode_archive import ARCHIVE
 
-    open_archive()
+    ARCHIVE.open()
 
 
 def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:

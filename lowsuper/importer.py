@@ -1,8 +1,8 @@
 """The import hook: loads pinned modules from memory, and lowsuper's other modules quickly.
 
-`linux.pinning` fills `FINDER.pinned`, after which an import needs no access to the file system.
-Until then, the finder compares a module's source file with the bytecode archive or its .pyc file.
-In any unexpected case it defers to the default finder.
+`linux.pinning` provides the pinned modules, whose import needs no access to the file system. For
+the others, the finder compares the source file with its .pyc file. In any unexpected case it defers
+to the default finder.
 
 The modules in `DEFERRED` are executed only when they are first used.
 """
@@ -28,8 +28,6 @@ else:
     ModuleType = type(sys)  # importing `types` would take longer than loading this module
 
 PREFIX = "lowsuper."
-DIRECTORY = __file__.rpartition("/")[0]
-ARCHIVE_SOURCE, ARCHIVE_END = f"{DIRECTORY}/archive.py", b"lowsuper"
 PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
 READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
@@ -88,8 +86,8 @@ class _OwnModule(ModuleType):
 class BytecodeLoader(SourceFileLoader):
     """Loads a module from the contents of a .pyc file that has already been validated."""
 
-    data: bytes | memoryview | None = None
-    offset = 0  # of the .pyc file in `data`
+    def __init__(self, name: str, path: str, data: bytes | memoryview, header: bytes) -> None:
+        self.name, self.path, self.data, self._header = name, path, data, header
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Create a module with its attributes preset, which is faster than importlib's way."""
@@ -102,10 +100,12 @@ class BytecodeLoader(SourceFileLoader):
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """Return the module's code object."""
-        if self.data is None:
+        """Return the module's code object, unless a mapped file has been overwritten in place."""
+        if not self.data:
             return super().get_code(fullname)
-        code: CodeType = loads(memoryview(self.data)[self.offset + PYC_HEADER_SIZE :])  # noqa: S302
+        if self.data[:PYC_HEADER_SIZE] != self._header:
+            raise ImportError(f"the bytecode of {fullname} has been overwritten", name=fullname)
+        code: CodeType = loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
         _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
@@ -114,7 +114,7 @@ class BytecodeLoader(SourceFileLoader):
         code = self.get_code(self.name)
         assert code is not None
         exec(code, module.__dict__)  # noqa: S102
-        self.data = None
+        self.data = b""
 
 
 class Finder:
@@ -123,10 +123,7 @@ class Finder:
     def __init__(self) -> None:
         self.pinned: dict[str, BytecodeLoader | ExtensionFileLoader] = {}
         """The loader of each module that can be imported from memory."""
-        self.archive = memoryview(b"")
-        self.offsets: dict[bytes, int] = {}
-        """The position of each .pyc file in the archive, by `archive_key`."""
-        self.is_archive_stale = False
+        self.find_archived: Callable[[str], BytecodeLoader | None] = lambda _: None
         self.before_search: Callable[[], None] | None = None
         self.is_sealed = False
 
@@ -134,6 +131,8 @@ class Finder:
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the module's spec, or None to defer to the next finder."""
+        if (archived := self.find_archived(name)) is not None:
+            return _build_spec(name, archived, archived.path)
         if self.before_search is not None:
             self.before_search()
         if (loader := self.pinned.get(name)) is not None:
@@ -141,26 +140,17 @@ class Finder:
         if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"
-        return self._find(name, f"{stem}.py") or self._find(name, f"{stem}/__init__.py")
-
-    def _find(self, name: str, source: str) -> ModuleSpec | None:
-        """Return the spec for a source file if it has up-to-date bytecode."""
-        loader = BytecodeLoader(name, source)
-        try:
-            header = expected_header(stat(source))
-            offset = self.offsets.get(archive_key(source, header), 0)
-            if offset and self.archive[offset : offset + PYC_HEADER_SIZE] == header:
-                loader.data, loader.offset = self.archive, offset
-            elif (data := read_file(cache_path(source))).startswith(header):
-                loader.data, self.is_archive_stale = data, True
-            else:
-                return None
-        except OSError:
-            return None
-        return _build_spec(name, loader, source)
+        return _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
 
 
 FINDER = Finder()
+
+
+def _find_cached(name: str, source: str) -> ModuleSpec | None:
+    """Return the spec for a source file if it has an up-to-date bytecode cache."""
+    data = read_bytecode(source)
+    loader = BytecodeLoader(name, source, data, data[:PYC_HEADER_SIZE])
+    return _build_spec(name, loader, source) if data else None
 
 
 def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
@@ -187,9 +177,13 @@ def expected_header(source: stat_result) -> bytes:
     return MAGIC_NUMBER + (mtime << 32 | size << 64).to_bytes(12, "little")  # flags are 0
 
 
-def archive_key(source: str, header: bytes) -> bytes:
-    """Identify one version of a source file. The key stays valid if the package is moved."""
-    return header + source.removeprefix(DIRECTORY).encode("utf-8", "surrogatepass")
+def read_bytecode(source: str) -> bytes:
+    """Return the contents of a source file's .pyc file, or b"" if it is missing or stale."""
+    try:
+        data = read_file(cache_path(source))
+        return data if data.startswith(expected_header(stat(source))) else b""
+    except OSError:
+        return b""
 
 
 def read_file(path: str) -> bytes:

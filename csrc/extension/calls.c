@@ -18,6 +18,7 @@
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/timerfd.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -309,6 +310,26 @@ int lowsuper_map_file(int fd, size_t size, char **address)
 {
 	*address = mmap(NULL, size, PROT_READ, MAP_PRIVATE, fd, 0);
 	return *address == MAP_FAILED ? -errno : 0;
+}
+
+/*
+ * Like a .pyc file, this uses only what survives a copy to another file system: whole seconds, and
+ * the size of a regular file. The hash function is FNV-1a, applied to words.
+ */
+uint64_t lowsuper_digest_status(const char *paths, size_t size)
+{
+	const uint64_t prime = 0x100000001b3;
+	uint64_t digest = 0xcbf29ce484222325;
+
+	for (const char *path = paths; path < paths + size; path += strlen(path) + 1) {
+		struct stat status;
+
+		if (stat(path, &status) < 0)
+			memset(&status, 0, sizeof(status));
+		digest = (digest ^ (uint64_t)status.st_mtime) * prime;
+		digest = (digest ^ (uint64_t)(S_ISREG(status.st_mode) ? status.st_size : 0)) * prime;
+	}
+	return digest;
 }
 
 int lowsuper_release_pages(const char *address, size_t size)

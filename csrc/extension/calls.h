@@ -48,6 +48,7 @@ int lowsuper_raise_ambient(int cap);
 int lowsuper_seccomp(const char *filter, int size);	/* struct sock_filter, size in bytes */
 int lowsuper_close_range(uint32_t first, uint32_t last, uint32_t flags);
 int lowsuper_map_file(int fd, size_t size, char **address);
+uint64_t lowsuper_digest_status(const char *paths, size_t size);
 int lowsuper_release_pages(const char *address, size_t size);
 int lowsuper_set_pdeathsig(int signo);
 int lowsuper_unshare(uint32_t flags);

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import marshal
 import os
 import sys
 from _frozen_importlib import ModuleSpec
@@ -14,14 +13,13 @@ from _frozen_importlib_external import (
 )
 
 from lowsuper import importer
-from lowsuper.core.base.errors import suppress
-from lowsuper.importer import ARCHIVE_END, ARCHIVE_SOURCE, FINDER, PYC_HEADER_SIZE, BytecodeLoader
+from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from types import CodeType, ModuleType
+    from collections.abc import Iterator, Mapping, Sequence
+    from types import ModuleType
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
 CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_remote")
@@ -46,28 +44,19 @@ A package includes its submodules, unless some of them are listed.
 
 _BUILD_VARIABLES = "_sysconfigdata"  # for zoneinfo; the rest of the name depends on the platform
 _SUFFIXES = {".py", ".pyc", *EXTENSION_SUFFIXES}
+_LISTED: dict[str, set[str]] = {}  # the listed members of each package
+for _package, _, _member in (name.rpartition(".") for name in LIBRARY_MODULES.split()):
+    _LISTED.setdefault(_package, set()).add(_member)
 
 
 class _MappedLoader(BytecodeLoader):
-    """Loads a module from a mapping of the archive or of its .pyc file."""
-
-    def __init__(self, name: str, path: str, header: bytes, data: memoryview, offset: int) -> None:
-        self.name, self.path, self._header, self.offset = name, path, header, offset
-        # Keep only the buffer, because a view needs five times as much memory.
-        self.data = data.obj  # type: ignore[assignment]
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        """Return the module's code object, unless its file has been overwritten in place."""
-        end = self.offset + PYC_HEADER_SIZE
-        if self.data is not None and self.data[self.offset : end] != self._header:
-            raise ImportError(f"the bytecode of {fullname} has been overwritten", name=fullname)
-        return super().get_code(fullname)
+    """Loads a module from a mapping of its .pyc file."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Execute the module and release its pages."""
         mapping = self.data
         super().exec_module(module)
-        if mapping is not None:
+        if mapping:
             del FINDER.pinned[self.name]
             native.release_pages(memoryview(mapping))
 
@@ -79,7 +68,7 @@ class _CopiedLoader(BytecodeLoader):
     """
 
     def __init__(self, name: str, path: str) -> None:
-        super().__init__(name, path)
+        super().__init__(name, path, b"", b"")
         self._status = os.stat(path)
         self._files = {path: importer.read_file(path)}
         cache = importer.cache_path(path)
@@ -131,47 +120,30 @@ class _TolerantPathFinder(PathFinder):
             return None
 
 
-def map_modules() -> None:
-    """Give the finder every needed module that has not been imported yet."""
+def map_modules(files: dict[str, str]) -> None:
+    """Give the finder each of these modules that has not been imported yet."""
     importer.install()
     sys.meta_path[:] = [
         _TolerantPathFinder if each is PathFinder else each for each in sys.meta_path
     ]
-    files = _find_modules()
-    files.pop("lowsuper.archive", None)
     # Extension modules come last, because opening one can import other modules.
     for name in sorted(files, key=lambda name: files[name].endswith(".so")):
         if name not in sys.modules:
             _pin_module(name, files[name])
-    native.release_pages(FINDER.archive)
-    if FINDER.is_archive_stale and not sys.dont_write_bytecode and sys.pycache_prefix is None:
-        with suppress(OSError):  # the installation may be read-only
-            _replace_archive(path for path in files.values() if path.endswith(".py"))
-    FINDER.offsets = {}
 
 
-def _find_modules() -> dict[str, str]:
-    """Return the file of each module to pin."""
-    listed: dict[str, set[str]] = {"": set()}  # the listed members of each package
-    for name in LIBRARY_MODULES.split():
-        package, _, member = name.rpartition(".")
-        listed.setdefault(package, set()).add(member)
+def find_modules(directory: str, package: str = "") -> dict[str, str]:
+    """Return the files of the modules to pin below a package or an entry of `sys.path`."""
     files: dict[str, str] = {}
-
-    def search(directory: str, package: str) -> None:
-        for member, path in _list_directory(directory, listed.get(package)):
-            name = f"{package}.{member}" if package else member
-            if name in files or (package == "lowsuper" and member in CLIENT_PACKAGES):
-                continue
-            # Extension modules in packages are optional accelerators, or are imported at startup.
-            if not (package and path.endswith(".so")):
-                files[name] = path
-            if "/__init__." in path:
-                search(path.rpartition("/")[0], name)
-
-    search(importer.DIRECTORY, "lowsuper")
-    for directory in sys.path:
-        search(directory, "")
+    for member, path in _list_directory(directory, _LISTED.get(package)):
+        name = f"{package}.{member}" if package else member
+        if name in files or (package == "lowsuper" and member in (*CLIENT_PACKAGES, "archive")):
+            continue
+        # Extension modules in packages are optional accelerators, or are imported at startup.
+        if not (package and path.endswith(".so")):
+            files[name] = path
+        if "/__init__." in path:
+            files |= find_modules(path.rpartition("/")[0], name)
     return files
 
 
@@ -194,6 +166,7 @@ def _list_directory(directory: str, wanted: set[str] | None) -> Iterator[tuple[s
             for init in (f"{directory}/{stem}/__init__.py", f"{directory}/{stem}/__init__.pyc"):
                 if os.access(init, os.F_OK):
                     yield stem, init
+                    break
 
 
 def _pin_module(name: str, path: str) -> None:
@@ -205,12 +178,8 @@ def _pin_module(name: str, path: str) -> None:
             loader = _map_bytecode(name, path.removesuffix("c"), path, MAGIC_NUMBER)
         else:
             header = importer.expected_header(os.stat(path))
-            if offset := FINDER.offsets.get(importer.archive_key(path, header)):
-                loader = _MappedLoader(name, path, header, FINDER.archive, offset)
-            elif loader := _map_bytecode(name, path, importer.cache_path(path), header):
-                FINDER.is_archive_stale = True
-            else:
-                loader = _CopiedLoader(name, path)
+            mapped = _map_bytecode(name, path, importer.cache_path(path), header)
+            loader = mapped or _CopiedLoader(name, path)
     except (ImportError, OSError):
         return  # an ordinary import would fail too, and reports the error if the module is needed
     if loader is not None:
@@ -227,39 +196,7 @@ def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _Mapped
         found = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
         if not found.startswith(header):
             return None
-        return _MappedLoader(name, path, found, native.map_file(fd), 0)
+        # Keep only the buffer, because a view needs five times as much memory.
+        return _MappedLoader(name, path, native.map_file(fd).obj, found)  # type: ignore[arg-type]
     finally:
         os.close(fd)
-
-
-def _replace_archive(sources: Iterable[str]) -> None:
-    """Write an archive of the up-to-date .pyc files. Running masters keep the old one mapped."""
-    status, path = os.stat(ARCHIVE_SOURCE), importer.cache_path(ARCHIVE_SOURCE)
-    if os.geteuid() not in (0, status.st_uid):
-        return  # nobody would trust it
-    temporary = f"{path}.{os.urandom(4).hex()}"
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        with open(fd, "wb") as file:
-            file.write(importer.expected_header(status) + marshal.dumps(compile("", "", "exec")))
-            offsets = {}
-            for key, data in _read_bytecode(sources):
-                offsets[key] = file.tell()
-                file.write(data)
-            file.write(marshal.dumps(offsets) + file.tell().to_bytes(8) + ARCHIVE_END)
-            file.flush()
-            os.fchmod(fd, status.st_mode & 0o644)  # whatever the umask is
-            os.fsync(fd)
-        os.rename(temporary, path)
-    except OSError:
-        os.unlink(temporary)
-
-
-def _read_bytecode(sources: Iterable[str]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the archive key and the .pyc file of each source whose bytecode is up to date."""
-    for source in sources:
-        with suppress(FileNotFoundError, PermissionError):
-            header = importer.expected_header(os.stat(source))
-            data = importer.read_file(importer.cache_path(source))
-            if data.startswith(header):
-                yield importer.archive_key(source, header), data

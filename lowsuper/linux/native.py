@@ -248,6 +248,14 @@ def map_file(fd: int) -> memoryview:
     return memoryview(ffi.buffer(_address[0], size))
 
 
+def digest_status(paths: bytes) -> int:
+    """Return a number that changes with the time, size or existence of any of these files.
+
+    Each path ends with a null byte. This is several times faster than calls of `os.stat`.
+    """
+    return lib.lowsuper_digest_status(paths, len(paths))
+
+
 def release_pages(mapping: memoryview) -> None:
     """Remove a file's mapping from the resident set, until it is read again. See madvise(2)."""
     lib.lowsuper_release_pages(ffi.from_buffer(mapping), len(mapping))

@@ -5,37 +5,17 @@ enters a jail, it changes its user, or it runs out of descriptors. `pin_modules`
 their bytecode into memory without executing it. A mapping needs no descriptor, survives fork(2)
 and the removal of the file, and uses no memory beyond the page cache until the module is imported.
 
-If possible, one mapping of the bytecode archive serves all modules; see `lowsuper.archive`.
+If possible, one mapping of the bytecode archive serves most modules; see `lowsuper.archive`.
 """
 
 from __future__ import annotations
 
 import os
-from marshal import loads
+import sys
 
-from lowsuper.core.base.errors import suppress
-from lowsuper.importer import ARCHIVE_END, ARCHIVE_SOURCE, FINDER, cache_path
+from lowsuper.importer import FINDER
 from lowsuper.linux import native
-
-
-def open_archive() -> None:
-    """Let the finder use the bytecode archive, if only root or the sources' owner can write it."""
-    with suppress(OSError, EOFError, TypeError, ValueError):  # a missing archive only costs time
-        owner = os.stat(ARCHIVE_SOURCE).st_uid
-        fd = os.open(cache_path(ARCHIVE_SOURCE), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        try:
-            status = os.fstat(fd)
-            end = os.pread(fd, 16, status.st_size - 16)
-            if (
-                status.st_uid in (0, owner)
-                and not status.st_mode & 0o022
-                and end[8:] == ARCHIVE_END
-            ):
-                archive = native.map_file(fd)
-                FINDER.offsets = loads(archive[int.from_bytes(end[:8]) :])  # noqa: S302
-                FINDER.archive, FINDER.is_archive_stale = archive, False
-        finally:
-            os.close(fd)
+from lowsuper.linux.bytecode_archive import ARCHIVE, PACKAGE, STANDARD_LIBRARY
 
 
 class _Pinner:
@@ -44,6 +24,7 @@ class _Pinner:
     def __init__(self) -> None:
         self._is_done = False
         self._reserved_fd = -1
+        self._imported = 0  # the number of modules when the archive's pages were last released
 
     def reserve(self) -> None:
         """Prepare to pin the modules early if an import finds no free descriptor.
@@ -61,15 +42,25 @@ class _Pinner:
             self.pin()
 
     def pin(self) -> None:
-        """Pin every module that a master may need and has not imported. Later calls do nothing."""
-        if self._is_done:
-            return
-        self._is_done, FINDER.before_search = True, None
-        if self._reserved_fd >= 0:
-            os.close(self._reserved_fd)
-        from lowsuper.linux.module_files import map_modules  # not needed for the first spawn
+        """Pin every module that a master may need, and release the pages of imported modules."""
+        if not self._is_done:
+            self._is_done, FINDER.before_search = True, None
+            if self._reserved_fd >= 0:
+                os.close(self._reserved_fd)
+            _map_unarchived()
+        if self._imported != len(sys.modules):
+            self._imported = len(sys.modules)
+            native.release_pages(ARCHIVE.data)
 
-        map_modules()
+
+def _map_unarchived() -> None:
+    from lowsuper.linux.module_files import find_modules, map_modules  # not for the first spawn
+
+    files = dict(ARCHIVE.uncompiled) if ARCHIVE.data else find_modules(PACKAGE, "lowsuper")
+    for directory in sys.path:
+        if directory != STANDARD_LIBRARY or not ARCHIVE.data:
+            files = find_modules(directory) | files
+    map_modules(files)
 
 
 _pinner = _Pinner()

@@ -26,8 +26,8 @@ if __name__ == "__main__":
     importer.install()
     from lowsuper.linux import native, pinning
 
-    pinning.open_archive()
-    pinning.open_archive = lambda: None
+    pinning.ARCHIVE.open()
+    pinning.ARCHIVE.open = lambda: None
     from lowsuper.process import spawn
 
     native.pidfd_open = lambda *_: os.open("/dev/null", os.O_RDONLY)

@@ -38,6 +38,7 @@ sys.path += sys.argv[1:3]
 from lowsuper import importer
 from lowsuper.linux import pinning
 """
+OPEN = "importer.install(); pinning.ARCHIVE.open()\n"
 LATE_USES = r"""
 import _pickle, datetime, difflib, hashlib, json, random, re, traceback, warnings, yaml
 from xml.parsers import expat
@@ -96,17 +97,19 @@ def test_master_never_imports_the_packages_of_clients():
     assert imported & set(CLIENT_PACKAGES) == set()
 
 
-def test_every_import_of_a_master_works_without_files():
+@pytest.mark.parametrize("start", ["", OPEN], ids=["separate files", "archive"])
+def test_every_import_of_a_master_works_without_files(start):
     """On failure, add the missing module to `LIBRARY_MODULES`."""
     script = (
-        "pinning.pin_modules(); importer.seal()\n"
+        f"{start}pinning.pin_modules(); importer.seal()\n"
         "sys.addaudithook(lambda event, arguments: event == 'open' and print(arguments))\n"
     )
     assert run(script + "\n".join(list_import_statements())) == ""
 
 
-def test_libraries_find_the_modules_that_they_import_on_demand():
-    run("pinning.pin_modules(); importer.seal()\n" + LATE_USES)
+@pytest.mark.parametrize("start", ["", OPEN], ids=["separate files", "archive"])
+def test_libraries_find_the_modules_that_they_import_on_demand(start):
+    run(f"{start}pinning.pin_modules(); importer.seal()\n{LATE_USES}")
 
 
 EXHAUST = """
@@ -154,8 +157,7 @@ def source(tmp_path):
 
 def write_archive(source):
     """Start like a master with a restrictive umask, and return the path of the archive."""
-    script = "os.umask(0o77); importer.install(); pinning.open_archive(); pinning.pin_modules()"
-    run(script, source.parents[1])
+    run(f"os.umask(0o77); sys.dont_write_bytecode = True\n{OPEN}", source.parents[1])
     return Path(cache_from_source(source.with_name("archive.py")))
 
 
@@ -194,7 +196,8 @@ def test_module_is_imported_as_it_was_when_pinned(source, prepare, has_archive):
     expected = prepare(source)
     script = f"""
 import shutil
-pinning.open_archive(); pinning.pin_modules()
+{OPEN if has_archive else ""}
+pinning.pin_modules()
 with open({str(source)!r}, "w") as file:
     file.write("print('another release')")
 shutil.rmtree({str(source.parent / "__pycache__")!r})
@@ -249,25 +252,77 @@ def test_archive_is_replaced_only_after_a_change(source):
     assert b"edited since" in archive.read_bytes()
 
 
-def give_away(archive):
+def test_archive_does_not_hide_a_new_module(source):
+    os.utime(source.parent, (1, 1))
+    write_archive(source)
+    source.with_name("new.py").write_text("print('new')")
+    script = f"{OPEN}pinning.pin_modules(); importer.seal()\nimport lowsuper.new"
+    assert run(script, source.parents[1]) == "new\n"
+
+
+def test_copy_of_an_installation_uses_its_own_files(source, tmp_path_factory):
+    write_archive(source)
+    copy = tmp_path_factory.mktemp("copy")
+    shutil.copytree(source.parent, copy / "lowsuper")
+    expected = edit(copy / "lowsuper/late.py")
+    assert run(f"{OPEN}import lowsuper.late", copy) == expected
+
+
+def test_archive_is_written_only_if_the_installer_has_compiled_the_package(source):
+    os.unlink(cache_from_source(source.with_name("archive.py")))
+    assert not write_archive(source).exists()
+
+
+def test_writer_removes_the_file_of_a_killed_writer(source):
+    """Otherwise the directory would survive `pip uninstall`, as a namespace package."""
+    kill = "os.fsync = lambda fd: os._exit(0)\n"
+    before = set(source.parent.glob("__pycache__/*"))
+    run(kill + OPEN, source.parents[1])
+    assert set(source.parent.glob("__pycache__/*")) > before
+    write_archive(source)
+    assert set(source.parent.glob("__pycache__/*")) == before
+
+
+def test_overwritten_archive_is_not_executed(source):
+    archive = write_archive(source)
+    script = f"""{OPEN}
+with open({str(archive)!r}, "r+b") as file:
+    file.write(bytes({archive.stat().st_size}))
+try:
+    import lowsuper.late
+except ImportError:
+    print("refused")
+"""
+    assert run(script, source.parents[1]) == "refused\n"
+
+
+def change_owner(archive, uid, gid):
     need(os.geteuid() == 0, "root")
-    os.chown(archive, 12345, -1)
+    os.chown(archive, uid, gid)
 
 
-ARCHIVE_FAULTS = {
-    "none": lambda archive: None,
+def share(archive, gid=None):
+    archive.parents[1].joinpath("archive.py").chmod(0o664)
+    archive.chmod(0o664)
+    if gid is not None:
+        change_owner(archive, -1, gid)
+
+
+TRUSTED_ARCHIVES = {"unchanged": lambda archive: None, "as writable as the sources": share}
+ARCHIVE_CHANGES = TRUSTED_ARCHIVES | {
     "writable by the group": lambda archive: archive.chmod(0o664),
-    "owned by another user": give_away,
+    "writable by another group": lambda archive: share(archive, 12345),
+    "owned by another user": lambda archive: change_owner(archive, 12345, -1),
     "truncated": lambda archive: os.truncate(archive, archive.stat().st_size // 2),
     "empty": lambda archive: os.truncate(archive, 0),
 }
 
 
-@pytest.mark.parametrize("fault", ARCHIVE_FAULTS)
-@pytest.mark.parametrize("pin", ["", "pinning.pin_modules()"])
-def test_archive_is_used_only_if_it_is_whole_and_trusted(source, fault, pin):
+@pytest.mark.parametrize("change", ARCHIVE_CHANGES)
+def test_archive_is_used_only_if_it_is_whole_and_trusted(source, change):
+    source.with_name("archive.py").chmod(0o644)
     archive = write_archive(source)
     archive.write_bytes(archive.read_bytes().replace(b"\x05first", b"\x05other"))
-    ARCHIVE_FAULTS[fault](archive)
-    script = f"importer.install(); pinning.open_archive()\n{pin}\nimport lowsuper.late"
-    assert run(script, source.parents[1]) == ("other\n" if fault == "none" else "first\n")
+    ARCHIVE_CHANGES[change](archive)
+    expected = "other\n" if change in TRUSTED_ARCHIVES else "first\n"
+    assert run(f"{OPEN}import lowsuper.late", source.parents[1]) == expected
