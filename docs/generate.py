@@ -14,7 +14,7 @@ an entry in one of the section 5 manual pages:
 This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
 and exports the entries as plain text for `lowsuper help`. The tests check each example, and each
 default written in bold, against the parser. It also adds new requests to the protocol's schema,
-and lists the modules and programs that an appliance needs.
+and lists the keys that change in place and the modules and programs that an appliance needs.
 
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
@@ -142,6 +142,12 @@ def format_index(entries: list[Entry]) -> Iterator[str]:
             yield from (f"**{page}**\\(5)", *wrap(", ".join(sorted(names)), SOURCE_WIDTH), "")
 
 
+def format_policy_keys() -> list[str]:
+    """Return the lines of a list of the daemon keys that change in place."""
+    names = sorted(f"**{each.names[0]}**" for each in keys.KEYS if not each.needs_restart)
+    return [*wrap(f"The keys of rule 2 are {', '.join(names)}.", SOURCE_WIDTH, "", ""), ""]
+
+
 def strip_markup(text: str) -> str:
     """Return a paragraph as a single line without inline markup."""
     return MARKUP.sub(lambda match: "".join(match.groups("")), " ".join(text.split()))
@@ -185,15 +191,18 @@ def generate() -> dict[Path, str]:
     """Return the up-to-date contents of every file that this script maintains."""
     pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
     entries = [entry for path, text in pages.items() for entry in read_entries(path, text)]
-    blocks = {"pages": format_page_list(pages), "index": format_index(entries)}
+    blocks = {
+        "pages": format_page_list(pages),
+        "index": format_index(entries),
+        "policy": format_policy_keys(),
+    }
     entries.sort(key=lambda entry: entry.scope)  # `help` prints daemon keys first
     help_data = {
         "comment": "Generated from docs/*.5.rst by docs/generate.py. Do not edit.",
         "entries": [{"names": each.names, "lines": [*format_help(each)]} for each in entries],
     }
     return {
-        **pages,
-        INDEX_PAGE: replace_blocks(pages[INDEX_PAGE], blocks),
+        **{path: replace_blocks(text, blocks) for path, text in pages.items()},
         APPLIANCE_GUIDE: update_appliance_guide(),
         HELP_FILE: json.dumps(help_data, indent=1) + "\n",
         SCHEMA_FILE: update_schema(),

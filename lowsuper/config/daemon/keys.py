@@ -14,7 +14,7 @@ from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.spec import template
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
-from lowsuper.core.spec.model import STDIN_PIPE
+from lowsuper.core.spec.model import POLICY_FIELDS, STDIN_PIPE
 from lowsuper.core.spec.values import Credential, Endpoint, EnvChange, ListenSocket
 
 TYPE_CHECKING = False
@@ -37,12 +37,16 @@ class KeyDefinition(Record):
     value_type: str  # see `config.values`
     adds: bool = False  # the field is a tuple, and each occurrence appends to it
     path: Declaration = ""  # how a path in the value is used; see `core.spec.paths`
-    needs_restart: bool = True  # False: only the master uses it, so `apply` changes it in place
 
     @property
     def is_flag(self) -> bool:
         """Whether the key can be written without a value."""
         return self.value_type.startswith(values.BOOLEAN)
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether a change of a daemon key needs a new process, or is made in place."""
+        return self.field not in POLICY_FIELDS
 
 
 def _parse_text(text: str) -> str:
@@ -275,19 +279,6 @@ def parse_replicas(text: str) -> int:
     return units.parse_int(text, 1, values.MAX_REPLICAS)
 
 
-def _policy(
-    names: tuple[str, ...],
-    parse: Callable[[str], object],
-    field: str,
-    value_type: str,
-    *,
-    adds: bool = False,
-    path: Declaration = "",
-) -> KeyDefinition:
-    """Declare a key whose change needs no restart; see `core.spec.model.POLICY_FIELDS`."""
-    return KeyDefinition(names, parse, field, value_type, adds, path, False)
-
-
 def _limit(resource: str, value_type: str) -> KeyDefinition:
     """Declare the `rlimit_*` key for a resource."""
     parse = lazy("daemon.isolation.parse_limit", resource)
@@ -307,18 +298,20 @@ _parse_output = lazy("daemon.logs.parse_output")
 KEYS = (
     KeyDefinition(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
     KeyDefinition(("name",), parse_name, "name", values.NAME),
-    _policy(("control",), units.parse_bool, "control", values.BOOLEAN),
-    _policy(("touch",), parse_touch, "touch", "PATH[;PATH...]", path="watch"),
-    _policy(("watch",), parse_pattern, "watch", "PATTERN", adds=True, path="watch"),
-    _policy(("watch_ignore",), parse_pattern, "watch_ignore", "PATTERN", adds=True),
-    _policy(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
-    _policy(("reloadsignal", "reload_signal"), parse_signal, "reload_signal", values.SIGNAL),
+    KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
+    KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]", path="watch"),
+    KeyDefinition(("watch",), parse_pattern, "watch", "PATTERN", adds=True, path="watch"),
+    KeyDefinition(("watch_ignore",), parse_pattern, "watch_ignore", "PATTERN", adds=True),
+    KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
+    KeyDefinition(("reloadsignal", "reload_signal"), parse_signal, "reload_signal", values.SIGNAL),
     KeyDefinition(("pre_start",), parse_lifecycle, "pre_start", values.COMMAND, adds=True),
-    _policy(("post_stop",), parse_lifecycle, "post_stop", values.COMMAND, adds=True),
-    _policy(("stop_command",), parse_lifecycle, "stop_command", values.COMMAND, adds=True),
-    _policy(("reload_command",), parse_lifecycle, "reload_command", values.COMMAND, adds=True),
-    _policy(("on_failure",), parse_lifecycle, "on_failure", values.COMMAND, adds=True),
-    _policy(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
+    KeyDefinition(("post_stop",), parse_lifecycle, "post_stop", values.COMMAND, adds=True),
+    KeyDefinition(("stop_command",), parse_lifecycle, "stop_command", values.COMMAND, adds=True),
+    KeyDefinition(
+        ("reload_command",), parse_lifecycle, "reload_command", values.COMMAND, adds=True
+    ),
+    KeyDefinition(("on_failure",), parse_lifecycle, "on_failure", values.COMMAND, adds=True),
+    KeyDefinition(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
     KeyDefinition(("stdin",), parse_stdin, "stdin", f"{values.BOOLEAN}|pipe"),
     KeyDefinition(("tty",), parse_tty, "tty", "DEVICE", path="modify"),
     KeyDefinition(("uid", "user"), _parse_text, "user", values.USER),
@@ -326,13 +319,15 @@ KEYS = (
     KeyDefinition(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
     KeyDefinition(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
     KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY, path="enter"),
-    _policy(("exponential_backoff",), units.parse_bool, "exponential_backoff", values.BOOLEAN),
-    _policy(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
-    _policy(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
+    KeyDefinition(
+        ("exponential_backoff",), units.parse_bool, "exponential_backoff", values.BOOLEAN
+    ),
+    KeyDefinition(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
+    KeyDefinition(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
     KeyDefinition(("pidfile",), parse_pidfile, "pidfile", values.PATH, path="entry"),
-    _policy(("freq",), parse_timeout, "freq", values.TIME),
+    KeyDefinition(("freq",), parse_timeout, "freq", values.TIME),
     KeyDefinition(("daemonize", "daemon"), units.parse_bool, "daemonize", values.BOOLEAN),
-    _policy(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
+    KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
     KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
     KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True, path="input"),
     KeyDefinition(
@@ -352,38 +347,44 @@ KEYS = (
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
     KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True, path="entry"),
     KeyDefinition(("type",), lazy("daemon.readiness.parse_type"), "kind", "simple|oneshot"),
-    _policy(("groups",), lazy("daemon.readiness.parse_names"), "groups", values.NAMES, adds=True),
+    KeyDefinition(
+        ("groups",), lazy("daemon.readiness.parse_names"), "groups", values.NAMES, adds=True
+    ),
     KeyDefinition(("ready",), lazy("daemon.readiness.parse_ready"), "ready", "PROBE", path="write"),
-    _policy(("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE", path="write"),
-    _policy(("health_every",), parse_timeout, "health_every", values.TIME),
-    _policy(("health_fails",), parse_count, "health_fails", values.INTEGER),
-    _policy(("health_grace",), units.parse_duration, "health_grace", values.TIME),
-    _policy(
+    KeyDefinition(
+        ("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE", path="write"
+    ),
+    KeyDefinition(("health_every",), parse_timeout, "health_every", values.TIME),
+    KeyDefinition(("health_fails",), parse_count, "health_fails", values.INTEGER),
+    KeyDefinition(("health_grace",), units.parse_duration, "health_grace", values.TIME),
+    KeyDefinition(
         ("restart",), lazy("daemon.restart.parse_restart"), "restart", "always|on-failure|never"
     ),
-    _policy(("backoff",), lazy("daemon.restart.parse_backoff"), "backoff", values.TIME_RANGE),
-    _policy(
+    KeyDefinition(("backoff",), lazy("daemon.restart.parse_backoff"), "backoff", values.TIME_RANGE),
+    KeyDefinition(
         ("max_restarts",), lazy("daemon.restart.parse_max_restarts"), "max_restarts", "COUNT[/TIME]"
     ),
-    _policy(
+    KeyDefinition(
         ("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit|resign"
     ),
-    _policy(
+    KeyDefinition(
         ("success_codes",), lazy("daemon.restart.parse_success_codes"), "success_codes", "CODE,..."
     ),
-    _policy(
+    KeyDefinition(
         ("no_restart_codes",), lazy("daemon.restart.parse_codes"), "no_restart_codes", "CODE,..."
     ),
     KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
-    _policy(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
-    _policy(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
+    KeyDefinition(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
+    KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
     KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
     KeyDefinition(
         ("notify_access",), lazy("daemon.readiness.parse_access"), "notify_access", "main|all"
     ),
-    _policy(("requires",), _parse_dependencies, "requires", values.NAMES, adds=True, path="watch"),
-    _policy(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True, path="watch"),
-    _policy(("after",), _parse_dependencies, "after", values.NAMES, adds=True, path="watch"),
+    KeyDefinition(
+        ("requires",), _parse_dependencies, "requires", values.NAMES, adds=True, path="watch"
+    ),
+    KeyDefinition(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True, path="watch"),
+    KeyDefinition(("after",), _parse_dependencies, "after", values.NAMES, adds=True, path="watch"),
     KeyDefinition(
         ("at",), lazy("daemon.cron.parse_at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True
     ),
@@ -393,9 +394,9 @@ KEYS = (
     KeyDefinition(
         ("start",), lazy("daemon.activation.parse_start"), "start", "auto|early|on-demand|manual"
     ),
-    _policy(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
-    _policy(("stop_first",), units.parse_bool, "stop_first", values.BOOLEAN),
-    _policy(("auto_revert",), units.parse_bool, "auto_revert", values.BOOLEAN),
+    KeyDefinition(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
+    KeyDefinition(("stop_first",), units.parse_bool, "stop_first", values.BOOLEAN),
+    KeyDefinition(("auto_revert",), units.parse_bool, "auto_revert", values.BOOLEAN),
     KeyDefinition(("replicas",), parse_replicas, "replica", values.INTEGER),
     KeyDefinition(("idle_stop",), parse_timeout, "idle_stop", values.TIME),
     KeyDefinition(("legion",), parse_legion, "legion", "LEGION"),

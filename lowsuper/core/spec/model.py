@@ -479,7 +479,7 @@ POLICY_FIELDS = (
     *("no_restart_codes", "overlap", "stop_first", "auto_revert", *HEALTH_FIELDS),
     "exponential_backoff",
 )
-"""The fields that only the master uses, as the rows of `config.daemon.keys` declare."""
+"""The fields that only the master uses, so that `apply` changes them in place."""
 
 
 PROTECTION_KEYS = ("private_tmp", "private_devices", "protect_system", "protect_home")
