@@ -7,9 +7,15 @@ inherited are added to its specification as a `Generation`.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down
+from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import is_inactive
-from lowsuper.core.spec.model import HEALTH_FIELDS, POLICY_FIELDS, Generation, generation_of
+from lowsuper.core.spec.model import (
+    HEALTH_FIELDS,
+    POLICY_FIELDS,
+    Generation,
+    generation_of,
+    is_scheduled,
+)
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import Command, EnvChange
 
@@ -113,7 +119,7 @@ class DaemonTable:
             self.specs[name] = self.specs[name].replace(original=None)
 
     def refresh(self, name: str) -> bool:
-        """Move a daemon if that needs no restart; return whether its health check has changed."""
+        """Move a daemon if that needs no restart; return whether `PolicyChanged` is due."""
         spec, configured = self.specs[name], self.configured.get(name)
         if configured is None or configured is spec:
             return False
@@ -127,7 +133,10 @@ class DaemonTable:
         ):
             return False
         self.move(name)
-        return any(getattr(spec, each) != getattr(updated, each) for each in HEALTH_FIELDS)
+        state = self.states[name]
+        is_starting = type(state) is Up and not state.ready and not is_scheduled(spec)
+        fields = ("start_timeout",) if is_starting else HEALTH_FIELDS
+        return any(getattr(spec, each) != getattr(updated, each) for each in fields)
 
     def split(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias`, and mark the daemon as down."""

@@ -105,8 +105,8 @@ class HealthCheckResult(Record):
     could_run: bool = True  # if not, the check is being retried
 
 
-class HealthConfigChanged(Record):
-    """The daemon's health check settings changed, and no other setting did."""
+class PolicyChanged(Record):
+    """`start_timeout` has changed in place or, if the daemon is ready, its health check has."""
 
 
 class WatchdogMissed(Record):
@@ -252,7 +252,7 @@ PlainEvent = (
     | Ready
     | NotReady
     | HealthCheckResult
-    | HealthConfigChanged
+    | PolicyChanged
     | CheckHealth
     | WatchdogMissed
     | TimerExpired

@@ -36,7 +36,6 @@ from lowsuper.core.events import (
     ExitMaster,
     FindRunning,
     HealthCheckResult,
-    HealthConfigChanged,
     HookFinished,
     KillHook,
     KillProcesses,
@@ -46,6 +45,7 @@ from lowsuper.core.events import (
     LookupFailed,
     LordChanged,
     PidfileWriteFailed,
+    PolicyChanged,
     ProcessFound,
     ReleaseDaemon,
     Reload,
@@ -248,7 +248,7 @@ class Supervisor:
         pinned = self.master.deployment.pinned
         for name in names:
             if name in self.table.specs and name not in pinned and self.table.refresh(name):
-                self._followups.append((name, HealthConfigChanged()))
+                self._followups.append((name, PolicyChanged()))
 
     def _outlasts_reload(self, name: str) -> bool:
         """Return whether a reload leaves a daemon alone. Others stop with their old settings."""

@@ -42,7 +42,6 @@ from lowsuper.core.events import (
     Exited,
     FindRunning,
     HealthCheckResult,
-    HealthConfigChanged,
     Kill,
     KillDomainEmpty,
     KillProcesses,
@@ -53,6 +52,7 @@ from lowsuper.core.events import (
     PidfileLocked,
     PidfileUnlocked,
     PidfileWriteFailed,
+    PolicyChanged,
     ProcessFound,
     ProcessNotFound,
     Ready,
@@ -100,7 +100,7 @@ EVENTS = st.one_of(
     st.builds(Ready, RUNS),
     st.builds(NotReady, RUNS, st.just("x")),
     st.builds(HealthCheckResult, RUNS, st.sampled_from(["", "x"])),
-    st.just(HealthConfigChanged()),
+    st.just(PolicyChanged()),
     st.builds(WatchdogMissed, RUNS, st.just(5)),
     st.builds(TimerExpired, RUNS),
     st.builds(
@@ -246,7 +246,7 @@ def test_becoming_ready_starts_the_checks(spec, state, event, now):
     was, now_is = (isinstance(each, Up) and each.ready for each in (state, after))
     if spec.health is None or not now_is:
         assert checks == []
-    elif not was or isinstance(event, HealthConfigChanged | HealthCheckResult):
+    elif not was or isinstance(event, PolicyChanged | HealthCheckResult):
         assert len(checks) == (getattr(event, "run", state.run) == state.run)
 
 

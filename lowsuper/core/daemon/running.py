@@ -21,15 +21,16 @@ from lowsuper.core.events import (
     DeliverSignal,
     FindRunning,
     HealthCheckResult,
-    HealthConfigChanged,
     Log,
     NotReady,
+    PolicyChanged,
     ProcessNotFound,
     Ready,
     ResetFailures,
     Restart,
     ScheduleHealthCheck,
     SendSignal,
+    SetTimer,
     StartOutcome,
     Terminate,
     TimerExpired,
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
 
 
-def step(  # noqa: PLR0911  # one case per event
+def step(  # noqa: C901, PLR0911  # one case per event
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
 ) -> Result | None:
     """Handle an event in the Up state; return None if `plain` or `smart` must handle it."""
@@ -72,7 +73,10 @@ def step(  # noqa: PLR0911  # one case per event
             return state.replace(detail=event.detail), ()
         case TimerExpired() if not state.ready:
             return _on_start_timeout(spec, state, now)
-        case HealthCheckResult() | HealthConfigChanged():
+        case PolicyChanged() if not state.ready:
+            timeout = spec.start_timeout
+            return state, (SetTimer(state.run, now + timeout) if timeout else CancelTimer(),)
+        case HealthCheckResult() | PolicyChanged():
             return _on_health_event(spec, state, event, now)
         case CheckHealth() if state.ready and spec.health is not None:
             checked_from = max(1, event.ready_at + health_grace(spec))
@@ -117,13 +121,13 @@ def handle_command(
 
 
 def _on_health_event(
-    spec: DaemonSpec, state: Up, event: HealthCheckResult | HealthConfigChanged, now: Ns
+    spec: DaemonSpec, state: Up, event: HealthCheckResult | PolicyChanged, now: Ns
 ) -> Result:
     """Count consecutive failed health checks, and stop the daemon at the limit."""
     is_unknown = isinstance(event, HealthCheckResult) and not event.could_run
     if not state.ready or (is_unknown and not state.checked_from):
         return state, ()
-    if spec.health is None or isinstance(event, HealthConfigChanged):
+    if spec.health is None or isinstance(event, PolicyChanged):
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
     detail = event.detail
     at = now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)

@@ -13,6 +13,7 @@ from tests.integration.master.test_generations import apply, apply_badly, servin
 from tests.integration.master.test_replicas import SLEEP, connect
 from tests.support.control import socket_of
 from tests.support.masters import DEADLINE, read_environ, wait_gone
+from tests.support.polling import wait_until
 
 QUICK = "min_uptime = 0.1s\n"
 
@@ -135,6 +136,21 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         assert "failed" in {each.rollout for each in client.status().values()}
         apply(client, masters, text(1))
         assert not any(each.rollout for each in client.status().values())
+
+
+def test_start_timeout_that_is_added_ends_a_hanging_trial(masters):
+    def text(program, keys=""):
+        return f"auto-revert = true\n[daemon:web]\ncommand = {program}\nready = fd:4\n{keys}\n"
+
+    masters.start(text("echo >&4; exec sleep 1000"))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        masters.write(text("sleep 1001"))
+        client.apply()
+        wait_until(lambda: client.status("web")["web"].state == "running", "web is not replaced")
+        masters.write(text("sleep 1001", "start_timeout = 0.1s"))
+        client.apply()
+        client.wait("web", "ready", timeout=DEADLINE)
 
 
 def test_failure_names_an_indirect_dependency(masters):

@@ -44,7 +44,6 @@ from lowsuper.core.events import (
     ExecOk,
     Exited,
     HealthCheckResult,
-    HealthConfigChanged,
     Kill,
     KillDomainEmpty,
     KillProcesses,
@@ -121,7 +120,7 @@ EVENTS = {
     "Ready": Ready(RUN),
     "NotReady": NotReady(RUN, "nobody listens"),
     "HealthCheckResult": HealthCheckResult(RUN, "nobody listens"),
-    "HealthConfigChanged": HealthConfigChanged(),
+    "PolicyChanged": events.PolicyChanged(),
     "CheckHealth": events.CheckHealth(0),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
     "TimerExpired": TimerExpired(RUN),
@@ -425,6 +424,16 @@ def test_stop_uses_the_stop_signal_and_stop_timeout(event, signal, why, then):
         SendSignal(RUN, signal, send_cont=True),
         SetTimer(RUN, NOW + TIMEOUT),
         Log(DaemonStopping("web", 77, signal, TIMEOUT, why)),
+    )
+
+
+def test_changed_start_timeout_replaces_the_timer_of_a_start_in_progress():
+    up = STATES["Up"].replace(ready=False)
+    longer = step(SPEC.replace(start_timeout=60 * SECOND), up, events.PolicyChanged(), NOW)
+    assert longer == (up, (SetTimer(RUN, NOW + 60 * SECOND),))
+    assert step(SPEC.replace(start_timeout=None), up, events.PolicyChanged(), NOW) == (
+        up,
+        (CancelTimer(),),
     )
 
 

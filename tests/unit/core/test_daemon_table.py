@@ -68,7 +68,7 @@ EVENTS = (
     events.Ready(RUN),
     events.NotReady(RUN, "nobody listens"),
     events.HealthCheckResult(RUN, "nobody listens"),
-    events.HealthConfigChanged(),
+    events.PolicyChanged(),
     events.CheckHealth(0),
     events.WatchdogMissed(RUN, SECOND),
     events.TimerExpired(RUN),
