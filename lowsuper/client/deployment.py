@@ -34,7 +34,8 @@ def await_deployment(
         plan, answer = changes.get("plan", {}).get("daemons", {}), error.answer
         advice = ""
         with suppress(ClientError):  # the failure itself matters more
-            advice = _suggest_stop_first(master.status().values(), plan, runs)
+            if "changes" in response:  # the key has no effect on `start` and `restart`
+                advice = _suggest_stop_first(master.status().values(), plan, runs)
             if returning := _find_returning(plan, answer.get("failed", "")):
                 answer["outlook"] = _await_return(master, returning, end, on_progress)
         raise type(error)(error.code, error.message + advice, answer) from None
@@ -42,10 +43,12 @@ def await_deployment(
 
 def _suggest_stop_first(daemons: Collection[Daemon], plan: Plan, runs: Collection[str]) -> str:
     """Name the remedy if a migration or a new daemon is stuck beside one that requires it."""
+    # What a substitute may lack is held by the daemon that it replaces.
+    started = {*runs}.difference(*(each.get("substitutes", ()) for each in plan.values()))
     stuck = {
         each.name
         for each in daemons
-        if each.name in runs and not (each.ready or each.state in ("done", "waiting", "stopped"))
+        if each.name in started and not (each.ready or each.state in ("done", "waiting", "stopped"))
         if each.type == "oneshot" or plan.get(each.name, {}).get("method") == "add"
     }
     nodes = stuck.union(map(name_set, stuck))
