@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 _METHODS = {  # method: its description, and the word that counts it
     "add": ("started", "added"),
-    "start": ("not running; its next start uses the new settings", "changed"),
+    "start": ("started", "changed"),
     "in-place": ("updated in place", "updated in place"),
     "one-by-one": ("replaced one by one", "changed"),
     "beside": ("started beside the old process", "changed"),
@@ -27,7 +27,8 @@ def format_plan(plan: dict[str, Any]) -> str:
         return ""
     exits: dict[str, list[str]] = {}
     for each in plan["order"]:
-        names = abridge(each["exit"])
+        is_own = each["exit"] == each["start"]  # they share a socket that is replaced
+        names = "the old processes" if is_own else abridge(each["exit"])
         for name in each["start"]:
             exits.setdefault(name, []).append(names)
     leaving = {name for each in plan["order"] for name in each["exit"]}
@@ -42,6 +43,8 @@ def format_plan(plan: dict[str, Any]) -> str:
 
 
 def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> str:
+    if fields.get("deferred"):
+        return "not started; its next start uses the new settings"
     method = "stop-first" if is_awaited and fields["method"] == "remove" else fields["method"]
     text = _OVERLAPPING[method] if fields.get("overlaps") else _METHODS[method][0]
     if awaits := fields.get("awaits"):
@@ -52,6 +55,8 @@ def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> 
         text += "; reverted if it fails"
     if substitutes := fields.get("substitutes"):
         text += f"; comes back if {abridge(substitutes, ' or ')} fails"
+    if fields.get("untimed"):
+        text += "; without start_timeout, a hang is not a failure"
     return text
 
 

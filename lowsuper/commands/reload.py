@@ -119,7 +119,7 @@ def _deploy(call: Invocation, master: Client) -> int:
         except ClientError as error:
             if error.code not in ("failed", "timeout") or call.has("json"):
                 raise
-            return _report_failure(call, master, error, changes.get("removed", ()))
+            return _report_failure(call, master, error, changes)
     if is_verbose:
         verb = "applying" if call.has("no-block") else "applied"
         result = f"{verb}: {count_changes(changes.get('plan', {})) or 'no daemon has changed'}"
@@ -128,21 +128,26 @@ def _deploy(call: Invocation, master: Client) -> int:
 
 
 def _report_failure(
-    call: Invocation, master: Client, error: ClientError, removed: Collection[str]
+    call: Invocation, master: Client, error: ClientError, changes: dict[str, Any]
 ) -> int:
     """Print the error of an `apply`, and then its result, with the removed daemons that remain."""
     code = report_error(call, error)
-    result = "apply timed out; the deployment continues"
+    result = "apply timed out; the deployment continues unless you revert the file and apply it"
+    removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
         name = error.answer.get("failed") or error.answer.get("name")
         result = f"apply failed at {name}" if name else "apply failed"
+        # The master stops an exchanged dependency itself if that can help.
+        removed = [each for each in removed if "substitutes" not in plan.get(each, ())]
     with suppress(ClientError):
         daemons = master.status() if removed else {}
         running = (name for name in removed if name in daemons and daemons[name].is_active)
         # The name of a single daemon that has become a replica set selects the replicas.
         if kept := [x for x in running if f"{x}-1" not in daemons or x in master.status(x)]:
-            names = abridge(kept, " ")
-            result += f"; to end what is removed but still running, use lowsuper stop {names}"
+            result += (
+                "; removed daemons are still running; if they hold a lock or port that the new ones"
+                f" need, use lowsuper stop {abridge(kept, ' ')}"
+            )
     print_error(result)
     return code
 

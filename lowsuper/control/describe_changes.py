@@ -11,7 +11,7 @@ from lowsuper.config.instance import options
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.signals import signal_name
 from lowsuper.core.base.units import format_duration
-from lowsuper.core.reload.changes import ADD
+from lowsuper.core.reload.changes import ADD, START
 from lowsuper.core.spec.values import (
     BindMount,
     CgroupSetting,
@@ -27,7 +27,7 @@ from lowsuper.core.spec.values import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterator, Mapping
 
     from lowsuper.core.reload.changes import ConfigDiff, FieldChange
 
@@ -47,9 +47,14 @@ _DAEMON_TYPES["idle_stop"] = values.INTEGER
 
 
 def describe_changes(
-    changes: ConfigDiff, envfiles: Mapping[str, list[str]] | None = None
+    changes: ConfigDiff,
+    envfiles: Mapping[str, list[str]] | None = None,
+    started: Container[str] = (),
 ) -> dict[str, object]:
-    """Return the differences between two configurations, and changed envfiles, as a JSON object."""
+    """Return the differences between two configurations, and changed envfiles, as a JSON object.
+
+    `started` holds the daemons for which the plan starts a process on this node.
+    """
     return {
         "added": list(changes.added),
         "removed": list(changes.removed),
@@ -58,24 +63,26 @@ def describe_changes(
         "values": [row for value in changes.values for row in _describe_value(value)],
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
         **({"envfiles": envfiles} if envfiles else {}),
-        **({"plan": _describe_plan(changes)} if changes.plan else {}),
+        **({"plan": _describe_plan(changes, started)} if changes.plan else {}),
     }
 
 
-def _describe_plan(changes: ConfigDiff) -> dict[str, object]:
+def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, object]:
     waits = [(before, after) for before, after in changes.successions if before and after]
     leaving = {name for before, _ in waits for name in before}
     kept = [each for each in changes.plan if each.name not in leaving]
     beside = {name for names in {x.successors or x.substitutes for x in kept} for name in names}
-    daemons = {}
+    daemons, untimed = {}, frozenset(changes.untimed)
     for each in changes.plan:
         stays = each.name not in leaving and (each.successors or each.dependents)
         fields = {
             "method": each.method,
+            "deferred": each.method in (ADD, START) and each.name not in started,
             "overlaps": bool(stays) or (each.method == ADD and each.name in beside),
             "awaits": list(each.awaited),
             "reverts": each.previous is not None,
             "substitutes": list(each.substitutes),
+            "untimed": each.name in untimed,
         }
         daemons[each.name] = {key: value for key, value in fields.items() if value}
     return {

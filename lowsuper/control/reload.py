@@ -98,7 +98,7 @@ class ReloadHandler:
             runs = dict.fromkeys(sorted(earlier), 0) | runs
         envfiles = yield from self._find_changed_envfiles(connection)
         description = describe_changes(
-            differences, {x: envfiles[x] for x in envfiles if x not in moved}
+            differences, {x: envfiles[x] for x in envfiles if x not in moved}, dict(result.runs)
         )
         yield success_response(changes=description, names=names, runs=runs, **result.warnings)
 
@@ -128,7 +128,8 @@ class ReloadHandler:
             new = names.keep_names(active, started, result)
             differences = self._supervisor.add_plan(changes.compare(active, started, new), new)
             envfiles = self._master.runs.find_changed_envfiles()
-            return success_response(changes=describe_changes(differences, envfiles))
+            runs = dict(self._list_runs(new, differences))
+            return success_response(changes=describe_changes(differences, envfiles, runs))
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 

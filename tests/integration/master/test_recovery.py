@@ -64,6 +64,28 @@ def test_diff_shows_the_plan_that_apply_follows(masters):
         assert (kept, client.diff()["changed"]) == ({"db", "proxy"}, {})
 
 
+def test_plan_tells_which_inactive_daemons_start_and_which_trials_can_hang(masters):
+    def text(version):
+        web = f"command = echo >&4; exec sleep 100{version}\nready = fd:4\n"
+        return (
+            f"auto-revert = true\n[daemon:migrate]\ntype = oneshot\ncommand = true {version}\n"
+            f"[daemon:tool]\n{SLEEP}env = V={version}\nstart = manual\n"
+            f"[daemon:web]\n{web}[daemon:api]\n{web}start_timeout = 1m\n"
+        )
+
+    masters.start(text(1))
+    with connect(masters) as client:
+        client.wait(["migrate", "web", "api"], "ready", timeout=DEADLINE)
+        masters.write(text(2))
+        assert client.diff()["plan"]["daemons"] == {
+            "migrate": {"method": "start"},
+            "tool": {"method": "start", "deferred": True},
+            "web": {"method": "stop-first", "reverts": True, "untimed": True},
+            "api": {"method": "stop-first", "reverts": True},
+        }
+        assert "migrate: started\n" in run(masters, "diff")[1]
+
+
 def with_cache(masters, name, program="echo up; exec sleep 1000"):
     """Return a file whose cache holds a lock, which stands for a port that it does not declare."""
     return (
@@ -84,6 +106,7 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
             True,
             True,
         )
+        assert ("stop redis" in output, "stop_first" in output) == (False, False)
         after = serving(client)
         assert (after.keys(), after["web"]) == (before.keys(), before["web"])
         assert after["redis"] != before["redis"]
@@ -112,6 +135,8 @@ def test_failure_names_stop_first_which_then_repairs_it(masters):
         apply(client, masters, text(2, "stop_first = true"))
         apply(client, masters, text(3, "stop_first = true"))
         assert not client.diff()["changed"]
+        code, output = run(masters, "restart", "--rolling", "migrate", "web")
+        assert (code, "stop_first" in output) == (1, False)
 
 
 @pytest.mark.parametrize("keys", ["", "control = true", "overlap = true", "replicas = 2"])
