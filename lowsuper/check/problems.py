@@ -1,6 +1,6 @@
 """Check the master's options and the settings of its daemons against the host.
 
-`check.start` covers what a daemon needs anew at each start.
+`check.start` covers what a daemon needs at each start.
 """
 
 from __future__ import annotations

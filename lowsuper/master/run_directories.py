@@ -1,6 +1,6 @@
 """The working directory of each running daemon, for its probes and commands.
 
-A path is resolved anew for each start. Once a release link has been switched or a directory has
+A path is resolved again for each start. Once a release link has been switched or a directory has
 been replaced, the path no longer names the directory of the daemons that are already running. The
 master therefore holds that directory open for the duration of a run.
 """

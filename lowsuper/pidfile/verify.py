@@ -134,7 +134,7 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
         return VerificationResult(True, f"only root{other_writer} can write the pidfile")
     if _is_uwsgi_shell(process, claim.text):
         return VerificationResult(True, "the process is a shell running the configured command")
-    mismatch = _find_mismatch(process, claim.program)
+    mismatch = find_mismatch(process, claim.program)
     return VerificationResult(
         not mismatch, mismatch or f"the process runs {_name_of(claim.program)}"
     )
@@ -167,11 +167,6 @@ def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
     return next((reason for applies, reason in rules if applies), "")
 
 
-def runs_program(process: ProcessInfo, program: ExpectedProgram) -> bool:
-    """Return whether a process runs a program, including the script for an interpreter."""
-    return not _find_mismatch(process, program)
-
-
 def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
     """Return whether a process has a command line, or the title of that program's master.
 
@@ -196,7 +191,7 @@ def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
     return is_shell and bool(text) and process.argv == ("/bin/sh", "-c", text)
 
 
-def _find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
+def find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
     """Return why a process does not match the configured program, or ""."""
     if process.exe_id is None:
         return "the process's executable cannot be determined"
@@ -281,7 +276,7 @@ def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo
         # After a handover with MAINPID=, the pidfile may still name the predecessor.
         is_outdated = is_older and 0 < claim.reading.changed < main.since
         return "the file is older than the main process" if is_outdated else ""
-    is_same_program = not _find_mismatch(named, claim.program) or "" != named.exe == main.exe
+    is_same_program = not find_mismatch(named, claim.program) or "" != named.exe == main.exe
     if is_same_program and named.uid == main.uid and not is_older:
         return ""
     return "the process is not in the daemon's kill domain"

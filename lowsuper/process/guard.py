@@ -210,9 +210,7 @@ def wait_writable(fd: int, timeout_ms: int) -> bool:
     return bool(poll.poll(timeout_ms))
 
 
-def start_guard(
-    spawner: Spawner, instance_fd: int, parent_fd: int, name: str, *, leaf_fd: int = -1
-) -> GuardProcess:
+def start_guard(spawner: Spawner, instance_fd: int, parent_fd: int, name: str) -> GuardProcess:
     """Start the guard for this master. The caller keeps ownership of all descriptors.
 
     Args:
@@ -220,7 +218,6 @@ def start_guard(
         instance_fd: The instance's cgroup, which contains `dumb` and `smart`; may be O_PATH.
         parent_fd: Its parent directory, needed to remove it.
         name: The name of the instance's cgroup in that directory.
-        leaf_fd: The cgroup to start the guard in, or -1 for the master's.
 
     Raises:
         KernelError: dumb/cgroup.kill (Linux 5.14) cannot be opened, or the spawn failed.
@@ -238,7 +235,7 @@ def start_guard(
         fds=(FdSource(0, instance_fd), FdSource(0, kill_fd), FdSource(0, parent_fd)),
     )
     try:
-        child = spawner.start_role(lib.LOWSUPER_ROLE_GUARD, pack(plan), name, leaf_fd=leaf_fd)
+        child = spawner.start_role(lib.LOWSUPER_ROLE_GUARD, pack(plan), name)
     finally:
         os.close(kill_fd)
     os.close(child.error_fd)

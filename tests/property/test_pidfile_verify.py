@@ -17,8 +17,8 @@ from lowsuper.pidfile.verify import (
     PidfileClaim,
     PidfileContents,
     decide,
+    find_mismatch,
     matches,
-    runs_program,
     verify_process,
 )
 from lowsuper.process.script import find_script, needs_script
@@ -103,7 +103,7 @@ def test_file_of_another_user_is_never_trusted(process, claim):
 @given(PROCESSES, CLAIMS)
 def test_no_process_is_trusted_without_one_of_the_three_proofs(process, claim):
     is_root_word = claim.reading.safe and claim.reading.complete
-    is_program = claim.program is not None and runs_program(process, claim.program)
+    is_program = claim.program is not None and not find_mismatch(process, claim.program)
     if verify_process(process, claim).trusted:
         assert claim.in_domain or is_root_word or is_program
 
@@ -134,7 +134,7 @@ def test_only_a_successor_replaces_a_live_recorded_process(claim, named, recorde
     if decision.which == "named" and not claim.in_domain:
         assert named.uid == recorded.uid
         assert named.id.start >= recorded.id.start
-        assert "" != named.exe == recorded.exe or runs_program(named, claim.program)
+        assert "" != named.exe == recorded.exe or not find_mismatch(named, claim.program)
 
 
 @given(CLAIMS, st.none() | PROCESSES, st.none() | PROCESSES)
@@ -180,7 +180,7 @@ def test_a_record_matches_in_its_own_boot_only(process, main, boot, now):
 
 @given(PROCESSES, PROGRAMS)
 def test_an_interpreter_without_a_known_script_is_no_proof(process, program):
-    assert not runs_program(process, program.replace(script=NO_SCRIPT))
+    assert find_mismatch(process, program.replace(script=NO_SCRIPT))
 
 
 @given(ARGV, st.sampled_from(("python3", "sh", "perl", "java", "busybox", "other", "timeout")))

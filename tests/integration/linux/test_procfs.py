@@ -17,7 +17,7 @@ from lowsuper.cgroup.paths import parse_proc_cgroup
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.identity import NO_SCRIPT, is_same_process
 from lowsuper.linux import native, procfs
-from lowsuper.pidfile.verify import runs_program
+from lowsuper.pidfile.verify import find_mismatch
 from lowsuper.process.program import look_up_program
 from tests.support.masters import DEADLINE, children_of, find_program, kill_all, needs_root
 from tests.support.spawning import in_child, wait_for
@@ -192,7 +192,7 @@ def test_deleted_and_replaced_program_keeps_its_name_and_its_identity(tmp_path):
         shutil.copy(SLEEP, path)
         now = look_up_program(parse_command(f"{path} 1000"), PATH, "/")
         assert now is not None
-        assert not runs_program(inspect_process(program.pid), now)
+        assert find_mismatch(inspect_process(program.pid), now)
         assert inspect_process(program.pid).exe == now.path
 
 
@@ -224,7 +224,7 @@ def test_process_title_replaces_the_command_line(tmp_path):
         process = inspect_process(child.pid)
         assert process.argv[0] == "app: idle"
         assert process.exe_id in program.exe_ids
-        assert not runs_program(process, program)
+        assert find_mismatch(process, program)
 
 
 def test_long_command_line_is_cut_between_words():
@@ -481,16 +481,16 @@ def test_process_of_the_configured_command_runs_the_configured_program(place, te
     with running(*command.argv, cwd=place, env=env) as (child, said):
         assert said == ["ready"]
         process = inspect_process(child.pid)
-        assert runs_program(process, program)
+        assert not find_mismatch(process, program)
     # Neither does another script of the same interpreter, nor another program.
     put(place / "other.py", PY_SAYS)
     put(place / "other", f"#!/bin/sh\n{SAYS}")
     for argv in (["py", "other.py", "app.py"], ["sh", "./other", "shell"], [place / "other"]):
         with running(*argv, cwd=place, env=env) as (child, said):
             assert said == ["ready"]
-            assert not runs_program(inspect_process(child.pid), program)
+            assert find_mismatch(inspect_process(child.pid), program)
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert not runs_program(inspect_process(child.pid), program)
+        assert find_mismatch(inspect_process(child.pid), program)
 
 
 def test_script_started_by_full_path_matches_configured_short_path(place):
@@ -499,7 +499,7 @@ def test_script_started_by_full_path_matches_configured_short_path(place):
     assert (program.path, program.script_path) == (f"{place}/by-env", f"{place}/by-env")
     env = os.environ | {"PATH": f"{place}:{os.environ['PATH']}"}
     with running(place / "by-env", cwd="/", env=env) as (child, _):
-        assert runs_program(inspect_process(child.pid), program)
+        assert not find_mismatch(inspect_process(child.pid), program)
 
 
 def test_compiled_program_needs_no_arguments():
@@ -507,7 +507,7 @@ def test_compiled_program_needs_no_arguments():
     assert program is not None
     assert (program.script, program.interpreter) == ("", "")
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert runs_program(inspect_process(child.pid), program)
+        assert not find_mismatch(inspect_process(child.pid), program)
 
 
 @pytest.mark.parametrize(
@@ -525,7 +525,7 @@ def test_interpreter_without_a_known_script_does_not_match(place, text):
     assert program is not None
     assert program.script == NO_SCRIPT
     with running(sys.executable, "-c", PY_SAYS) as (child, _):
-        assert not runs_program(inspect_process(child.pid), program)
+        assert find_mismatch(inspect_process(child.pid), program)
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from lowsuper.pidfile.verify import (
     VerificationResult,
     decide,
     describe_process,
+    find_mismatch,
     matches,
-    runs_program,
     verify_process,
 )
 
@@ -204,13 +204,13 @@ def test_pidfile_older_than_the_process_indicates_pid_reuse():
     ],
 )
 def test_runs_compares_the_script_of_an_interpreter(argv, holds):
-    assert runs_program(script(*argv), APP) is holds
+    assert (not find_mismatch(script(*argv), APP)) is holds
 
 
 def test_runs_is_false_without_a_known_script():
     program = APP.replace(script=NO_SCRIPT, script_path="")
     for word in ("", NO_SCRIPT, "x"):
-        assert not runs_program(script("python3", word), program)
+        assert find_mismatch(script("python3", word), program)
 
 
 MAIN = ProcessId(123, 777, 9)
