@@ -47,6 +47,7 @@ class RequestHandler:
     ) -> None:
         """Create the handlers. `front_pid` is the process outside the master's jail, or 0."""
         self._supervisor = supervisor
+        self._deployment = supervisor.master.deployment  # as of the last `on_settled`
         context, workers = RequestContext(supervisor, master, front_pid), WorkerPool(loop)
         self._events, self._waiters = EventStream(), WaitingClients(loop, supervisor)
         self._queries = QueryHandler(context, name, workers, self._events, self._waiters)
@@ -79,6 +80,9 @@ class RequestHandler:
         self._queries.on_state_change(name, state)
         self._waiters.on_state_change(name)
         self._reloads.on_state_change(name, state)
+        self._publish_state(name, state)
+
+    def _publish_state(self, name: str, state: State) -> None:
         if self._events.has_subscribers:
             self._events.publish(name, None, self._queries.render_state(name, state))
 
@@ -101,6 +105,12 @@ class RequestHandler:
     def on_settled(self) -> None:
         """Notify waiting clients that the supervisor has processed all queued events."""
         self._reloads.on_settled()
+        before, self._deployment = self._deployment, self._supervisor.master.deployment
+        if before is not self._deployment and self._events.has_subscribers:
+            # A trial can end without any change in the state of its daemon.
+            for name in sorted(before.in_progress - self._deployment.in_progress):
+                if (state := self._supervisor.states.get(name)) is not None:
+                    self._publish_state(name, state)
 
     def on_restored(self) -> None:
         """Clear the status cache, because a failed reload has been undone."""

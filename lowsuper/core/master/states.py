@@ -132,6 +132,12 @@ class Deployment(Record):
         return bool(self.rollouts or self.trials or self.changes)
 
     @property
+    def in_progress(self) -> NameSet:
+        """The daemons that are on trial or are waiting for their turn."""
+        queued = (each.queue for each in self.rollouts)
+        return frozenset(each.name for each in self.trials).union(*queued)
+
+    @property
     def unproven(self) -> NameSet:
         """The daemons whose trial is in progress or has ended without success."""
         return self.find(FAILED, UNCONFIRMED).union(each.name for each in self.trials)

@@ -699,3 +699,14 @@ def test_renamed_set_waits_for_the_successor_on_its_socket(masters):
         apply_badly(client, masters, f"{same_command}{BROKEN}{keys}".replace(":web", ":app"))
         wait_until(lambda: client.status()["admin-1"].rollout is None)
         assert serving(client).items() >= before.items()
+
+
+def test_apply_returns_after_a_trial_that_changes_no_state(masters):
+    """Without `min_uptime`, only the master's own timer ends the trial of a single daemon."""
+    text = f"[daemon:web]\n{SLEEP}auto_revert = true\nenv = V="
+    masters.start(f"{text}1\n")
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        apply(client, masters, f"{text}2\n")
+        web = client.why("web")
+        assert (web.run, web.ready, web.rollout) == (2, True, None)
