@@ -299,6 +299,8 @@ class _StartTracker:
         return self._is_starting(daemon, has_run=has_run or name in self._watched)
 
     def _is_starting(self, daemon: Daemon, *, has_run: bool) -> bool:
+        if daemon.type == "oneshot" and daemon.state == "stopping":
+            return True  # its result follows `post_stop` and the exit of its remaining processes
         if (
             daemon.run > self._watched.get(daemon.name, daemon.run)
             or daemon.state == "failed"

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 
+from lowsuper.client import ClientError
+from tests.integration.master.test_replicas import connect
 from tests.support.control import Client, socket_of
-from tests.support.masters import is_alive, need, needs_root, wait_gone, wait_text
+from tests.support.masters import DEADLINE, is_alive, need, needs_root, wait_gone, wait_text
 
 
 @contextmanager
@@ -115,6 +117,19 @@ def test_dependents_of_a_oneshot_wait_for_post_stop(masters, trace):
     with start(masters, keys) as (master, _):
         master.wait_ready()
         wait_text(trace, "post\nnext\n")
+
+
+@pytest.mark.parametrize("command", ["true", "false"])
+def test_apply_awaits_the_result_of_a_oneshot_with_post_stop(masters, trace, command):
+    masters.start("[daemon:db]\ncommand = sleep 600\n")
+    masters.write(
+        f"[daemon:db]\ncommand = sleep 600\n[daemon:migrate]\ncommand = {command}\n"
+        f"type = oneshot\nrestart = never\npost_stop = sleep 0.3; echo post >>{trace}\n"
+    )
+    with connect(masters) as client:
+        with nullcontext() if command == "true" else pytest.raises(ClientError, match="migrate"):
+            client.apply(wait=True, timeout=DEADLINE)
+        assert trace.read_text() == "post\n"
 
 
 def test_failed_reload_command_leaves_the_daemon_running(masters):
