@@ -100,7 +100,7 @@ class OutputRelay:
         self.partial_line = b""
         self._is_done = False
         self._started_at: Ns = 0
-        self._timer = ("relay", self.source)
+        self._timer = ("relay", id(self))
         owner.by_name.setdefault(name, []).append(self)
         owner.active[self] = None
         if capture is not None:
@@ -349,7 +349,7 @@ class OutputRelays:
             path = source.path or plan.log
         destination = -1
         if path is None or capture is not None:  # with a capture, nothing else tests the log
-            destination = move_high(_open_destination(plan, source, uid))
+            destination = _open_destination(plan, source, uid)
             if path is not None and S_ISREG(os.fstat(destination).st_mode):
                 os.close(destination)  # the relay opens the file, so that it can be reopened
                 destination = -1
@@ -362,7 +362,7 @@ class OutputRelays:
                 os.close(destination)
             raise
         opened.append(write_fd)
-        relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
+        relay = OutputRelay(self, plan.name, (read_fd, destination), capture)
         relay.file = None if path is None else (os.fsdecode(path), uid)
         relay.arguments = arguments
         try:
@@ -370,6 +370,10 @@ class OutputRelays:
         except OSError:
             relay.close()
             raise
+        # Not earlier, because a spawn copies all descriptors up to the highest one in its plan.
+        relay.source = move_high(read_fd)
+        if destination >= 0:
+            relay.destination = move_high(destination)
         if uid != os.geteuid():
             with suppress(PermissionError):  # the master may lack CAP_CHOWN
                 os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+from lowsuper.linux.native import lib
 from tests.support.masters import has_cgroups, need, status_of
 
 FEW, MANY = 60, 160  # the first daemons fit into the heap that the imports have left free
@@ -54,3 +55,22 @@ def test_per_daemon_cost_is_within_budget(measure):
         stop,
         memory,
     )
+
+
+@pytest.mark.parametrize("keys", ["", "log_maxsize = 1M"], ids=["plain", "rotated"])
+def test_spawn_of_a_relay_does_not_copy_the_descriptors_of_other_daemons(masters, tmp_path, keys):
+    """Otherwise the time to start daemons grows with the square of their number."""
+    need(bool(shutil.which("strace")), "strace")
+    path = tmp_path / "calls"
+    daemons = "".join(
+        f"[daemon:d{i}]\ncommand = sleep 1000\nlog = {tmp_path}/{i}.log\nlog_timestamps = true\n"
+        f"{keys}\n"
+        for i in range(12)
+    )
+    trace = ("strace", "-D", "-f", "-qq", "-e", "trace=close_range", "-o", str(path))
+    master = masters.start(daemons, prefix=trace)
+    assert master.stop() == 0
+    master.wait_end_of_output()
+    limits = re.findall(r"close_range\((\d+), \d+, CLOSE_RANGE_UNSHARE", path.read_text())
+    need(bool(limits), "clone3")
+    assert sum(int(each) > lib.LOWSUPER_HIGH_FD for each in limits) < 6  # the shared helpers
