@@ -19,6 +19,7 @@ from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, suppress
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
+from lowsuper.core.spec.model import is_scheduled
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
@@ -167,7 +168,8 @@ class _Resolver:
         if daemon.image is None or (found := self._find(daemon.image)) is None:
             return daemon
         root, settings = found
-        for volume in _unmounted(settings, [each.target for each in daemon.mounts]):
+        targets = [each.target for each in daemon.mounts]
+        for volume in () if _is_utility(daemon) else _unmounted(settings, targets):
             reason = f"data in the image's volume {volume} is lost at every restart"
             self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}", daemon.name)
         self.problems += _check_volumes(daemon, root)
@@ -346,6 +348,12 @@ def _join(words: Iterable[str]) -> str:
         word if word and _UNQUOTED.issuperset(word) else "'" + word.replace("'", "'\"'\"'") + "'"
         for word in words
     )
+
+
+def _is_utility(daemon: DaemonSpec) -> bool:
+    """Return whether a oneshot or job replaces the image's program, as with a database client."""
+    is_replaced = daemon.command != IMAGE_COMMAND or daemon.entrypoint is not None
+    return is_replaced and (daemon.kind == "oneshot" or is_scheduled(daemon))
 
 
 def _unmounted(settings: ImageSettings, targets: Sequence[str]) -> list[str]:

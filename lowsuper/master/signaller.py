@@ -63,7 +63,13 @@ class RunSignaller:
 
         def is_held() -> bool:
             pid, now = daemon_run.main_pid, self._loop.now()
-            if not (pid and now < until and entry_point.would_interrupt(pid, signal)):
+            if not (pid and entry_point.would_interrupt(pid, signal)):
+                return False
+            if now >= until:
+                self._context.log_line(
+                    f"warning: {daemon_run.name}: timed out waiting for the entry point script; "
+                    "an initialization may be incomplete; check the data, and raise stop_timeout"
+                )
                 return False
             self._loop.set_timer(("hold", pid), min(now + HOLD_INTERVAL, until), poll)
             return True

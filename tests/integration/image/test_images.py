@@ -77,6 +77,16 @@ def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layo
     host.wait("grep 'entry point' log")
     host.output("touch /run/out/go; lowsuper stop app && test -e /run/out/initialized")
     host.stop()
+    assert "stop_timeout" not in host.output("cat log")
+
+
+def test_interrupted_entry_point_script_is_reported(host):
+    script = "#!/bin/sh\ntouch /out/began; sleep 1000; exec true"
+    host.build(files={"/entry": script}, Entrypoint=["/entry"])
+    host.start(f"{LAYOUTS['daemon']}stop_timeout = 1s")
+    host.wait("test -e /run/out/began")
+    host.stop()
+    assert host.output("grep -c 'warning: app: .*stop_timeout' log") == "1\n"
 
 
 @pytest.mark.parametrize(
@@ -331,6 +341,19 @@ def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
     for key in ("uid=nobody", "command=lowsuper"):  # these exist only on the host
         host.write(layout + key)
         assert key in host.run("lowsuper check app.ini")[1]
+
+
+def test_job_with_its_own_command_gets_no_warning_about_volumes(host):
+    host.build(Cmd=["id"], Volumes={"/precious": {}})
+    host.output(f"lowsuper image pull {IMAGE}")
+    for keys, warns in (
+        ("type = oneshot\ncommand = true", False),
+        ("every = 1h\nentrypoint = id", False),
+        ("type = oneshot", True),
+        ("command = sleep 1000", True),
+    ):
+        host.write(LAYOUTS["daemon"] + keys)
+        assert ("/precious" in host.output("lowsuper check app.ini")) == warns
 
 
 def test_mount_in_a_jail_keeps_a_volume_only_if_its_source_is_kept(host):
