@@ -146,13 +146,8 @@ def _check_capabilities(status: dict[str, str]) -> Iterator[ReportRow]:
         observed = f"uid {os.geteuid()} lacks {len(missing)} of {len(CAPABILITIES)}"
         yield ReportRow(name, DEGRADED, observed, effect, "run lowsuper as root")
         return
-    yield ReportRow(
-        name,
-        OK,
-        "all required capabilities are present"
-        if not missing
-        else "the capabilities listed below are missing",
-    )
+    observed = f"all except {', '.join(missing)}" if missing else "all required capabilities"
+    yield ReportRow(name, OK, f"{observed} are present")
     for each in missing:
         effect = f"required for {_CAPABILITY_USES[each]}"
         advice = (

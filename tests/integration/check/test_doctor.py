@@ -200,6 +200,7 @@ def test_missing_capabilities_are_reported():
     rows = doctor(prefix=("setpriv", "--bounding-set=-sys_ptrace,-setpcap"))[1]
     assert "smart daemons" in rows["capability sys_ptrace"]["effect"]
     assert "SETPCAP" in rows["capability setpcap"]["advice"]
+    assert "sys_ptrace" in rows["capabilities"]["seen"]  # FILE may hide the other rows
 
 
 @needs_root
