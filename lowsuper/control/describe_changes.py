@@ -99,7 +99,7 @@ def _key(field: str) -> str:
 def _describe_value(value: FieldChange) -> Iterator[dict[str, object]]:
     """Yield one row for a changed field, or one per changed environment variable."""
     fields: dict[str, object] = {"daemon": value.daemon or None, "key": _key(value.field)}
-    if value.field == "env":
+    if value.field in ("env", "image_env"):
         old, new = _by_name(value.old), _by_name(value.new)
         for name in dict.fromkeys((*old, *new)):
             if old.get(name) != new.get(name):

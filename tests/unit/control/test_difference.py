@@ -10,6 +10,7 @@ from lowsuper.config.values import TIME
 from lowsuper.control.describe_changes import describe_changes
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import ConfigDiff, FieldChange, compare
+from lowsuper.core.spec.values import EnvChange
 from tests.support.config_world import load_text
 
 BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"
@@ -81,3 +82,14 @@ def test_variables_are_reported_without_their_values():
     found = describe_changes(compare(old, {each.name: each for each in old.daemons}, new))
     assert [each["variable"] for each in found["values"]] == ["PASSWORD", "TOKEN"]
     assert "secret" not in repr(found)
+
+
+def test_only_the_changed_variables_of_an_image_are_reported():
+    def with_version(version):
+        spec = load_text(BEFORE)
+        env = (EnvChange("PATH", "/bin"), EnvChange("VERSION", version))
+        return spec.replace(daemons=(spec.daemons[0].replace(image_env=env),))
+
+    old = with_version("1")
+    found = describe_changes(compare(old, {"web": old.daemons[0]}, with_version("2")))
+    assert [(x["key"], x["variable"]) for x in found["values"]] == [("image_env", "VERSION")]
