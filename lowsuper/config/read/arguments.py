@@ -171,6 +171,8 @@ def parse_environment(environ: Mapping[str, str]) -> tuple[Option, ...]:
     """
     result: list[Option] = []
     for variable, value in environ.items():
+        if variable == "LOWSUPER_INSTANCE" and "/" in value:
+            continue  # a path only selects a running master, like `-n`
         if variable.startswith(_PREFIXES) and variable not in _INTERNAL:
             name = variable.partition("_")[2].lower().replace("_", "-")
             origin = ConfigOrigin(ENVIRONMENT, 0, variable, value)

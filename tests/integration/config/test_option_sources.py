@@ -27,3 +27,8 @@ def test_reader_error_does_not_show_a_secret(variable, tmp_path):
 
 def test_etcd_file_option_is_validated_on_the_command_line():
     assert check("--legion", LEGION, "--legion-etcd-ca", "a /ca.pem").returncode == os.EX_CONFIG
+
+
+def test_instance_variable_may_select_a_master_by_its_path():
+    assert check(LOWSUPER_INSTANCE="/srv/shop.ini").returncode == 0
+    assert check(LOWSUPER_INSTANCE="shop").stdout.startswith("shop: ")
