@@ -21,9 +21,9 @@ _METHODS = {  # method: its description, and the word that counts it
 _OVERLAPPING = {"add": _METHODS["beside"][0], "remove": "removed when it is no longer needed"}
 
 
-def format_plan(plan: dict[str, Any]) -> str:
-    """Format a plan, with one line for the daemons that are treated alike."""
-    if not plan:
+def format_plan(changes: dict[str, Any]) -> str:
+    """Format the plan of a diff, with one line for the daemons that are treated alike."""
+    if not (plan := changes.get("plan")):
         return ""
     exits: dict[str, list[str]] = {}
     for each in plan["order"]:
@@ -32,9 +32,12 @@ def format_plan(plan: dict[str, Any]) -> str:
         for name in each["start"]:
             exits.setdefault(name, []).append(names)
     leaving = {name for each in plan["order"] for name in each["exit"]}
+    added = {*changes["added"]}
     groups: dict[str, list[str]] = {}
     for name, fields in plan["daemons"].items():
         text = _describe(fields, exits.get(name, []), is_awaited=name in leaving)
+        if name in added and fields["method"] == "in-place":  # its removal is being taken back
+            text = f"still running; {text}"
         groups.setdefault(text, []).append(name)
     lines = [f"{', '.join(names)}: {text}" for text, names in groups.items()]
     if count := len(plan["untouched"]):

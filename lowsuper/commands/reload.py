@@ -87,7 +87,7 @@ def diff(call: Invocation) -> int:
         print_json({"changes": changes})
     elif not call.has("quiet"):
         color = screen.wants_color(call.options.get("color", "auto"))
-        screen.write(format_changes(changes, color=color) + format_plan(changes.get("plan", {})))
+        screen.write(format_changes(changes, color=color) + format_plan(changes))
     return 0
 
 

@@ -111,6 +111,8 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
         assert (after.keys(), after["web"]) == (before.keys(), before["web"])
         assert after["redis"] != before["redis"]
         assert "up" in client.logs("redis")
+        masters.write(with_cache(masters, "redis"))
+        assert "redis: still running" in run(masters, "diff")[1]
 
         client.reexec()
         apply(client, masters, with_cache(masters, "valkey"))
