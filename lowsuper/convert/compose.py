@@ -51,7 +51,7 @@ _REASONS = {
 _HANDLED_KEYS = (
     *("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir", "profiles"),
     *("cap_add", "cap_drop", "image", "build", "init", "healthcheck"),
-    *("container_name", "networks", "links", "expose"),
+    *("container_name", "networks", "links", "expose", "shm_size"),
 )
 """The keys that `_convert_key` skips, because they are read elsewhere or a general rule applies."""
 _DEFINITIONS = ("services", "version", "name", "secrets", "configs")

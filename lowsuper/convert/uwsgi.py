@@ -51,7 +51,7 @@ _SERVER_OPTIONS = frozenset(
     (
         *("pidfile", "pidfile2", "safe-pidfile", "master-fifo", "stats", "setns-socket"),
         *("daemonize", "daemonize2", "logto", "logto2", "logger", "log-backupname"),
-        *("logfile-chmod", "logfile-chown"),
+        *("logfile-chmod", "logfile-chown", "chmod-socket"),
     )
 )
 """Options that create, bind or modify a file or address that the running uWSGI owns."""
@@ -341,7 +341,8 @@ class _UwsgiConverter:
         elif name:
             self._config.note(_OWNED, key)
         is_default = key in _DEFAULTS and value.lower() in ("", "1", "true", "yes", "on")
-        return not is_kept and (bool(name) or is_default)
+        is_request_log = key == "log-format" and value not in ("text", "json")
+        return not is_kept and (bool(name) or is_default or is_request_log)
 
     def _add_daemon(self, row: OptionDefinition, value: str) -> bool:
         """Convert a daemon option to a section; return False if it cannot be parsed."""

@@ -130,3 +130,21 @@ def test_only_the_selected_section_is_converted(convert, section, commands):
 )
 def test_section_of_another_syntax(convert, name, text):
     assert [each.command.text for each in load_text(convert(name, text)[0]).daemons] == ["b"]
+
+
+@pytest.mark.parametrize("option", ["chmod-socket = 777", "chmod-socket", "log-format = %(uri)"])
+def test_option_for_the_application_server_does_not_reach_lowsuper(convert, option):
+    text, losses = convert("a.ini", f"[uwsgi]\n{option}\nattach-daemon = a\n")
+    assert not losses
+    assert not load_text(text).notices
+    assert load_text(f"{text}listen = /run/a.sock\n").socket_mode is None
+
+
+def test_log_format_of_lowsuper_is_kept(convert):
+    text, _ = convert("a.ini", "[uwsgi]\nlog-format = json\nattach-daemon = a\n")
+    assert load_text(text).log_format == "json"
+
+
+def test_shm_size_is_no_loss(convert):
+    pytest.importorskip("yaml")
+    assert not convert("a.yml", "services: {a: {image: b, shm_size: 2gb}}", images=True)[1]
