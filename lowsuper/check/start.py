@@ -199,6 +199,8 @@ class _Start:
             if self._files.has_host_root:
                 return path  # reading it explains the error
             raise KernelError(key, error.errno or 0, path) from None
+        if self._daemon.root == IMAGE_ROOT and file.host and os.stat(file.host).st_uid:
+            return ""  # the owner may be the user of the image, which is not cached
         return path if file.mode and self._files.has_host_root else file.host
 
     def _read_input(self, key: str, value: str, syntax: str) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.image_host import LAYOUTS, Host
+from tests.support.image_host import IMAGE, LAYOUTS, Host
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -72,3 +72,13 @@ def test_apply_accepts_paths_that_other_mounts_make_usable(host):
         host.write(DAEMON + keys)
         host.output("lowsuper apply")
         host.wait("lowsuper is-ready app")
+
+
+def test_owner_of_an_envfile_is_judged_once_the_user_of_the_image_is_known(tmp_path):
+    with Host(tmp_path) as host:
+        host.build(Cmd=["id"], User="77")
+        host.write(LAYOUTS["daemon"] + "envfile = /run/own")
+        host.output("echo A=1 >/run/own; chmod 600 /run/own; chown 77 /run/own")
+        host.output(f"lowsuper check app.ini && lowsuper image pull {IMAGE}")
+        host.output("lowsuper check app.ini && chown 78 /run/own")
+        assert "/run/own" in host.output("lowsuper check app.ini", 78)
