@@ -19,7 +19,7 @@ from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
-from lowsuper.process.user import resolve_gid, resolve_uid
+from lowsuper.process.user import drop_privileges, resolve_gid, resolve_master, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -239,6 +239,26 @@ def make_log_directory(path: str) -> None:
             raise pathpolicy.wrap("mkdir", directory, error) from None
     finally:
         os.umask(umask)
+
+
+def make_log_directory_as_user(spec: MasterSpec, path: str) -> None:
+    """Let the user that the master will switch to create the directories of a log, if it can.
+
+    The master could otherwise neither rotate that log nor create another one beside it.
+    """
+    path = locate_file(path)
+    if os.geteuid() or os.path.isdir(os.path.dirname(path)):
+        return
+    with suppress(OSError, LowsuperError):  # root creates what is still missing
+        if (identity := resolve_master(spec)) is None:
+            return
+        if (pid := os.fork()) == 0:
+            try:
+                drop_privileges(identity)
+                make_log_directory(path)
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
 
 
 PREFIX = "lowsuper: "

@@ -173,6 +173,24 @@ def test_master_rotates_its_log_after_switching_user(open_masters, home):
     wait_replaced(log, inode)
 
 
+def test_directory_of_logto_is_created_as_the_configured_user(open_masters, home):
+    logs = home / "new" / "logs"
+    options = f"uid = {USER}\ngid = {GROUP}\nlog-mkdir = true\nlogto = {logs}/master"
+    open_masters.begin(f"{options}\n{TALKER}log = {logs}/daemon")
+    wait_listening(socket_of(open_masters))
+    wait_text(logs / "daemon", "line")
+    assert access_of(logs) == access_of(logs.parent) == (USER, GROUP, 0o755)
+
+
+def test_root_creates_the_directory_of_logto_if_the_user_cannot(open_masters):
+    log = open_masters.directory / "closed" / "logs" / "log"
+    log.parent.parent.mkdir(0o755)
+    open_masters.begin(f"uid = {USER}\ngid = {GROUP}\nlog-mkdir = true\nlogto = {log}\n{TALKER}")
+    wait_listening(socket_of(open_masters))
+    wait_text(log, "line")
+    assert access_of(log.parent) == (0, 0, 0o755)
+
+
 def test_reopen_follows_the_replaced_directory_of_a_rotated_log(masters):
     log = masters.directory / "logs" / "log"
     log.parent.mkdir()
