@@ -11,10 +11,13 @@ from lowsuper.control.protocol import (
     RequestError,
     quote,
 )
+from lowsuper.core.daemon import Up
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
+from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.model import MANUAL, is_alias, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.linux.procfs import ancestors_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,7 +28,6 @@ if TYPE_CHECKING:
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.daemon import Up
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.devices import DeviceStatus
@@ -170,7 +172,19 @@ class RequestContext:
 
     def post(self, connection: ClientConnection, command: str, *names: str) -> None:
         """Queue a client's command for the supervisor."""
-        self.supervisor.post(ControlCommand(command, names, f"uid {connection.peer.uid}"))
+        peer = connection.peer
+        callers = self._find_oneshots(peer.pid) if names else ()
+        self.supervisor.post(ControlCommand(command, names, f"uid {peer.uid}", callers))
+
+    def _find_oneshots(self, pid: int) -> tuple[str, ...]:
+        """Return the running oneshots whose main process is this one or one of its ancestors."""
+        states, oneshots = self.supervisor.states, index_of(self.supervisor.spec).oneshots
+        running = {each.pid: name for name in oneshots if isinstance(each := states.get(name), Up)}
+        try:
+            lineage = (pid, *ancestors_of(pid)) if running and pid else ()
+        except OSError:  # a stop must work even without a free descriptor
+            return ()
+        return tuple(running[each] for each in lineage if each in running)
 
     def resolve(self, names: tuple[str, ...]) -> Generator[bytes, None, list[str]]:
         """Resolve patterns to existing daemon names, yielding to the event loop."""

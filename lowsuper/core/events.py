@@ -517,6 +517,7 @@ class ControlCommand(Record):
     command: str
     names: tuple[str, ...] = ()
     client: str = "control"  # identifies the client in the log
+    callers: tuple[str, ...] = ()  # the oneshot to which the client belongs, if any
 
 
 class DisabledChanged(Record):

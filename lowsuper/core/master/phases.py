@@ -464,7 +464,9 @@ def _on_control_command(
     configured = index_of(spec).by_name
     known = daemons if event.command == "stop" else configured  # a removed daemon may still run
     names = tuple(name for name in event.names if name in known)
-    state, actions = requests.handle_command(spec, state, event.command, names, daemons)
+    state, actions = requests.handle_command(
+        spec, state, event.command, names, daemons, spared=event.callers
+    )
     # A cancelled start may have been the last one that the current task was waiting for.
     state, more = _advance(spec, state, daemons, now)
     return state, (*actions, *more)

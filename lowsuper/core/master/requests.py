@@ -50,6 +50,7 @@ def handle_command(
     daemons: Daemons,
     *,
     reason: str = "restart",
+    spared: Names = (),
 ) -> Result:
     """Apply a command to the named daemons; return the new state and the actions.
 
@@ -59,10 +60,12 @@ def handle_command(
             resumes the schedule of manually stopped daemons.
         names: Daemons that exist in `spec`.
         reason: The reason for a restart, for the log.
+        spared: Dependents that keep running. A oneshot that has sent the command would otherwise
+            be interrupted, run again and repeat the command.
     """
     match command:
         case "stop":
-            return _stop(spec, state, names, daemons)
+            return _stop(spec, state, names, daemons, spared)
         case "allow":
             return _allow(spec, state, names), ()
         case "reset-failed":
@@ -86,7 +89,7 @@ def handle_command(
                 # A oneshot that was reset or interrupted would keep them from starting.
                 needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
                 names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)
-            return _restart(spec, state, names, daemons, reason)
+            return _restart(spec, state, names, daemons, reason, spared=spared)
         case _:
             return _start(spec, state, names, daemons)
 
@@ -223,7 +226,9 @@ def _log_missed_runs(
             yield Log(ScheduledRunSkipped(name))
 
 
-def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
+def _stop(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, spared: Names
+) -> Result:
     state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
     stopped = frozenset(state.manually_stopped)
     newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
@@ -242,14 +247,22 @@ def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) 
     # Like its failure, the interruption of a oneshot leaves its running dependents alone.
     aborted = {n for n in index_of(spec).oneshots & {*names} if not is_inactive(daemons.get(n))}
     others = tuple(name for name in names if name not in aborted)
-    state, actions = stop_order.stop_with_dependents(spec, state, others, TERMINATE, daemons)
+    state, actions = stop_order.stop_with_dependents(
+        spec, state, others, TERMINATE, daemons, spared=spared
+    )
     state, aborts = stop_order.stop(spec, state, aborted, TERMINATE, daemons)
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*logs, *lookups, *resets, *actions, *aborts, *more)
 
 
 def _restart(
-    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str
+    spec: MasterSpec,
+    state: MasterState,
+    names: Names,
+    daemons: Daemons,
+    reason: str,
+    *,
+    spared: Names,
 ) -> Result:
     """Restart the active daemons among `names`, and start the others."""
     stopped = tuple(name for name in names if is_stopped(state, name, daemons))
@@ -266,7 +279,9 @@ def _restart(
         state = _attend(spec, state, enabled)
         rest = {*enabled}.difference(overlapping)
         state = legion.restart_when_down(state, rest, reloading, daemons)
-        state, restarts = _restart_active(spec, state, rest, daemons, reason, others=stopped)
+        state, restarts = _restart_active(
+            spec, state, rest, daemons, reason, others=stopped, spared=spared
+        )
         actions = (*refusals, *renames, *restarts)
     state, starts = _start(spec, state, stopped, daemons)
     return state, (*actions, *starts)
@@ -280,11 +295,13 @@ def _restart_active(
     reason: str,
     *,
     others: Names,
+    spared: Names,
 ) -> Result:
     """Stop and start daemons. `others` are started next and may have to wait for them."""
     index, order = index_of(spec), state.order
     needed = names - dependencies.find_non_propagating(spec, state, daemons)
-    affected = names.union(dependencies.with_dependents(spec, state, needed, daemons))
+    dependents = {*dependencies.with_dependents(spec, state, needed, daemons)}.difference(spared)
+    affected = names | dependents
     to_stop = {name for name in affected - order.restarting if not is_stopped(state, name, daemons)}
     concerned = (index.cohort_of.get(name) for name in (*to_stop, *others, *order.waiting))
     is_ordered = any(cohort is not None and cohort.nodes for cohort in concerned)

@@ -79,10 +79,16 @@ def stop_unsupervised(
 
 
 def stop_with_dependents(
-    spec: MasterSpec, state: MasterState, names: Names, mode: str, daemons: Daemons
+    spec: MasterSpec,
+    state: MasterState,
+    names: Names,
+    mode: str,
+    daemons: Daemons,
+    *,
+    spared: Names = (),
 ) -> Result:
-    """Stop these daemons and all daemons that require them. `mode` is as in `stop`."""
-    excluded = state.order.waiting.union(names)
+    """Stop these daemons and those that require them, except `spared`. `mode` is as in `stop`."""
+    excluded = state.order.waiting.union(names, spared)
     dependents = {
         name
         for name in with_dependents(spec, state, names, daemons)

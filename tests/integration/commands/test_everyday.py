@@ -88,3 +88,16 @@ def test_job_reaches_its_own_master_if_that_has_the_daemon(masters):
     other.wait_event("DaemonStopping", name="web")
     own.wait_event("DaemonCompleted", name="job")
     assert len(other.find_events("DaemonStarted", name="web")) == 1
+
+
+@pytest.mark.parametrize("kind", ["type = oneshot", "every = 1h"])
+@pytest.mark.parametrize("script", ["{0} restart db", "{0} stop db && {0} start db"])
+def test_job_survives_its_own_request_to_stop_a_dependency(masters, kind, script):
+    command = script.format(quote(*Master.program))
+    master = masters.begin(f"{STACK}[daemon:job]\n{kind}\nrequires = proxy\ncommand = {command}\n")
+    master.wait_event("DaemonStopping", name="db")
+    assert not master.find_events("DaemonStopping", name="job")
+    master.wait_event("DaemonCompleted", name="job")
+    assert len(master.find_events("DaemonStarted", name="job")) == 1
+    assert len(master.find_events("DaemonStarted", name="db")) == 2
+    assert Shell(masters.directory / ".run").pipe("wait", "proxy").returncode == 0
