@@ -84,9 +84,9 @@ class EditionReader:
         self._note_sections(file, parsed)
         declared = {*declarations}
         lines = [
-            settings.prepare(x, file.path, here, self._problems).replace(base=file.base or here)
+            line.replace(base=file.base or here)
             for x in secrets.hide_keys(parsed.lines)
-            if x not in declared
+            if x not in declared and (line := settings.prepare(x, file.path, here, self._problems))
         ]
         return parsed.replace(lines=tuple(lines), issues=(*parsed.issues, *issues))
 

@@ -25,31 +25,45 @@ _NOT_FILES = ("none", "auto", "inherit", "true", "false", "yes", "no", "on", "of
 _POLICIES = ("", "off", "default", "strict")
 
 
-def prepare(line: ConfigLine, path: str, here: str, problems: list[ConfigProblem]) -> ConfigLine:
-    """Resolve the quotes, the escapes and `%(here)` in a value as it was written."""
+def prepare(
+    line: ConfigLine, path: str, here: str, problems: list[ConfigProblem]
+) -> ConfigLine | None:
+    """Resolve the quotes, the escapes and `%(here)` in a value; return None for an invalid path."""
 
-    def report(reason: str, advice: str, *, is_error: bool = False) -> None:
+    def report(reason: str, advice: str) -> None:
         origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
-        problems.append(ConfigProblem(origin, reason, advice=advice, is_error=is_error))
+        problems.append(ConfigProblem(origin, reason, advice=advice))
 
     def rewrite(name: str, value: str) -> str:
         if name == "env" and env.looks_like_several(value):
-            report("only one variable is set", "use one env line for each, or quote the value")
+            report("more than one variable", "use one env line for each, or quote the value")
         return env.mark(value) if name == "env" else value
 
     if not line.section:
-        report("option outside a section", "put it in [lowsuper]", is_error=True)
+        report("option outside a section", "put it in [lowsuper]")
     value = line.value.replace("%%(", f"{PERCENT}(")
     if "%(here)s" in value:
-        report("the s after %(here) becomes part of the path", "remove it")
+        report("the s after %(here) would become part of the path", "remove it")
+        value = value.replace("%(here)s", "%(here)")
     if _takes_text(line):
-        if ";" in value and remove_comments(value, ";") != value:
-            report("the text after ; is part of the value", "start a comment with #, or use quotes")
-        if line.key != "env":
-            name, text, _ = env.split(value)
-            value = name + text if options.normalize(line.key) == "run-env" else unquote(value)
+        if ";" in value and (bare := remove_comments(value, ";")) != value:
+            report("a semicolon does not start a comment here", "write #, or quote the value")
+            value = bare.rstrip()
+        name = options.normalize(line.key)
+        if name not in ("env", "run-env") and _has_shell_syntax(value):
+            advice = "write $(HOME) or $(NAME), or use single quotes for literal text"
+            report("~ and $NAME are not expanded here", advice)
+            return None
+        if name != "env":
+            value = "".join(env.split(value)[:2]) if name == "run-env" else unquote(value)
     value = _rewrite_settings(line.key, value, rewrite)
     return line.replace(value=value.replace("%(here)", here))
+
+
+def _has_shell_syntax(value: str) -> bool:
+    """Return whether a shell would expand a tilde or a variable in a path or name."""
+    has_tilde = value.lstrip('"-').startswith("~")  # an optional envfile starts with a hyphen
+    return has_tilde or ("$" in value and env.VARIABLE in env.mark(f"PATH={value}"))
 
 
 def _takes_text(line: ConfigLine) -> bool:

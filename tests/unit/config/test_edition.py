@@ -123,6 +123,16 @@ def test_env_option_and_items():
         ("log = none", "", 6),
         ("log = append:/var/log/web.log", "", 6),
         ("log = ~/web.log", "", 6),
+        ("log = /var/log/${APP}.log", "", 6),
+        ("log = web.log ; comment", "", 6),
+        ("envfile = -~/.env", "", 6),
+        ('pidfile = "$HOME/web.pid"', "", 6),
+        ("uid = $USER", "", 6),
+        ("chdir = %(here)s/app", "", 6),
+        ('env = A="1",B="2"', "", 6),
+        ('env = "A=1" "B=2"', "", 6),
+        ("env =\n  A=1\n  B=2", "", 6),
+        ("", "logto = ~/master.log", 3),
         ("", "chdri = /srv", 3),
         ("", "vacuum = flase", 3),
         ("uid = app", "env = A=${HOME:-/}/bin", 3),
@@ -137,15 +147,19 @@ def test_error(keys, options, line):
     [
         "chdir = %(hree)/app",
         "chdir = %(chdir)/app",
-        "chdir = %(here)s/app",
         "chdir = /app/%(process_num)02d",
-        "chdir = /app ; comment",
-        'env = A="1",B="2"',
-        "env = A=1\n  B=2",
     ],
 )
 def test_near_miss_is_a_warning(keys):
     assert find(keys, "chdir = /srv") == [(6, False)]
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [("'~/$A ; b'", "~/$A ; b"), ("/mnt/c$/a~", "/mnt/c$/a~"), ("$(HOME)/app", "/home/$a/app")],
+)
+def test_path_with_special_characters(written, meant):
+    assert daemon(f"chdir = {written}", environ={"HOME": "/home/$a"}).chdir == meant
 
 
 def test_paths_start_at_the_file():
