@@ -23,7 +23,7 @@ EQUIVALENT_KEYS = {
     "killasgroup": "stop_group",
     "exitcodes": "success_codes",
     "stdout_logfile": "log",
-    "stderr_logfile": "log",
+    "stderr_logfile": "log_stderr",
     "logfile": "log",
     "stdout_logfile_maxbytes": "log_maxsize",
     "stdout_logfile_backups": "log_backups",
@@ -52,6 +52,8 @@ EQUIVALENT_KEYS = {
     "supplementarygroups": "add-gid",
     "ttypath": "tty",
     "standardoutput": "log",
+    "standarderror": "log_stderr",
+    "oncalendar": "at",
     "oomscoreadjust": "oom_score",
     "limitnofile": "rlimit_nofile",
     "limitnproc": "rlimit_nproc",
@@ -79,6 +81,7 @@ EQUIVALENT_KEYS = {
     "container_name": "name",
     "volumes": "mounts",
     "ports": "listen",
+    "schedule": "at",
     "logto": "log",
     "program": "command",
 }
@@ -90,6 +93,7 @@ ADVICE = {
     **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),
     "priority": "use `requires` or `after` to set the start order",
     "redirect_stderr": "remove it; `log` captures both stdout and stderr",
+    "edition": "put it in [lowsuper]",
     "image": "set the image key in a [daemon:NAME] section",
 }
 """Advice for keys of other supervisors that have no lowsuper equivalent."""

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 KINDS = ("exec", "tcp", "unix", "http", "file", "log", "pidfile", "notify", "fd")
 HEALTH_KINDS = ("exec", "tcp", "unix", "http")  # repeatable probes, usable as health checks
 TYPES = ("simple", "oneshot")
+_SYSTEMD_TYPES = {"notify": "ready = notify", "forking": "pidfile = PATH"}
 ACCESS = ("main", "all")
 _KINDS_WITHOUT_TARGET = ("pidfile", "notify")  # kinds without a target
 _READY_SYNTAX = (
@@ -35,6 +36,8 @@ _MAX_SUGGESTIONS = 20  # suggestions are slow with many daemons
 
 def parse_type(text: str) -> str:
     """Parse the daemon type: simple or oneshot."""
+    if advice := _SYSTEMD_TYPES.get(text):
+        raise ValueError(f"must be one of {', '.join(TYPES)}; write {advice} instead")
     return parse_choice(text, TYPES)
 
 

@@ -252,6 +252,8 @@ def test_file_of_another_tool_is_detected(text, tool):
         ("directory", "chdir"),
         ("depends_on", "requires"),
         ("stdout_logfile", "log"),
+        ("stderr_logfile", "log_stderr"),
+        ("schedule", "at"),
         ("WorkingDirectory", "chdir"),
         ("COMMAND", "command"),
     ],
@@ -259,6 +261,19 @@ def test_file_of_another_tool_is_detected(text, tool):
 def test_key_of_another_tool_suggests_the_equivalent(key, ours):
     found = problems_of(f"[daemon:a]\ncommand = x\n{key} = y\n")
     assert [each.advice for each in found] == [f"did you mean {ours}?"]
+
+
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        ("type = notify", "ready = notify"),
+        ("type = forking", "pidfile"),
+        ("edition = 2", "[lowsuper]"),
+    ],
+)
+def test_misplaced_setting_names_its_remedy(line, remedy):
+    (problem,) = problems_of(f"[daemon:a]\ncommand = x\n{line}\n")
+    assert remedy in problem.reason + problem.advice
 
 
 def test_foreign_key_hints_ignore_the_suggestion_limit():
