@@ -65,7 +65,8 @@ class Daemon(_JsonObject):
     rollout: str | None = None  # in a rolling restart: queued, active, failed or skipped
     standby: str | None = None  # the daemon's legion, if this node is not its lord
     disabled: bool = False  # stays stopped until it is enabled
-    smart: bool = False  # has a pidfile and outlives the master
+    smart: bool = False  # has a pidfile
+    stops_with_master: bool = False  # although it is smart, as in a legion
     pidfile: str | None = None
     type: str = "simple"  # simple or oneshot
     requires: list[str] = []  # noqa: RUF012  # required dependencies; never mutated

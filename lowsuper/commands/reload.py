@@ -158,7 +158,7 @@ def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> s
     Removed daemons are listed separately. A smart one is stopped only if it is a surplus replica.
     """
     active = [x for x in daemons if x.state not in STOPPED_STATES and x.name not in removed]
-    smart = sum(each.smart for each in active)
+    smart = sum(each.smart and not each.stops_with_master for each in active)
     plain = len(active) - smart
     parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
     parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []

@@ -21,7 +21,7 @@ from lowsuper.core.daemon.transitions import decide_restart, follows_restart_pol
 from lowsuper.core.report import messages
 from lowsuper.core.report.history import Failure
 from lowsuper.core.report.log_events import DaemonDied, WatchLoopDetected
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.model import outlives_master, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -245,6 +245,8 @@ def _describe_situation(spec: DaemonSpec, state: State, info: DaemonRuntimeInfo)
 def _describe_optional(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str, object]:
     """Return the fields that most daemons lack."""
     fields: dict[str, object] = {}
+    if spec.pidfile is not None and not outlives_master(spec):
+        fields["stops_with_master"] = True
     if spec.log_stderr not in (None, spec.log):
         fields["has_stderr_log"] = True
     for at, event in history.events if spec.watch and history is not None else ():

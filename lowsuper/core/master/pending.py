@@ -16,7 +16,7 @@ from lowsuper.core.master.states import (
     START,
     UNCONFIRMED,
 )
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.model import outlives_master, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ def find_unsupervised(
     return tuple(
         each.name
         for each in select_enabled(state, index_of(spec).select(candidates))
-        if each.pidfile is not None and each.legion is None and each.survives
+        if outlives_master(each)
         if type(daemons.get(each.name)) is Down and each.name not in state.order.stopping
     )
 

@@ -27,6 +27,7 @@ from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_successors, find_unsupervised, is_stopped
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DependencyUnavailable
+from lowsuper.core.spec.model import outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ def find_stopped_smart(
     return [
         each
         for each in index_of(spec).select(names)
-        if each.pidfile is not None and each.legion is None and each.survives
+        if outlives_master(each)
         if is_stopped(state, each.name, daemons) and each.name not in state.order.stopping
     ]
 

@@ -18,7 +18,7 @@ from lowsuper.core.master.pending import (
     select_enabled,
 )
 from lowsuper.core.master.states import NONE, RELOAD, START
-from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,8 +62,7 @@ def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemon
 
 
 def _is_stopped_by_reload(daemon: DaemonSpec, current: State | None) -> bool:
-    is_readopted = daemon.pidfile is not None and daemon.legion is None and daemon.survives
-    return not (is_readopted or is_inactive(current) or is_going_down(current))
+    return not (outlives_master(daemon) or is_inactive(current) or is_going_down(current))
 
 
 def _is_in_progress(oneshot: State | None) -> bool:
@@ -82,7 +81,7 @@ def _is_unfit_for_adoption(spec: DaemonSpec, daemon: State | None) -> bool:
 
     Adoption assumes that the daemon has reported ready, and takes a successor for a leftover.
     """
-    if spec.pidfile is None or spec.legion is not None or not spec.survives:
+    if not outlives_master(spec):
         return False
     if daemon is None or (spec.notify_pid and isinstance(daemon, Up)):
         return False

@@ -445,6 +445,11 @@ def min_uptime_of(spec: DaemonSpec) -> Ns:
     return OVERLAP_MIN_UPTIME if spec.overlap and not is_scheduled(spec) else Ns(0)
 
 
+def outlives_master(spec: DaemonSpec) -> bool:
+    """Return whether a shutdown or reload leaves a daemon running, to be adopted again."""
+    return spec.pidfile is not None and spec.legion is None and spec.survives
+
+
 def starts_with_master(spec: DaemonSpec) -> bool:
     """Return whether a daemon starts automatically with the master.
 

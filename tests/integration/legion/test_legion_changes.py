@@ -21,6 +21,7 @@ from tests.support.etcd import Certificates
 from tests.support.masters import needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
+from tests.support.shell import Shell
 
 pytestmark = needs_root
 
@@ -102,6 +103,17 @@ def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, optio
         wait_until(lambda: control.status()["job"].standby, "the node is still the lord")
         with pytest.raises(ClientError, match="no longer the lord"):
             control.await_up(response, time.monotonic() + 10)
+
+
+def test_reload_counts_a_smart_daemon_as_restarted(masters, options):
+    smart = f"{JOB}pidfile = {masters.directory}/job.pid\ndaemonize = true\n"
+    master = masters.start(options + smart)
+    with connect(socket_of(masters)) as control:
+        pid = wait_job(control)
+    result = Shell(masters.directory / ".run").pipe("reload", LOWSUPER_SOCKET=socket_of(masters))
+    assert result.stdout.startswith("restarting 1 daemon (")
+    wait_gone(pid)
+    assert master.stop() == 0
 
 
 @pytest.mark.parametrize("valor", [0, 10])
