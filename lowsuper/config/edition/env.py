@@ -28,10 +28,9 @@ def split(assignment: str) -> tuple[str, str, str]:
     name, equals, value = unquote(assignment).partition("=")
     if unquote(assignment) != assignment:
         return name + equals, value, assignment[0]
-    bare = unquote(value.lstrip())
-    return (
-        (name + equals, value, "") if bare == value.lstrip() else (name + equals, bare, value[-1])
-    )
+    value = value.lstrip()
+    bare = unquote(value)
+    return name + equals, bare, "" if bare == value else value[-1]
 
 
 def mark(assignment: str) -> str:

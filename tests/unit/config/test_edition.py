@@ -75,6 +75,8 @@ def test_block_in_a_daemon_section_can_be_indented():
         ("V=ab%cd%n", "ab%cd%n"),
         ('V="My # shop, A=1" # comment', "My # shop, A=1"),
         ('"V=a b"', "a b"),
+        ("V = a b", "a b"),
+        ('V = " a"', " a"),
         ('V=""a""', '"a"'),
         ("V=O'Brien # comment", "O'Brien"),
         ("V='$A $$ ${'", "$A $$ ${"),
