@@ -11,7 +11,9 @@ import os
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.command import ends_with_exec, parse_command
 from lowsuper.linux import proc
+from lowsuper.linux.holders import link_target, read_link
 from lowsuper.process.script import split_shell
+from lowsuper.process.signals import list_descendants
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,9 +38,6 @@ def is_serving(pid: int) -> bool:
 
     The temporary server of an initialization uses only a UNIX socket or the loopback interface.
     """
-    from lowsuper.linux.holders import link_target, read_link
-    from lowsuper.process.signals import list_descendants
-
     sockets = {link_target(inode) for inode in _list_listeners(pid)}
     links: set[str] = set()
     with suppress(OSError):
