@@ -441,7 +441,7 @@ def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     if replicas := [x.name for x in related if x.ready and x.name != daemon.name and not old]:
         return f"still serving: {abridge(replicas)}"
     if not old:
-        return "no old process is serving" if daemon.run > 1 else ""
+        return "no old process of this name is serving" if daemon.run > 1 else ""
     return f"the old process (pid {old[-1].pid}) is still serving"
 
 
