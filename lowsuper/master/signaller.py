@@ -79,7 +79,9 @@ class RunSignaller:
                 self.signal(daemon_run.name, run, signal, group=False)
 
         has_own_sockets = not self._context.supervisor.specs[name].listen
-        if (has_own_sockets and entry_point.is_serving(daemon_run.main_pid)) or not is_held():
+        if has_own_sockets and entry_point.is_serving(daemon_run.main_pid, daemon_run.members):
+            return False
+        if not is_held():
             return False
         self._context.log_line(f"{name}: the stop signal waits for the entry point script")
         return True

@@ -11,13 +11,11 @@ import os
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.command import ends_with_exec, parse_command
 from lowsuper.linux import proc
-from lowsuper.linux.holders import link_target, read_link
 from lowsuper.process.script import split_shell
-from lowsuper.process.signals import list_descendants
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 LISTENING = b"0A"  # TCP_LISTEN in /proc/PID/net/tcp
 
@@ -33,19 +31,23 @@ def would_interrupt(pid: int, signal: int) -> bool:
         return False
 
 
-def is_serving(pid: int) -> bool:
-    """Return whether a script's descendants listen on a TCP port of all addresses.
+def is_serving(pid: int, list_members: Callable[[], list[int]]) -> bool:
+    """Return whether a process of a script's daemon listens on a TCP port of all addresses.
 
     The temporary server of an initialization uses only a UNIX socket or the loopback interface.
     """
-    sockets = {link_target(inode) for inode in _list_listeners(pid)}
-    links: set[str] = set()
+    sockets = {f"socket:[{inode}]" for inode in _list_listeners(pid)}
     with suppress(OSError):
-        for child in list_descendants(pid) if sockets else ():
+        return bool(sockets) and any(sockets.intersection(_list_links(m)) for m in list_members())
+    return False
+
+
+def _list_links(pid: int) -> Iterator[str]:
+    """Yield the targets of the descriptors of a process."""
+    with suppress(OSError):
+        for fd in os.listdir(f"/proc/{pid}/fd"):
             with suppress(FileNotFoundError):
-                directory = f"/proc/{child}/fd"
-                links.update(read_link(f"{directory}/{fd}") for fd in os.listdir(directory))
-    return not sockets.isdisjoint(links)
+                yield os.readlink(f"/proc/{pid}/fd/{fd}")
 
 
 def _list_listeners(pid: int) -> Iterator[int]:
