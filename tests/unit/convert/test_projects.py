@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 import pytest
@@ -79,7 +80,8 @@ def test_dotenv_applies_to_every_key_but_secrets_are_not_copied(convert, tmp_pat
     assert (daemon.image.rpartition("/")[2], daemon.restart) == ("app:v2", "on-failure")
     assert [each.source for each in daemon.mounts] == [f"{tmp_path}/a", f"{tmp_path}/b"]
     assert "classified" not in text
-    assert losses == {"compose.yaml:7"}
+    refused_dotenv = {"compose.yaml:8"} if os.geteuid() else set()  # an image needs root's file
+    assert losses == {"compose.yaml:7"} | refused_dotenv
 
 
 def test_missing_socket_does_not_become_a_directory(convert, tmp_path):
