@@ -46,10 +46,11 @@ DEFERRED = {
     ),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook", "template"),
+    "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
     "lowsuper.linux": ("capabilities", "files", "pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "streams"),
     "lowsuper.master": ("exec_commands",),
-    "lowsuper.process": ("entry_point", "input_pipes", "listen"),
+    "lowsuper.process": ("credentials", "entry_point", "input_pipes", "listen", "variables"),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

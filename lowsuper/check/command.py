@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from importlib.util import find_spec
+import sys
 
 from lowsuper.check import jail, users
 from lowsuper.check.file_tree import FileTree
@@ -23,8 +23,7 @@ from lowsuper.core.base.errors import (
     suppress,
 )
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
-from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.spec.model import uses_images
+from lowsuper.core.spec.model import find_hooks, uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, stdio
 from lowsuper.process import exposure
@@ -119,7 +118,7 @@ def _check_host(spec: MasterSpec) -> list[ConfigProblem]:
         hooks = find_hooks(spec, *START_PHASES)
         found = find_problems(Outlook(spec, FileTree(), directory, environment, hooks))
     else:
-        found = jail.check_jail(spec, directory, lambda name: find_spec(name) is not None)
+        found = jail.check_jail(spec, directory, _can_import)
         if spec.jail.users is not None:
             found += users.find_user_problems(spec, read_privileges())
     if spec.caps and (missing := capabilities.find_unavailable(spec.caps)):
@@ -152,6 +151,11 @@ def _add_no_daemon_error(
         return others  # the part that could not be read may define daemons
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     return [*others, ConfigProblem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]
+
+
+def _can_import(name: str) -> bool:
+    """Like `importlib.util.find_spec` for a top-level module, without its slow import."""
+    return any(finder.find_spec(name, None) for finder in sys.meta_path)
 
 
 def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:

@@ -11,11 +11,16 @@ from lowsuper.check.outlook import START_PHASES, Findings, Outlook, find_refusal
 from lowsuper.check.problems import check_options, find_problems
 from lowsuper.config.paths import find_origin, list_jail_paths
 from lowsuper.core.base.errors import UnsupportedError
-from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
-from lowsuper.core.spec.model import MANUAL, has_private_mounts, is_scheduled
+from lowsuper.core.spec.model import (
+    MANUAL,
+    OUTER_PHASES,
+    find_hooks,
+    has_private_mounts,
+    is_scheduled,
+)
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
+from lowsuper.jail.lifecycle import build_inner_spec
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.safepath import canonical_path

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.spec.model import OUTER_PHASES
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.jail.lifecycle import OUTER_PHASES
 from lowsuper.linux import passwd
 from lowsuper.process import exposure
 from lowsuper.process.user import resolve, resolve_master

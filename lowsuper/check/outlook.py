@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
 from errno import EACCES, EROFS
 
 from lowsuper.check import path_refusals
 from lowsuper.check.file_tree import UnusableError, acting_as, describe_user
 from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
-from lowsuper.core.master.index import index_of
 from lowsuper.core.spec.hook import ChangeDirectory, Exit, MakeDirectories, Print, SetVariable
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import HOOK_PHASES, LOG_FILE_HOOKS, has_volumes
 from lowsuper.core.spec.values import ConfigProblem
@@ -23,7 +22,7 @@ from lowsuper.process.user import resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from lowsuper.check.file_tree import File, FileTree
     from lowsuper.config.paths import ConfiguredPath
@@ -196,6 +195,22 @@ def _find_preceded(spec: MasterSpec, settled: Collection[str]) -> set[str]:
     return preceded
 
 
+class _Catcher:
+    """Passes the error that ends a block to a function. Importing `contextlib` takes about 3 ms."""
+
+    def __init__(self, on_error: Callable[[UnusableError | OSError], None]) -> None:
+        self._on_error = on_error
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: object, _traceback: object) -> bool:
+        if not isinstance(error, UnusableError | OSError):
+            return False
+        self._on_error(error)
+        return True
+
+
 class Findings:
     """Collects the problems of one daemon, or those of the master's options."""
 
@@ -215,24 +230,22 @@ class Findings:
         else:
             self.problems.append(ConfigProblem(origin, reason, self._daemon, advice))
 
-    @contextmanager
-    def about(
-        self, origin: ConfigOrigin, repair: str = "", *, is_vital: bool = True
-    ) -> Iterator[None]:
+    def about(self, origin: ConfigOrigin, repair: str = "", *, is_vital: bool = True) -> _Catcher:
         """Record the exception that ends a block as a problem with a setting."""
-        try:
-            yield
-        except UnusableError as error:
+        return _Catcher(lambda error: self._record(error, origin, repair, is_vital=is_vital))
+
+    def _record(
+        self, error: UnusableError | OSError, origin: ConfigOrigin, repair: str, *, is_vital: bool
+    ) -> None:
+        if isinstance(error, UnusableError):
             reason, advice = error.reason, error.advice
             is_vital &= self._is_master or not isinstance(error, TemplateError)
-        except OSError as error:
+        else:
             reason, advice = str(error if isinstance(error, KernelError) else error.strerror), ""
             if error.errno == EACCES and os.geteuid() and not self._is_master:
                 advice = "run the check as the user that starts the master"
                 self.warn(origin, f"not checked: {reason}", advice)
                 return
-        else:
-            return
         if is_vital:
             self.fail(origin, reason, advice, repair)
         else:

@@ -14,8 +14,7 @@ from lowsuper.config.paths import (
     with_chdir_use,
 )
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
-from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.spec.model import master_log_use
+from lowsuper.core.spec.model import find_hooks, master_log_use
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inotify import locate_file

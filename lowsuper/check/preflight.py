@@ -19,12 +19,11 @@ from lowsuper.check.path_refusals import (
 from lowsuper.config.paths import find_origin
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
-from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.master.index import index_of
 from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import find_hooks, starts_with_master
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders

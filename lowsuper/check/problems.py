@@ -33,9 +33,8 @@ from lowsuper.config.paths import (
     with_chdir_use,
 )
 from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
-from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.hook import Exec
-from lowsuper.core.spec.model import HOOK_PHASES, has_smart_daemons
+from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, has_smart_daemons
 from lowsuper.core.spec.patterns import split_lists, split_pattern
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem

@@ -32,7 +32,7 @@ from lowsuper.core.spec.lifecycle import (
     STOP_COMMAND,
     parse_lifecycle_command,
 )
-from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.model import has_plain_environment, has_private_mounts
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
@@ -261,6 +261,8 @@ class _Start:
         try:
             inherited = outlook.environment.variables
             with acting_as(self._reader):
+                if has_plain_environment(daemon) and not daemon.expand_file:
+                    return (*envfile.read_envfiles(daemon, self._uid), *daemon.env)
                 return variables.read_env_changes(daemon, inherited, self._uid, _CREDENTIALS)
         except KernelError as error:
             with self._found.about(self._at(error.call, error.subject), self._repair):

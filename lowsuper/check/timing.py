@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lowsuper.config.instance.legion import margin
 from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.spec.legion import margin
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False

@@ -23,10 +23,10 @@ from lowsuper.core.master import has_finished
 from lowsuper.core.master.conditions import has_failed, is_serving
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import find_blocked
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.start_order import find_stopped_smart
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DaemonSignalled
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import STDIN_PIPE
 from lowsuper.linux.procfs import is_descendant
 

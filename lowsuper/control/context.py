@@ -14,7 +14,7 @@ from lowsuper.control.protocol import (
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL, is_alias, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.linux.procfs import ancestors_of

@@ -28,10 +28,10 @@ from lowsuper.core.daemon import AwaitingPidfile, Down, Up
 from lowsuper.core.master import find_pending, find_waiting, is_ready
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import is_disabled
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.pending import changes_of
 from lowsuper.core.report import messages
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
 TYPE_CHECKING = False

@@ -20,13 +20,12 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
-from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.master.index import index_of
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.reload.changes import IN_PLACE, REMOVE
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
-from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import find_hooks, is_scheduled, starts_with_master
 from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.core.daemon import Down, Finished, Up
 from lowsuper.core.master import find_pending
 from lowsuper.core.master.conditions import has_failed
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO
 from time import sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
-from lowsuper.core.master.hooks import find_hooks
 from lowsuper.core.spec.hook import (
     MS_BIND,
     MS_MOVE,
@@ -29,6 +28,7 @@ from lowsuper.core.spec.hook import (
     WriteFile,
     mount_source_use,
 )
+from lowsuper.core.spec.model import find_hooks
 from lowsuper.linux import mount, passwd, pathpolicy, proc
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib

@@ -10,7 +10,7 @@ import os
 
 from lowsuper.config.paths import list_daemon_paths, list_master_paths
 from lowsuper.core.base.signals import SIGKILL
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.protection import is_below
 from lowsuper.image.cache import ImageError
 from lowsuper.image.volumes import fill_volume, list_volumes

@@ -9,7 +9,7 @@ import os
 
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon.states import DONE, Down, Finished, Starting
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.core.spec.model import is_scheduled
 from lowsuper.linux import proc

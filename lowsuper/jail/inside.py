@@ -18,9 +18,10 @@ from lowsuper.cgroup.leaf import write_at
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
+from lowsuper.core.spec.model import POST_JAIL_PHASES
 from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
-from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
+from lowsuper.jail.lifecycle import build_inner_spec
 from lowsuper.linux import mount, native, null_device, passwd, pathpolicy
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal

@@ -38,6 +38,7 @@ from lowsuper.core.report.messages import (
     format_log_event,
     format_status,
 )
+from lowsuper.core.spec.model import OUTER_PHASES, POST_JAIL_PHASES, PRE_JAIL_PHASES, find_hooks
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,10 +51,6 @@ if TYPE_CHECKING:
 
 EXIT_FAILED = 125
 KILL_DELAY = Ns(10 * SECOND)  # from the second request to stop until the whole jail is killed
-
-PRE_JAIL_PHASES = ("asap", "pre-jail")
-POST_JAIL_PHASES = ("post-jail",)
-OUTER_PHASES = (*PRE_JAIL_PHASES, *POST_JAIL_PHASES)
 
 # The values of `JailState.phase`.
 PREPARING: Final = "preparing"  # the pre-jail hooks are running
@@ -310,7 +307,7 @@ def _on_jail_event(spec: MasterSpec, state: JailState, event: Event, now: Ns) ->
             return _defer_exit(state, event)
         case JailEntered():
             runs_outside = spec.jail is not None and spec.jail.post_jail == "outside"
-            todo = hooks.find_hooks(spec, *POST_JAIL_PHASES) if runs_outside else ()
+            todo = find_hooks(spec, *POST_JAIL_PHASES) if runs_outside else ()
             return _advance(spec, state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
@@ -356,7 +353,7 @@ def describe_phase(state: JailState) -> str:
 def _prepare(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     state = state.replace(
         phase=PREPARING,
-        pending_hooks=hooks.find_hooks(spec, *PRE_JAIL_PHASES),
+        pending_hooks=find_hooks(spec, *PRE_JAIL_PHASES),
         master_started=False,
     )
     return _advance(spec, state, now)

@@ -31,19 +31,15 @@ from lowsuper.core.events import (
     SelectFifo,
     WritePidfiles,
 )
-from lowsuper.core.master.index import index_of
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.jail import lifecycle
-from lowsuper.jail.cgroups import OuterCgroups
+from lowsuper.jail import cgroups, ids, lifecycle, resolver, setns
 from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
-from lowsuper.jail.ids import check_owners, describe_ids, prepare
 from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
-from lowsuper.jail.resolver import ResolverFile
 from lowsuper.jail.root import CreatedMountPoint, locate_sources
-from lowsuper.jail.setns import NamespaceClient
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
@@ -97,12 +93,12 @@ class JailSupervisor:
     _jail_process: JailProcess | None = None
     # the master has exited, but other processes remain
     _pending_exit: tuple[JailProcess, lifecycle.JailExited] | None = None
-    _joiner: NamespaceClient | None = None
+    _joiner: setns.NamespaceClient | None = None
     _previous: tuple[MasterSpec, SavedEnvironment]  # before the reload that may still fail
     _proven: MasterSpec | None = None  # before the `apply` that has not reached every daemon
     _overlays: OverlayManager | None = None
     _jail_network: JailNetwork | None = None
-    _cgroups: OuterCgroups | None = None
+    _cgroups: cgroups.OuterCgroups | None = None
     _handler: OuterRequestHandler | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
     _reload_failed = False  # the next jail that comes up must raise an alert
@@ -289,7 +285,7 @@ class JailSupervisor:
             case ["hold"]:
                 pass  # the caller has stored the attached descriptor
             case ["resolver"] if not jail_process.is_entered:
-                jail_process.resolver = ResolverFile(
+                jail_process.resolver = resolver.ResolverFile(
                     self._loop,
                     jail_process.jail,
                     jail_process.lock_fds[-1],
@@ -453,7 +449,7 @@ class JailSupervisor:
             self._joiner = None
             self._fork_jail(jail_spec, joined)
 
-        self._joiner = NamespaceClient(
+        self._joiner = setns.NamespaceClient(
             self._loop,
             jail_spec,
             on_received=on_joined,
@@ -503,8 +499,8 @@ class JailSupervisor:
                 scratch = self._overlays.create_scratch("", jail_spec.root)
                 jail_spec = jail_spec.replace(scratch=scratch)
             if jail_spec.users is not None:
-                jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
-                self._log.put(describe_ids(jail_spec))
+                jail_spec, users, ids_fd = ids.prepare(jail_spec, self._instance_lock.name)
+                self._log.put(ids.describe_ids(jail_spec))
                 joined = [*joined, users]
                 opened.append(users.fd)
             cgroup_fd = self._create_cgroup(jail_spec)
@@ -528,7 +524,7 @@ class JailSupervisor:
         if jail_spec.has_cgroups or not any(each.cgroup for each in self._spec.daemons):
             return None
         if self._cgroups is None:
-            self._cgroups = OuterCgroups(self._runtime)
+            self._cgroups = cgroups.OuterCgroups(self._runtime)
         self._cgroups.create(self._spec, jail_spec.users[0] if jail_spec.users else os.geteuid())
         return self._cgroups.mount_fd
 
@@ -579,7 +575,7 @@ class JailSupervisor:
         """Check a new configuration against the running jail."""
         jail_check.validate_ports(self._spec, spec)
         if self._jail_process is not None and spec.jail is not None and not spec.hooks:
-            check_owners(self._jail_process.jail, spec.jail)  # a hook may change the owner
+            ids.check_owners(self._jail_process.jail, spec.jail)  # a hook may change the owner
 
     def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
         """Apply a reloaded configuration, or report a failed reload if `spec` is None."""

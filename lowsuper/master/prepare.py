@@ -11,6 +11,7 @@ import os
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import (
     STDIN_PIPE,
+    has_plain_environment,
     has_private_mounts,
     master_of,
     needs_monitoring,
@@ -279,7 +280,7 @@ class StartPreparer:
             untrusted = b"" if self.overlays is None else self.overlays.untrusted
             is_other_user = uid != self._users.uid_of(spec)
             spec = for_privileged_command(spec, untrusted, is_other_user=is_other_user)
-        if not (spec.env_default or spec.env_expand) and spec.envfile_syntax == "sh":
+        if has_plain_environment(spec):
             return (*read_envfiles(spec, uid), *spec.env)
         from lowsuper.process.variables import read_env_changes
 

@@ -633,7 +633,10 @@ def wait_text(path: Path, pattern: Pattern, timeout: float = DEADLINE) -> re.Mat
         native.inotify_add(fd, str(path.parent), 0x2 | 0x8 | 0x80 | 0x100)
         end = time.monotonic() + timeout
         while True:
-            text = path.read_text(errors="replace") if path.exists() else ""
+            try:
+                text = path.read_text(errors="replace")
+            except FileNotFoundError:  # not created yet, or being rotated
+                text = ""
             if match := matcher.search(text):
                 return match
             ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))

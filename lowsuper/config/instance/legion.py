@@ -12,7 +12,7 @@ from lowsuper.config.instance.stats import parse_endpoint
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import SECOND, format_duration, parse_bool, parse_duration, parse_int
 from lowsuper.core.spec.command import parse_command
-from lowsuper.core.spec.legion import LEGION_EVENTS, EtcdSpec, LegionHook, LegionSpec
+from lowsuper.core.spec.legion import LEGION_EVENTS, EtcdSpec, LegionHook, LegionSpec, margin
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem, Secret
 
@@ -44,11 +44,6 @@ _ETCD_FILES = {
 }
 _SYNTAX = "expected NAME ADDRESS VALOR CIPHER:SECRET [IV]"
 _NEXT_SYNTAX = "expected NAME CIPHER:SECRET [IV]"
-
-
-def margin(tolerance: Ns) -> Ns:
-    """Return the safety margin by which the lord's lease expires before its peers' promises."""
-    return min(SECOND, tolerance // 10)
 
 
 def max_stop_timeout(legion: LegionSpec) -> Ns:

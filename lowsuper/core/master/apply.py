@@ -15,7 +15,6 @@ from lowsuper.core.master import (
     trials,
 )
 from lowsuper.core.master.conditions import is_broken, is_serving
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     changes_of,
     find_pending,
@@ -27,6 +26,7 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import FAILED, STOP, TERMINATE, UNCONFIRMED
 from lowsuper.core.reload.changes import ADD, IN_PLACE, ONE_BY_ONE, REMOVE
 from lowsuper.core.report.log_events import ApplyStarted
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False

@@ -13,16 +13,16 @@ from lowsuper.core.master.conditions import (
     is_ready,
     is_start_pending,
 )
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import changes_of, find_serving_old_instances
 from lowsuper.core.master.states import RUNNING
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from lowsuper.core.master.index import Cohort, DaemonIndex
     from lowsuper.core.master.states import Daemons, MasterState, Names
+    from lowsuper.core.spec.index import Cohort, DaemonIndex
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 

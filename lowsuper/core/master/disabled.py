@@ -7,7 +7,7 @@ are not configured at present.
 from __future__ import annotations
 
 from lowsuper.core.base.wildcards import matches
-from lowsuper.core.master.index import index_of
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False

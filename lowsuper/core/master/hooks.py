@@ -14,7 +14,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.events import HookFinished
     from lowsuper.core.spec.hook import Hook
-    from lowsuper.core.spec.model import MasterSpec
 
 EXIT_HOOK = 1
 """The exit code after a fatal failure of a hook."""
@@ -32,11 +31,6 @@ class HookStep(Record):
     def output(self) -> tuple[str, ...]:
         """The lines of the `print` hooks."""
         return tuple(each.text for each in self.log if isinstance(each, HookOutput))
-
-
-def find_hooks(spec: MasterSpec, *phases: str) -> tuple[Hook, ...]:
-    """Return the hooks of these phases, in file order, phase by phase."""
-    return tuple(hook for phase in phases for hook in spec.hooks if hook.phase == phase)
 
 
 def advance(pending: tuple[Hook, ...]) -> HookStep:

@@ -19,10 +19,10 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import dependencies, start_order, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_stopping_for_reload
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart, select_enabled
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False

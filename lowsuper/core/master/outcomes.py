@@ -26,7 +26,6 @@ from lowsuper.core.master import (
     survivors,
 )
 from lowsuper.core.master.conditions import has_failed, is_inactive
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     changes_of,
     find_owner,
@@ -44,6 +43,7 @@ from lowsuper.core.master.states import (
     MasterState,
 )
 from lowsuper.core.report.log_events import DependencyUnavailable
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled, starts_with_master
 
 TYPE_CHECKING = False

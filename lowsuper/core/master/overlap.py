@@ -15,7 +15,6 @@ from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order, trials
 from lowsuper.core.master.conditions import is_healthy, is_serving
 from lowsuper.core.master.dependencies import find_unmet
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,
@@ -24,6 +23,7 @@ from lowsuper.core.master.pending import (
     is_stopped,
 )
 from lowsuper.core.master.states import FAILED, START, TERMINATE, MasterState
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False

@@ -5,7 +5,6 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.daemon import Down
 from lowsuper.core.master.conditions import is_inactive, is_serving
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import (
     BOOTING,
     DROP_PRIVILEGES,
@@ -16,6 +15,7 @@ from lowsuper.core.master.states import (
     START,
     UNCONFIRMED,
 )
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import outlives_master, starts_with_master
 
 TYPE_CHECKING = False

@@ -70,8 +70,7 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import is_going_down, is_ready
 from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
-from lowsuper.core.master.hooks import EXIT_HOOK, find_hooks
-from lowsuper.core.master.index import index_of
+from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
@@ -103,6 +102,8 @@ from lowsuper.core.report.log_events import (
     ShutdownStarted,
     StartupCompleted,
 )
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import find_hooks
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from lowsuper.core.daemon import Down
 from lowsuper.core.master import trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_inactive, is_serving
 from lowsuper.core.master.dependencies import Availability, with_dependencies
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import changes_of, find_pending, select_autostart
 from lowsuper.core.reload import succession
 from lowsuper.core.reload.changes import (
@@ -25,6 +24,7 @@ from lowsuper.core.reload.changes import (
     find_old_instances,
 )
 from lowsuper.core.reload.succession import find_writable_mounts, runs_concurrently, section_of
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import HEALTH_FIELDS, generation_of, is_alias, is_scheduled
 
 TYPE_CHECKING = False

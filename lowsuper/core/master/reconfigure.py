@@ -19,8 +19,6 @@ from lowsuper.core.master import (
     survivors,
 )
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
-from lowsuper.core.master.hooks import find_hooks
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import is_stopped, select_autostart
 from lowsuper.core.master.states import (
     COMMIT,
@@ -33,7 +31,8 @@ from lowsuper.core.master.states import (
     MasterState,
     Ordering,
 )
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import find_hooks, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
 from lowsuper.core.master import overlap, reconfigure, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     changes_of,
     find_previous,
@@ -21,6 +20,7 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import FAILED, REVERTED, STOP, TERMINATE, UNCONFIRMED
 from lowsuper.core.reload.changes import ONE_BY_ONE, REMOVE
 from lowsuper.core.report.log_events import RecoveryStarted
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -19,7 +19,6 @@ from lowsuper.core.master import (
     throttle,
 )
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_stopping_for_reload
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
@@ -31,6 +30,7 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import SKIPPED, START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunBlocked, ScheduledRunSkipped
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 
 TYPE_CHECKING = False

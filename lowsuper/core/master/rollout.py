@@ -16,7 +16,6 @@ from lowsuper.core.events import Log
 from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
 from lowsuper.core.master.dependencies import Availability, applies, select_first
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     changes_of,
     find_pending,
@@ -28,6 +27,7 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import FAILED, REVERTED, SKIPPED, UNCONFIRMED, Deployment, Rollout
 from lowsuper.core.reload.changes import IN_PLACE, ONE_BY_ONE
 from lowsuper.core.report.log_events import RolloutFinished
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

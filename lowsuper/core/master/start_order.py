@@ -23,18 +23,18 @@ from lowsuper.core.master.dependencies import (
     find_unmet_devices,
     select_unhindered,
 )
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_successors, find_unsupervised, is_stopped
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DependencyUnavailable
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from lowsuper.core.master.index import Cohort, DaemonIndex
     from lowsuper.core.master.states import Actions, Daemons, MasterState, NameSet, Result
+    from lowsuper.core.spec.index import Cohort, DaemonIndex
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from lowsuper.core.events import Dispatch, Reload, Stop, StopIfRunning, Terminate
 from lowsuper.core.master.dependencies import with_dependents
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import find_unsupervised, is_stopped, select_enabled
 from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
 from lowsuper.core.master.states import RELOAD, START, STOP
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.master.index import DaemonIndex
     from lowsuper.core.master.states import Daemons, MasterState, Names, Ordering, Result
+    from lowsuper.core.spec.index import DaemonIndex
     from lowsuper.core.spec.model import MasterSpec
 
 

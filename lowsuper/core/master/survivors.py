@@ -10,7 +10,6 @@ from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS
 from lowsuper.core.master import dependencies, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_start_pending
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.pending import (
     find_predecessors,
     find_serving_old_instances,
@@ -18,6 +17,7 @@ from lowsuper.core.master.pending import (
     select_enabled,
 )
 from lowsuper.core.master.states import NONE, RELOAD, START
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_master
 
 TYPE_CHECKING = False

@@ -16,8 +16,8 @@ from lowsuper.core.master.conditions import (
     is_inactive,
     is_serving,
 )
-from lowsuper.core.master.index import index_of
 from lowsuper.core.master.states import Trial
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
 
 TYPE_CHECKING = False

@@ -81,3 +81,8 @@ class LegionSpec(Record):
         nowhere = ConfigOrigin("", 0, "", "")
         hooks = tuple(each.replace(origin=nowhere) for each in self.hooks)
         return self.replace(origin=nowhere, hooks=hooks)
+
+
+def margin(tolerance: Ns) -> Ns:
+    """Return the safety margin by which the lord's lease expires before its peers' promises."""
+    return min(SECOND, tolerance // 10)

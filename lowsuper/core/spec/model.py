@@ -53,6 +53,9 @@ HOOK_PHASES = (
     "touch",
 )
 """The hook phases in execution order; `touch` hooks run whenever their file changes."""
+PRE_JAIL_PHASES = ("asap", "pre-jail")
+POST_JAIL_PHASES = ("post-jail",)
+OUTER_PHASES = (*PRE_JAIL_PHASES, *POST_JAIL_PHASES)
 
 FILES_ONLY = "files"
 """The value of `log_timestamps` that exempts the destinations which are not files."""
@@ -350,6 +353,11 @@ def without_machine_section(spec: MasterSpec) -> MasterSpec:
     )
 
 
+def find_hooks(spec: MasterSpec, *phases: str) -> tuple[Hook, ...]:
+    """Return the hooks of these phases, in file order, phase by phase."""
+    return tuple(hook for phase in phases for hook in spec.hooks if hook.phase == phase)
+
+
 def is_rotated(spec: MasterSpec | DaemonSpec) -> bool:
     """Return whether rotation is configured for the log file of the master or of a daemon."""
     if isinstance(spec, MasterSpec) and spec.log_backupname is not None:
@@ -390,6 +398,11 @@ def without_templates(daemon: DaemonSpec) -> DaemonSpec:
     """Return a daemon whose own variables depend on no file and no other variable."""
     env = tuple(each for each in daemon.env if not each.expands)
     return daemon.replace(env=env, envfile=(), env_default=(), env_expand=())
+
+
+def has_plain_environment(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon's variables need neither expansion nor another program's syntax."""
+    return not (daemon.env_default or daemon.env_expand) and daemon.envfile_syntax == "sh"
 
 
 def has_volumes(daemon: DaemonSpec) -> bool:

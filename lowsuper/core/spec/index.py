@@ -13,8 +13,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.master.states import Names, NameSet
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+    Names = tuple[str, ...]
+    NameSet = frozenset[str]
 
 
 class Cohort:
