@@ -109,7 +109,7 @@ def has_watch_loop(daemon: Daemon, now: float) -> bool:
 
 def describe_note(daemon: Daemon, now: float) -> str:
     """Return the NOTE column: the next start, the sd_notify status or details of the state."""
-    rollout = daemon.rollout and f"deployment: {daemon.rollout}"
+    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
     if daemon.next_try is not None:
         note = f"next try in {format_short(daemon.next_try - now + 0.999)}"
         return f"{note}; {rollout}" if rollout else note
