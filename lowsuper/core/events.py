@@ -77,13 +77,6 @@ class ResetFailures(Record):
     delay_only: bool = False  # a running daemon keeps its count for `max_restarts`
 
 
-class DeliverSignal(Record):
-    """Send a signal to the daemon's main process at a client's request."""
-
-    signal: int
-    reason: str
-
-
 class Ready(Record):
     """The daemon has become ready. The final response to AwaitReady."""
 
@@ -248,7 +241,6 @@ PlainEvent = (
     | DependenciesReady
     | Terminate
     | ResetFailures
-    | DeliverSignal
     | Ready
     | NotReady
     | HealthCheckResult

@@ -36,7 +36,6 @@ from lowsuper.core.events import (
     ControlDaemonExited,
     DaemonDown,
     DaemonFinished,
-    DeliverSignal,
     DependenciesReady,
     ExecOk,
     Exited,
@@ -96,7 +95,7 @@ FAILURES = st.builds(
 )
 EVENTS = st.one_of(
     st.sampled_from([Start(), Stop(), Reload(), Kill(), Restart("touch /t")]),
-    st.sampled_from([Restart(), Terminate(), ResetFailures(), DeliverSignal(10, "x")]),
+    st.sampled_from([Restart(), Terminate(), ResetFailures()]),
     st.builds(Ready, RUNS),
     st.builds(NotReady, RUNS, st.just("x")),
     st.builds(HealthCheckResult, RUNS, st.sampled_from(["", "x"])),

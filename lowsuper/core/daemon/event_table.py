@@ -43,7 +43,6 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.Terminate: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
     events.StopIfRunning: (Down, Finished),
     events.ResetFailures: (*_ACTIVE, Backoff, Finished),
-    events.DeliverSignal: (AwaitingPidfile, Up),
     # Readiness, health and timeouts.
     events.Ready: (Up,),
     events.NotReady: (Up,),

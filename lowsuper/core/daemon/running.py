@@ -18,7 +18,6 @@ from lowsuper.core.daemon.transitions import (
 from lowsuper.core.events import (
     CancelTimer,
     CheckHealth,
-    DeliverSignal,
     FindRunning,
     HealthCheckResult,
     Log,
@@ -29,7 +28,6 @@ from lowsuper.core.events import (
     ResetFailures,
     Restart,
     ScheduleHealthCheck,
-    SendSignal,
     SetTimer,
     StartOutcome,
     Terminate,
@@ -38,7 +36,6 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.report.log_events import (
     DaemonReady,
-    DaemonSignalled,
     HealthCheckFailed,
     StartTimedOut,
     WatchdogExpired,
@@ -111,11 +108,6 @@ def handle_command(
         case ResetFailures(delay_only=delay_only):
             kept = state.restart_times if delay_only else ()
             return state.replace(spawns=0, restart_times=kept), ()
-        case DeliverSignal(signal=signal, reason=reason):
-            if not state.pid or (isinstance(state, AwaitingPidfile) and state.exited):
-                return state, ()
-            log_event = DaemonSignalled(spec.name, state.pid, signal, reason)
-            return state, (SendSignal(state.run, signal, group=False), Log(log_event))
         case _:
             return None
 

@@ -11,7 +11,6 @@ from lowsuper.core.daemon import Backoff, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.events import (
     AwaitReady,
     DaemonFinished,
-    DeliverSignal,
     ExecOk,
     Exited,
     KillDomainEmpty,
@@ -35,7 +34,6 @@ from lowsuper.core.report.log_events import (
     DaemonDied,
     DaemonFailed,
     DaemonReady,
-    DaemonSignalled,
     StartFailed,
     StartTimedOut,
     WatchdogExpired,
@@ -366,15 +364,6 @@ def test_restart_and_halt_are_not_failures():
     play.die(ASKED)
     assert isinstance(play.state, Down)
     assert play.took(DaemonFinished) == []
-
-
-def test_deliver_signals_only_the_main_process():
-    play = Play().start()
-    play(DeliverSignal(10, "signal"))
-    assert play.took(SendSignal) == [SendSignal(1, 10, group=False)]
-    assert play.logged(DaemonSignalled) == [DaemonSignalled("d", 7, 10, "signal")]
-    play(Stop())
-    assert play(DeliverSignal(10, "signal")) == ()
 
 
 def test_halt_stops_a_smart_daemon():

@@ -64,7 +64,6 @@ EVENTS = (
     events.Terminate(),
     events.StopIfRunning("no lord"),
     events.ResetFailures(),
-    events.DeliverSignal(10, "signal"),
     events.Ready(RUN),
     events.NotReady(RUN, "nobody listens"),
     events.HealthCheckResult(RUN, "nobody listens"),
