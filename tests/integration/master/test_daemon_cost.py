@@ -48,6 +48,7 @@ def count_calls(trace: str) -> int:
 
 @pytest.mark.timing  # the number of calls during shutdown varies with scheduling
 def test_per_daemon_cost_is_within_budget(measure):
+    measure(1)  # the first master may write the bytecode archive
     few, many = measure(FEW), measure(MANY)
     start, stop, memory = ((b - a) / (MANY - FEW) for a, b in zip(few, many, strict=True))
     assert (start <= CALLS_TO_START, stop <= CALLS_TO_STOP, memory <= BYTES) == (True,) * 3, (

@@ -31,10 +31,10 @@ HEAVY = {
 DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() for name in names}
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
 # built; these leave about 5% of headroom with Debian 12's Python.
-MAX_STATUS_RATIO = 1.7
+MAX_STATUS_RATIO = 1.57
 MAX_START_RATIO = 4.5
-MAX_JAIL_RATIO = 6.4
-MAX_CHECK_RATIO = 6.15
+MAX_JAIL_RATIO = 5.48
+MAX_CHECK_RATIO = 3.93
 
 
 def count(tmp_path, *command, **env):
@@ -44,6 +44,14 @@ def count(tmp_path, *command, **env):
         [*counter, *command], env=ENV | env, capture_output=True, text=True, check=True
     )
     return int(re.search(r"Collected : (\d+)", done.stderr)[1])
+
+
+def measure(tmp_path, *arguments, **env):
+    """Return the instructions of `first_clone.py`, as a multiple of those of an empty program."""
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    write_archive = [*START, "check", "--help"]
+    subprocess.run(write_archive, env=ENV, capture_output=True, check=True)
+    return count(tmp_path, *START, *arguments, **env) / count(tmp_path, *PASS)
 
 
 @pytest.fixture
@@ -85,6 +93,16 @@ def test_outer_process_of_a_jail_imports_no_heavy_modules(tmp_path):
     assert HEAVY.isdisjoint(done.stdout.split())
 
 
+def test_check_imports_no_heavy_modules_or_state_machines(file):
+    program = "import sys; from lowsuper.cli import main; print(main(sys.argv[1:]), *sys.modules)"
+    paths = f"import sys; sys.path += {[str(PACKAGE.parent), ENV['PACKAGES']]}"
+    command = [sys.executable, "-I", "-S", "-c", f"{paths}; {program}", "check", file]
+    loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
+    assert "lowsuper.check.start" in loaded
+    unused = HEAVY - {"pwd"} | {"lowsuper.core.daemon", "lowsuper.core.master", "lowsuper.jail"}
+    assert unused.intersection(loaded) == set()
+
+
 @pytest.mark.parametrize("keys", ["", "post_stop = true"])
 def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file, tmp_path, keys):
     """The master starts its daemons, restarts one, gives up on it and shuts down."""
@@ -110,25 +128,21 @@ def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_start_takes_few_instructions(file, tmp_path):
-    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
-    assert count(tmp_path, *START, file) / count(tmp_path, *PASS) < MAX_START_RATIO
+    assert measure(tmp_path, file) < MAX_START_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 @needs_root
 def test_start_of_a_jail_takes_few_instructions(file, tmp_path):
-    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
     (tmp_path / "root").mkdir()
     file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
     env = {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-    subprocess.run([*START, file], env=ENV | env, capture_output=True, check=True)  # the archive
-    assert count(tmp_path, *START, file, **env) / count(tmp_path, *PASS) < MAX_JAIL_RATIO
+    assert measure(tmp_path, file, **env) < MAX_JAIL_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_check_takes_few_instructions(file, tmp_path):
-    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
-    assert count(tmp_path, *START, "check", file) / count(tmp_path, *PASS) < MAX_CHECK_RATIO
+    assert measure(tmp_path, "check", file) < MAX_CHECK_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
