@@ -7,7 +7,6 @@ from errno import EACCES, EROFS
 
 from lowsuper.check import path_refusals
 from lowsuper.check.file_tree import UnusableError, acting_as, describe_user
-from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
 from lowsuper.core.spec.hook import ChangeDirectory, Exit, MakeDirectories, Print, SetVariable
 from lowsuper.core.spec.index import index_of
@@ -18,7 +17,7 @@ from lowsuper.linux import passwd
 from lowsuper.linux.inotify import locate_file
 from lowsuper.process import exposure
 from lowsuper.process.plan import change_environment
-from lowsuper.process.user import resolve_identity
+from lowsuper.process.user import resolve_options
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -113,25 +112,18 @@ class Outlook:
     def resolve_user(self) -> UserIdentity | None:
         """Resolve the options `uid`, `gid` and `add-gid`, or raise SpawnPlanError."""
         spec = self.spec
-        origin = find_origin(spec, ("uid",), "")
-        return self.resolve(spec.user, spec.group, origin, "", spec.add_groups)
+        is_set = spec.user or spec.group or spec.add_groups
+        return self.look_up(lambda: resolve_options(spec)) if is_set else None
 
-    def resolve(
-        self,
-        user: str | None,
-        group: str | None,
-        origin: ConfigOrigin,
-        daemon: str = "",
-        add_groups: Sequence[str] = (),
-    ) -> UserIdentity | None:
-        """Call `resolve_identity` with the user database of the master's root."""
-        if self.files.has_host_root or not (user or group or add_groups):
-            return resolve_identity(user, group, origin, daemon, add_groups)
+    def look_up(self, resolve: Callable[[], UserIdentity | None]) -> UserIdentity | None:
+        """Call `resolve` with the user database of the master's root, unless that is unknown."""
+        if self.files.has_host_root:
+            return resolve()
         if any(self.files.find_mount(x)[0] != "/" for x in ("/etc/passwd", "/etc/group")):
             return None
         passwd.use_files(passwd.read_files(self.files.locate("/")))
         try:
-            return resolve_identity(user, group, origin, daemon, add_groups)
+            return resolve()
         finally:
             passwd.use_files(None)
 

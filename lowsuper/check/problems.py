@@ -288,10 +288,8 @@ def _check_socket(outlook: Outlook, path: str) -> None:
 
 
 def _check_triggers(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> None:
-    """Check the terminal, the watched files and the time zone."""
+    """Check the watched files and the time zone."""
     at = daemon.origin.of_key
-    if daemon.tty is not None and outlook.files.lacks(outlook.locate(daemon.tty)):
-        found.warn(at("tty", daemon.tty), f"file {daemon.tty} does not exist")
     for pattern in split_lists(daemon.watch, lambda x: not outlook.files.lacks(outlook.locate(x))):
         _check_watched(outlook, at("watch", pattern), split_pattern(pattern)[0], found)
     for path in daemon.touch:

@@ -48,6 +48,7 @@ from lowsuper.process.plan import (
     isolate,
 )
 from lowsuper.process.private_mounts import add_private_mounts
+from lowsuper.process.user import resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -74,7 +75,9 @@ def find_identity(outlook: Outlook, daemon: DaemonSpec) -> UserIdentity | None:
         return UserIdentity(ids[0], ids[1], ids[2:]) if ids else None
     if daemon.user is None and daemon.group is None:
         return outlook.user
-    return outlook.resolve(daemon.user, daemon.group, daemon.origin, daemon.name)
+    return outlook.look_up(
+        lambda: resolve_identity(daemon.user, daemon.group, daemon.origin, daemon.name)
+    )
 
 
 def check_command(launcher: Launcher, command: Command) -> None:
@@ -189,6 +192,18 @@ class _Start:
                 host = self._files.find(outlook.locate(daemon.netns)).host
                 if host and os.stat(host).st_dev != os.stat("/proc/self/ns/net").st_dev:
                     raise UnusableError("not a network namespace")
+        if daemon.tty is not None:
+            self._check_terminal(daemon.tty)
+
+    def _check_terminal(self, path: str) -> None:
+        """Check a terminal without opening it, which would change the lines of a serial port."""
+        # The configuration may be for another machine, which has other devices.
+        is_vital = self._outlook.is_master or not is_below(path, ["/dev"])
+        with self._found.about(self._at("tty", path), self._program_repair, is_vital=is_vital):
+            if self._files.lacks(path):
+                raise UnusableError(f"file {path} does not exist")
+            if (mode := self._files.find(path).mode) and not stat.S_ISCHR(mode):
+                raise UnusableError("not a terminal")
 
     def _locate_input(self, key: str, path: str) -> str:
         """Return the host's name for an input file, or "" if its contents are not known yet."""

@@ -93,6 +93,11 @@ def resolve_master(spec: MasterSpec) -> UserIdentity | None:
         return None
     if spec.caps is not None:
         require_capabilities(spec)
+    return resolve_options(spec)
+
+
+def resolve_options(spec: MasterSpec) -> UserIdentity | None:
+    """Resolve the options `uid`, `gid`, `add-gid` and `no-initgroups`, or raise SpawnPlanError."""
     origin = ConfigOrigin(
         spec.files[0] if spec.files else "command line", 0, "uid", spec.user or ""
     )
