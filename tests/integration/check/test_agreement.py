@@ -50,6 +50,15 @@ PROGRAMS = (*COMMON, *(f"{APP}/{name}" for name in FILES), "./ok", "sleep", "mis
 INPUTS = (*COMMON, "text", *(f"{APP}/{name}" for name in ("text", "secret", "shared", "bare")))
 OUTPUTS = (*COMMON[1:3], f"{APP}/open", f"{APP}/open/new{{id}}", f"{APP}/closed/new{{id}}")
 DIRECTORIES = (*COMMON, f"{APP}/text", f"{APP}/closed", "open", "/tmp/directory")
+PIDFILES = (*OUTPUTS, f"{APP}/dangling")
+NOT_NEEDED_TO_START = (
+    "reload_command",
+    "stop_command",
+    "post_stop",
+    "on_failure",
+    "touch",
+    "watch",
+)
 MISTAKES = [
     *(f"command = {each} {{seconds}}" for each in (*PROGRAMS, f"{APP}/dynamic")),
     *(f"command = {APP}/{each} {{seconds}} </dev/null" for each in ("ok", "missing", "text")),
@@ -59,6 +68,14 @@ MISTAKES = [
     *(f"expand_file = {each}\nenv_expand = B=$A" for each in (f"{APP}/missing", "text")),
     *(f"{key} = {each}" for key in ("log", "log_stderr") for each in OUTPUTS),
     *(f"listen = {each}" for each in OUTPUTS[:4]),
+    *(f"tty = {each}" for each in (*COMMON[::2], f"{APP}/shared")),
+    *(f"{key} = {APP}/missing/x" for key in NOT_NEEDED_TO_START),
+]
+AWAITED = [  # these starts are complete only when the process has become ready
+    *(f"ready = exec:{APP}/{each} 0" for each in ("ok", "missing", "text", "private", "orphan")),
+    *(f"ready = exec:{each} 0" for each in ("./ok", "sleep", "missing")),
+    *(f"health = {kind}:{APP}/missing" for kind in ("exec", "unix")),
+    *(f"daemonize = true\npidfile = {each}" for each in PIDFILES),
 ]
 PRIVILEGED = [
     *(f"mounts = {each}:{APP}/open" for each in (f"{APP}/missing", f"{APP}/text", f"{APP}/closed")),
@@ -73,7 +90,9 @@ ON_THE_HOST = [
 
 def list_mistakes(context):
     privileged = [] if context == "uid option" else PRIVILEGED
-    return [*MISTAKES, *privileged, *(ON_THE_HOST if context in ("plain", "uid") else [])]
+    on_the_host = ON_THE_HOST if context in ("plain", "uid") else []
+    awaited = [x for x in AWAITED if context != "image" or "pidfile" not in x]  # a conflict
+    return [*MISTAKES, *awaited, *privileged, *on_the_host]
 
 
 def render(context, mistakes, seconds):
@@ -83,7 +102,7 @@ def render(context, mistakes, seconds):
         command = "" if lines.startswith("command") else "command = /bin/sleep {seconds}\n"
         own = re.sub("chdir.*\n", "", keys) if lines.startswith("chdir") else keys
         section = f"[daemon:d{{id}}]\nrestart = never\n{own}{command}{lines}\n"
-        sections.append(section.format(id=number, seconds=seconds))
+        sections.append(section.format(id=number, seconds=1000 if lines in AWAITED else seconds))
     return "".join(sections)
 
 
@@ -116,12 +135,17 @@ def has_ended(daemon):
     return daemon["run"] and daemon["state"] in ("failed", "stopped")
 
 
+def has_failed_probe(daemon):
+    return "not ready: " in daemon["words"]
+
+
 def start(host, text, is_settled):
     """Start a master on a file that it can still read after it has changed its user."""
     host.write(text)
     host.output("cp app.ini /run; lowsuper /run/app.ini >>log 2>&1 & master=$!")
     host.wait("test -S /run/lowsuper/app.sock")
-    for _ in attempts("the daemons have not settled"):
+    daemons = {}
+    for _ in attempts(lambda: f"not settled: {[x for x in daemons.values() if not is_settled(x)]}"):
         if (daemons := read_status(host)) and all(map(is_settled, daemons.values())):
             break
     return daemons
@@ -137,18 +161,28 @@ def test_check_start_and_apply_agree(host, context):
     def select(names):
         return {mistakes[int(name[1:])] for name in names}
 
+    def is_settled(daemon):
+        is_probed = daemon["ready"] or has_failed_probe(daemon)
+        return has_ended(daemon) or (is_probed and select([daemon["name"]]) <= {*AWAITED})
+
     host.write(render(context, mistakes, 0))
     problems = json.loads(host.output("lowsuper check --json app.ini", 78))["problems"]
     errors = [each["daemon"] for each in problems if each["severity"] == "error"]
     assert all(errors), problems
     assert 0 < len(errors) == len(set(errors)) < len(mistakes)
 
-    daemons = start(host, render(context, mistakes, 0), has_ended)
+    daemons = start(host, render(context, mistakes, 0), is_settled)
     host.output("kill $master; wait $master; true")
     assert select(x for x, each in daemons.items() if each["state"] == "failed") == select(errors)
 
-    # To save starts, only every third mistake is made in a running daemon.
-    names = sorted(errors)[::3]
+    # A probe that cannot be executed is retried without a limit, so it is only worth a warning.
+    warned = select(x["daemon"] for x in problems if x["key"] == "ready")
+    assert warned
+    assert select(x for x, each in daemons.items() if has_failed_probe(each)) == warned
+
+    # To save starts, a running daemon gets only every third mistake, and one for each key.
+    by_key = {x["key"]: x["daemon"] for x in problems if x["severity"] == "error"}
+    names = sorted({*sorted(errors)[::3], *by_key.values()})
     broken = [mistakes[int(name[1:])] for name in names]
     healthy = render(context, [""] * len(broken), 1000)
     before = start(host, healthy, lambda each: each["ready"])
@@ -157,3 +191,22 @@ def test_check_start_and_apply_agree(host, context):
     assert refused == set(before)
     assert [x["pid"] for x in read_status(host).values()] == [x["pid"] for x in before.values()]
     host.output("kill $master; wait $master")
+
+
+@pytest.mark.parametrize("dependency", ["ready = exec:true\n", "type = oneshot\n"])
+def test_dependency_may_repair_only_if_it_runs_again(host, dependency):
+    def configure(version, mistakes):
+        command = "true" if "oneshot" in dependency else "sleep 1000"
+        first = f"[daemon:first]\ncommand = {command}\nenv = V={version}\n{dependency}"
+        return render("plain", [f"{each}\nrequires = first" for each in mistakes], 1000) + first
+
+    before = start(host, configure(1, ["", ""]), lambda x: x["ready"] or x["state"] == "done")
+    mistakes = ["command = missing", f"envfile = {APP}/missing"]
+    host.write(configure(1, mistakes))
+    assert host.output("lowsuper check app.ini").count("warning: d") == 2
+    assert host.output("cp app.ini /run; lowsuper apply", 1).count("error: d") == 2
+    assert [x["pid"] for x in read_status(host).values()] == [x["pid"] for x in before.values()]
+
+    host.write(configure(2, mistakes))
+    assert host.run("cp app.ini /run; lowsuper apply")[1].count("warning: d") == 2
+    host.output("kill $master; wait $master; true")
