@@ -46,6 +46,8 @@ def _check_compound(daemon: DaemonSpec) -> Iterator[Finding]:
         if daemon.daemonize:
             reason += ", and the pidfile will contain the shell's pid"
             advice = "use a single command"
+        elif " ;" in daemon.command.text:
+            advice = "a semicolon starts another command; put a comment on a separate line"
         yield "command", daemon.command.text, reason, advice
 
 

@@ -64,16 +64,22 @@ def _mark_variable(text: str, follower: str) -> str:
     return VARIABLE + text
 
 
+def hide_files(text: str) -> str:
+    """Return a value without the text inside each `@(...)`, which may be a command."""
+    offsets = [0, *(offset for span in find_references(text, "@") for offset in span), len(text)]
+    return "@()".join(text[offsets[n] : offsets[n + 1]] for n in range(0, len(offsets), 2))
+
+
 def looks_like_several(assignment: str) -> bool:
     """Return whether an assignment looks like several, as in `A=1 B=2` or `A="1",B="2"`."""
     name, value, quote = split(assignment)
-    if quote and quote not in value:
+    first, equals, _ = value.partition("=")
+    is_list = equals and first.isidentifier()  # as in BASE=DC=example,DC=org
+    if is_list or (quote and quote not in value):
         return False
     words = (each.lstrip("'\"").partition("=") for each in value.replace(",", " ").split()[1:])
-    return any(
-        equals and word.isidentifier() and word.isupper() == name.isupper()
-        for word, equals, _ in words
-    )
+    has_same_case = str.isupper if name.isupper() else str.islower
+    return any(equals and word.isidentifier() and has_same_case(word) for word, equals, _ in words)
 
 
 def to_template(change: EnvChange) -> EnvChange:

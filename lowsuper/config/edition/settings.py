@@ -23,6 +23,7 @@ _MARKS = str.maketrans({PERCENT: "%", env.VARIABLE: "$", env.DOLLAR: "$"})
 _DESTINATIONS = ("", "stdout", "stderr", "null", "ring", "syslog", "journal")
 _NOT_FILES = ("none", "auto", "inherit", "true", "false", "yes", "no", "on", "off")
 _POLICIES = ("", "off", "default", "strict")
+_LISTS = ("touch", "mounts")  # semicolons separate their paths, and each path can have quotes
 
 
 def prepare(
@@ -35,7 +36,7 @@ def prepare(
         problems.append(ConfigProblem(origin, reason, advice=advice))
 
     def rewrite(name: str, value: str) -> str:
-        if name == "env" and env.looks_like_several(value):
+        if name == "env" and env.looks_like_several(env.hide_files(value)):
             report("more than one variable", "use one env line for each, or quote the value")
         return env.mark(value) if name == "env" else value
 
@@ -46,33 +47,41 @@ def prepare(
         report("the s after %(here) would become part of the path", "remove it")
         value = value.replace("%(here)s", "%(here)")
     if _takes_text(line):
-        if ";" in value and (bare := remove_comments(value, ";")) != value:
+        name, written = options.normalize(line.key), env.hide_files(value)
+        if name not in _LISTS and ";" in value and remove_comments(written, ";") != written:
             report("a semicolon does not start a comment here", "write #, or quote the value")
-            value = bare.rstrip()
-        name = options.normalize(line.key)
-        if name not in ("env", "run-env") and _has_shell_syntax(value):
+            value = remove_comments(value, ";").rstrip()
+        if name not in ("env", "run-env") and _has_shell_syntax(written):
             advice = "write $(HOME) or $(NAME), or use single quotes for literal text"
             report("~ and $NAME are not expanded here", advice)
             return None
-        if name != "env":
+        if name not in ("env", *_LISTS):
             value = "".join(env.split(value)[:2]) if name == "run-env" else unquote(value)
     value = _rewrite_settings(line.key, value, rewrite)
     return line.replace(value=value.replace("%(here)", here))
 
 
 def _has_shell_syntax(value: str) -> bool:
-    """Return whether a shell would expand a tilde or a variable in a path or name."""
-    has_tilde = value.lstrip('"-').startswith("~")  # an optional envfile starts with a hyphen
+    """Return whether a shell would expand a tilde or a variable in a name or a list of paths."""
+    if value.startswith("'") and unquote(value) != value:
+        return False
+    paths = value.replace(",", ":").replace(";", ":").split(":")
+    heads = (each.lstrip(' "-').partition("/")[0] for each in paths)  # - marks an optional file
+    has_tilde = any(head.startswith("~") and "*" not in head for head in heads)
     return has_tilde or ("$" in value and env.VARIABLE in env.mark(f"PATH={value}"))
 
 
 def _takes_text(line: ConfigLine) -> bool:
-    """Return whether a value is a single path, name or assignment."""
+    """Return whether a value is a name or an assignment, or has paths and no command."""
     if is_daemon_or_machine(line.section):
         key = keys.find_key(line.key)
-        return line.section != MACHINE_SECTION and key is not None and keys.takes_text(key)
+        if key is None or line.section == MACHINE_SECTION or key.value_type == "PROBE":
+            return False
+        return keys.takes_text(key) or bool(key.path) or key.value_type == "PATTERN"
     row = options.find_row(line.key)
-    return row is not None and (options.takes_text(row) or row.target == options.DEFAULT_LOG)
+    if row is None or row.target in (options.HOOK, options.DAEMON):
+        return False
+    return options.takes_text(row) or bool(row.path)
 
 
 def _rewrite_settings(name: str, value: str, rewrite: Callable[[str, str], str]) -> str:

@@ -577,11 +577,12 @@ class ConfigReader:
         self._warn_outside_section(path, parsed)
 
     def _warn_outside_section(self, path: str, parsed: ParsedFile) -> None:
-        for line in parsed.lines:
-            if not line.section and not line.base:
-                origin = _option_of(path, line, "", fixed=True).origin
-                self._warn(origin, "option outside a section is ignored", "put it in [uwsgi]")
-                return
+        if outside := [line for line in parsed.lines if not (line.section or line.base)]:
+            line = next((each for each in outside if each.key == "edition"), outside[0])
+            is_edition = line.key == "edition"
+            advice = "add the line [lowsuper] above it" if is_edition else "put it in [uwsgi]"
+            origin = _option_of(path, line, "", fixed=True).origin
+            self._warn(origin, "option outside a section is ignored", advice)
 
     def _add_section(
         self, path: str, section: str, lines: Sequence[ConfigLine], *, fixed: bool

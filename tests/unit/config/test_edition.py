@@ -76,6 +76,13 @@ def test_block_in_a_daemon_section_can_be_indented():
         ('V="My # shop, A=1" # comment', "My # shop, A=1"),
         ('"V=a b"', "a b"),
         ("V = a b", "a b"),
+        ("V=-Xmx1g -Da=1 -Db=2", "-Xmx1g -Da=1 -Db=2"),
+        ("V=host=a port=1", "host=a port=1"),
+        ("V=DC=example,DC=org", "DC=example,DC=org"),
+        ("V=Server=a;Port=1; UID=b", "Server=a;Port=1; UID=b"),
+        ("V=1\nenv = Db__Main=Data Source=a.db", "1"),
+        ("V=@(exec://a ; env B=1)", "b"),
+        ('V="%(at)(a) $$(INSERTED)"', "@(a) $(INSERTED)"),
         ('V = " a"', " a"),
         ('V=""a""', '"a"'),
         ("V=O'Brien # comment", "O'Brien"),
@@ -90,8 +97,9 @@ def test_block_in_a_daemon_section_can_be_indented():
     ],
 )
 def test_env(written, meant):
-    world = {"environ": {"INSERTED": "$A"}, "commands": {"echo $B": "$C"}}
-    spec = daemon(f"env = {written}", files={f"{CWD}/secret": '"p$A$$"'}, **world)
+    world = {"environ": {"INSERTED": "$A"}, "commands": {"echo $B": "$C", "a ; env B=1": "b"}}
+    options = "set-placeholder = at=@" if "%(at)" in written else ""
+    spec = daemon(f"env = {written}", options, files={f"{CWD}/secret": '"p$A$$"'}, **world)
     assert variables(spec, A="a")["V"] == meant
 
 
@@ -130,6 +138,12 @@ def test_env_option_and_items():
         ("envfile = -~/.env", "", 6),
         ('pidfile = "$HOME/web.pid"', "", 6),
         ("uid = $USER", "", 6),
+        ("watch = *.py, ~/lib", "", 6),
+        ("watch_ignore = $TMP/*", "", 6),
+        ("mounts = /a:/a;~/b:/b", "", 6),
+        ("credential = key:$HOME/key", "", 6),
+        ("root = ~/root", "", 6),
+        ("", "control-socket = ~/socket", 3),
         ("chdir = %(here)s/app", "", 6),
         ('env = A="1",B="2"', "", 6),
         ('env = "A=1" "B=2"', "", 6),
@@ -162,6 +176,17 @@ def test_near_miss_is_a_warning(keys):
 )
 def test_path_with_special_characters(written, meant):
     assert daemon(f"chdir = {written}", environ={"HOME": "/home/$a"}).chdir == meant
+
+
+def test_lists_of_paths():
+    spec = daemon("touch = '/$a' ; '/b;c'\nwatch = '/$a/*'\nwatch_ignore = ~*")
+    assert (spec.touch, spec.watch, spec.watch_ignore) == (("/$a", "/b;c"), ("/$a/*",), ("~*",))
+
+
+def test_edition_above_the_first_section():
+    [problem] = problems_of(f"uid = app\nedition = 2\n{WEB}")
+    assert (problem.origin.line, problem.is_error) == (2, False)
+    assert "[lowsuper]" in problem.advice
 
 
 def test_paths_start_at_the_file():
