@@ -421,7 +421,7 @@ def _start_error(
     if reasons.failure:
         cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
     elif daemon.exit is not None and (status := daemon.exit.status):
-        cause = f"{status}; {daemon.words.replace(f', {status}', '')}"
+        cause = f"{status}; {daemon.words.replace(f', {status}', '')}".removesuffix("; failed")
     else:
         cause = daemon.words
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "

@@ -129,7 +129,9 @@ def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int 
     if color:
         state = screen.colorize(state, COLORS.get(reasons.state, screen.YELLOW))
     heading = f"{screen.escape(reasons.name)}: {screen.escape(reasons.state)} "
-    summary = _wrap(heading, f"({screen.escape(reasons.words)})", width).removeprefix(heading)
+    is_working = (reasons.type, reasons.state) == ("oneshot", "running")
+    words = "not finished yet" if is_working else screen.escape(reasons.words)
+    summary = _wrap(heading, f"({words})", width).removeprefix(heading)
     lines = [f"{screen.escape(reasons.name)}: {state} {summary}"]
     lines += [
         _wrap(f"  {label:<12} ", text, width) for label, text in _why_rows(reasons, now) if text

@@ -20,7 +20,13 @@ from lowsuper.core.daemon import (
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.report import messages
 from lowsuper.core.report.history import Failure
-from lowsuper.core.report.log_events import DaemonDied, WatchLoopDetected
+from lowsuper.core.report.log_events import (
+    DaemonCompleted,
+    DaemonDied,
+    DaemonStarted,
+    DaemonStopped,
+    WatchLoopDetected,
+)
 from lowsuper.core.spec.model import outlives_master, starts_with_master
 
 TYPE_CHECKING = False
@@ -476,6 +482,19 @@ def find_failure(history: DaemonHistory, *, is_undone: bool) -> LogEvent | None:
     """Return the event of a failed start. With `is_undone`, later starts do not hide it."""
     faults = [x for _, x in history.events if is_undone and isinstance(x, Failure | DaemonDied)]
     return faults[-1] if faults else history.failure
+
+
+def find_exit_before_failure(history: DaemonHistory) -> Ns | None:
+    """Return the time of the exit that preceded the last failed run, or None if it is unknown."""
+    exited_at = before_run = before_failure = None
+    for at, event in history.events:
+        if isinstance(event, DaemonStarted):
+            before_run = exited_at
+        if isinstance(event, Failure | DaemonDied):
+            before_failure = before_run
+        if isinstance(event, DaemonDied | DaemonStopped | DaemonCompleted):
+            exited_at = at
+    return before_failure
 
 
 # Conditions for the `wait` request.

@@ -19,7 +19,7 @@ from lowsuper.control.server import PARK, timestamp_fields
 from lowsuper.control.worker import timeout_message
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import encode
-from lowsuper.core.base.output_text import SEARCHED_LINES, excerpt
+from lowsuper.core.base.output_text import SEARCHED_LINES, drop_before, excerpt
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
@@ -170,13 +170,14 @@ class OutputReader:
                 connection.wake()
 
     def read_last(
-        self, spec: DaemonSpec, connection: ClientConnection, timeout: Ns
+        self, spec: DaemonSpec, connection: ClientConnection, timeout: Ns, since: str
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
-        """Return an excerpt of a daemon's last output and None, or no lines and an error."""
+        """Return an excerpt of the output since a timestamp and None, or no lines and an error."""
 
         def read() -> bytes:
             try:
-                lines = excerpt(_split_lines(self._master.tail(spec, SEARCHED_LINES)))
+                lines = _split_lines(self._master.tail(spec, SEARCHED_LINES))
+                lines = excerpt(drop_before(lines, since))
                 return b"+" + "".join(f"{x}\n" for x in lines).encode("utf-8", "surrogateescape")
             except LowsuperError as error:
                 return b"-" + str(error).encode("utf-8", "surrogateescape")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from time import CLOCK_BOOTTIME, clock_gettime_ns, localtime, monotonic_ns, strftime, time
+from time import CLOCK_BOOTTIME, clock_gettime_ns, localtime, monotonic_ns, strftime, time, time_ns
 
 import lowsuper
 from lowsuper.control import describe, protocol
@@ -33,6 +33,7 @@ from lowsuper.core.master.pending import changes_of
 from lowsuper.core.report import messages
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
+from lowsuper.log.master import format_rfc3339
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -118,16 +119,19 @@ class QueryHandler:
         """Respond to `why` with a daemon's status, history, recent output and next action."""
         spec = yield from self._context.resolve_one(request)
         name = spec.name
-        lines, no_lines = yield from self._output.read_last(spec, connection, WHY_LOG_TIMEOUT)
+        history, since = self._master.histories.get(name), ""
+        if history is not None and (exited_at := describe.find_exit_before_failure(history)):
+            since = format_rfc3339(time_ns() - monotonic_ns() + exited_at)
+        read = self._output.read_last
+        lines, no_lines = yield from read(spec, connection, WHY_LOG_TIMEOUT, since)
         if (errors := with_stderr_log(spec)) is not spec:
-            more, _ = yield from self._output.read_last(errors, connection, WHY_LOG_TIMEOUT)
+            more, _ = yield from read(errors, connection, WHY_LOG_TIMEOUT, since)
             lines, no_lines = [*lines, *more], None if more else no_lines
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
         waiting = self._find_waiting().get(name)
         unmet = () if waiting is None else waiting.names
-        history = self._master.histories.get(name)
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
         stage = self._find_rollout_stage(name)

@@ -269,8 +269,9 @@ def _format_text(message: str) -> str:
     return PREFIX + "\t".join(map(escape_unprintable, message.split("\t")))
 
 
-def _format_rfc3339() -> str:
-    seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
+def format_rfc3339(wall_time: int) -> str:
+    """Return the timestamp of a log line for a time in nanoseconds."""
+    seconds, milliseconds = divmod(wall_time // 1_000_000, 1000)
     return time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds:03}Z", time.gmtime(seconds))
 
 
@@ -335,7 +336,7 @@ class MasterLog:
         if self._encode is not None:
             line = self._encode(
                 {
-                    "time": _format_rfc3339(),
+                    "time": format_rfc3339(time.time_ns()),
                     "monotonic": time.monotonic_ns() / 1e9,
                     "pid": os.getpid(),
                     **fields,
@@ -343,7 +344,7 @@ class MasterLog:
                 }
             )
         elif self.date_format == RFC3339:
-            line = f"{_format_rfc3339()} {_format_text(line)}"
+            line = f"{format_rfc3339(time.time_ns())} {_format_text(line)}"
         elif self.date_format is not None:
             line = f"{time.strftime(self.date_format)} - {_format_text(line)}"
         else:

@@ -20,6 +20,15 @@ def split_stamp(line: str) -> tuple[str, str]:
     return line[: size - 1], line[size:]
 
 
+def drop_before(lines: list[str], stamp: str) -> list[str]:
+    """Remove the lines up to the last one with an earlier timestamp.
+
+    If that is the last line, all remain, because the clock may have been stepped.
+    """
+    older = [n for n, line in enumerate(lines) if "" < split_stamp(line)[0] < stamp]
+    return lines[max(older, default=-1) + 1 :] or lines
+
+
 def excerpt(lines: list[str]) -> list[str]:
     """Return the end of a daemon's output, including the error message of a final stack trace.
 

@@ -72,6 +72,25 @@ def test_common_subcommands_work_with_a_real_master(masters, shell):
     assert shell.pipe("status").returncode == 4
 
 
+def test_failed_start_shows_only_its_own_output(masters, shell, tmp_path):
+    masters.start(
+        "[daemon:job]\ntype = oneshot\nrestart = never\nstart = manual\n"
+        f"command = sh -c 'echo run $$; sleep 0.1; exit 3'\nlog = {tmp_path}/job.log\n"
+        "log_timestamps = true\n"
+    )
+    shell.pipe("start", "job")
+    error = shell.pipe("start", "job").stderr
+    first, second = (tmp_path / "job.log").read_text().splitlines()
+    assert (first in error, second in error) == (False, True)
+    assert "exited with 3\n" in error
+
+
+def test_running_job_is_not_called_unready(masters, shell):
+    master = masters.begin("[daemon:job]\ntype = oneshot\ncommand = sleep 1000\n")
+    master.wait_event("DaemonStarted")
+    assert shell.pipe("why", "job").stdout.startswith("job: running (not finished")
+
+
 def test_start_reports_failed_dependency(masters, shell):
     masters.start(
         "[daemon:db]\ncommand = sh -c 'exit 3'\nready = file:/nonexistent\nbackoff = 60s..60s\n"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lowsuper.core.base.output_text import MAX_LINES, USUAL_LINES, excerpt
+from lowsuper.core.base.output_text import MAX_LINES, USUAL_LINES, drop_before, excerpt
 
 NOISE = [f"GET /{number}" for number in range(100)]
 JAVA_FRAMES = ["\tat App.run(App.java:1)"] * 300
@@ -23,6 +23,12 @@ def test_excerpt_keeps_every_error_message(language, prefix):
     assert [x for x in shown if "ERROR" in x] == [x for x in lines if "ERROR" in x]
     assert shown[-1] == lines[-1]
     assert len(shown) <= MAX_LINES
+
+
+def test_only_lines_known_to_be_older_are_dropped():
+    lines = ["a", "2026-01-01T00:00:01.000Z b", "c", "2026-01-01T00:00:03.000Z d"]
+    assert drop_before(lines, "2026-01-01T00:00:02.000Z") == lines[2:]
+    assert drop_before(lines, "") == drop_before(lines, "2027-01-01T00:00:00.000Z") == lines
 
 
 def test_other_output_is_only_cut():
