@@ -163,6 +163,13 @@ def _has_unseen_options(text: str) -> bool:
     )
 
 
+def _warns_only_about_cron(text: str) -> bool:
+    """Return whether the startup warning about uWSGI's options would list nothing but cron jobs."""
+    rows = [(row, key) for key, _ in _OPTION.findall(text) if (row := options.find_row(key))]
+    has_cron = any(row.target == options.CRON for row, _ in rows)
+    return has_cron and not any(options.needs_compat_warning(row, key) for row, key in rows)
+
+
 def _server_option(line: str) -> str:
     """Return which of `_SERVER_OPTIONS` a line sets, or ""."""
     key, _, value = (part.strip() for part in line.partition("="))
@@ -223,10 +230,16 @@ class _UwsgiConverter:
                 self._convert_option(line, is_server=section == "uwsgi")
         self._add_inherited_settings()
         self._replace_shell()
+        self._add_ignore_list()
+        return self._config
+
+    def _add_ignore_list(self) -> None:
         if self._ignored:
             self._config.note("uWSGI uses these files and addresses; choose others to enable them.")
             self._config.set(options.IGNORE, " ".join(sorted(self._ignored)))
-        return self._config
+        elif not self._keeps_all and _warns_only_about_cron(self._text):
+            self._config.note("The empty list confirms that lowsuper is to run the cron jobs.")
+            self._config.set(f"{options.IGNORE} =", "", raw=True)
 
     def _rewrite(self, section: str, line: str) -> str:
         """Return a line that means to lowsuper, in the new file, what it means to uWSGI."""

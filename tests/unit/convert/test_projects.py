@@ -220,6 +220,12 @@ def test_dotenv_lines_that_honcho_reads_differently_are_reported(convert):
     assert "secret" not in text
 
 
+@pytest.mark.parametrize(("other", "warnings"), [("", 0), ("limit-as = 512", 1)])
+def test_converted_cron_job_causes_no_warning_and_hides_none(convert, other, warnings):
+    spec = convert({"a.ini": f"[uwsgi]\ncron = 1 1 1 1 1 job\n{other}\n"})[0]
+    assert (len(spec.daemons), len(spec.notices)) == (1, warnings)
+
+
 def test_everything_that_uwsgi_would_also_run_is_reported(convert):
     text = "[uwsgi]\nexec-asap = a\ncron = 1 1 1 1 1 b\nini = :more\n[more]\nhook-asap = exec:c\n"
     assert "; exec-asap, cron, hook-asap: " in convert({"a.ini": text})[1]
