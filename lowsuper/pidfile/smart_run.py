@@ -299,7 +299,9 @@ class SmartDaemonRun:
 
     def let_survive(self) -> bool:
         """Allow the keeper process to outlive the master; return False if it is gone."""
-        return self._launch is None or spawn.send_survive(self._launch.channel_fd)
+        if self._launch is None:
+            return True
+        return not self._released and spawn.send_survive(self._launch.channel_fd)
 
     @property
     def is_original(self) -> bool:
