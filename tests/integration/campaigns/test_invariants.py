@@ -62,6 +62,7 @@ def test_output_with_a_log_probe_is_complete(masters, fault):
         send(relay, signal.SIGKILL)
         wait_gone(relay)
     else:
+        status(masters)  # the master has finished handling the readiness
         master.signal(signal.SIGSTOP)
     (masters.directory / "go").touch()
     wait_file(masters.directory / "done")

@@ -111,7 +111,7 @@ def test_zsh_offers_subcommands_names_and_options(shell, tmp_path):
     code = """
 zmodload zsh/zpty
 zpty z zsh -f -i
-zpty -w z 'PS1=; fpath=(%s $fpath); autoload -Uz compinit; compinit -u -d %s/dump; print R''EADY'
+zpty -w z 'fpath=(%s $fpath); autoload -Uz compinit; compinit -u -d %s/dump; PS1=R${:-EADY}'
 zpty -r z REPLY '*READY*'
 zpty -n -w z $'%s\\t'
 zpty -r -m z REPLY '*worker*'

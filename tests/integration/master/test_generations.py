@@ -386,7 +386,7 @@ def test_old_instance_that_serves_alone_is_health_checked(masters):
         sick.touch()
         wait_gone(old)
         sick.unlink()
-        client.wait("web", "ready", timeout=DEADLINE)
+        wait_replaced(client, "web", old)
 
 
 def test_old_process_cannot_pass_the_trial_on_a_shared_socket(masters):

@@ -455,4 +455,4 @@ def test_check_finds_a_missing_root(masters, tmp_path):
     assert "web: root=/nonexistent: directory /nonexistent does not exist" in result.stdout
     assert "other: chdir=/only/there: directory /only/there does not exist" in result.stdout
     assert "third: command=/mnt/only-there: file " in result.stdout
-    assert "3 errors, no warnings" in result.stdout
+    assert f"3 errors, {'no' if IS_ROOT else 2} warnings" in result.stdout  # two keys need root
