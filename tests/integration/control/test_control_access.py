@@ -13,6 +13,7 @@ from lowsuper.control.server import MAX_CONNECTIONS_PER_USER
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.jails import make_root
 from tests.support.masters import NOBODY, needs_root
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -74,6 +75,13 @@ def test_reload_of_a_jail_refuses_an_unknown_user_in_a_rule(masters):
         client.refused("reload")
 
 
+def wait_for_access(path, mode, uid):
+    wait_until(
+        lambda: (os.stat(path).st_mode & 0o777, os.stat(path).st_uid) == (mode, uid),
+        f"the socket does not have mode {mode:o} and owner {uid}",
+    )
+
+
 def test_reload_adapts_the_socket_file_to_the_rules(open_masters):
     open_masters.start(WEB)
     path = socket_of(open_masters)
@@ -86,7 +94,7 @@ def test_reload_adapts_the_socket_file_to_the_rules(open_masters):
         ]:
             open_masters.write(f"{WEB}{rule}")
             root.done("reload", wait=True)
-            assert (os.stat(path).st_mode & 0o777, os.stat(path).st_uid) == (mode, uid)
+            wait_for_access(path, mode, uid)  # the response precedes the change
 
 
 def test_diff_shows_the_owner_of_the_socket(masters):
